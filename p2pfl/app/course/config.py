@@ -51,7 +51,7 @@ from p2pfl.topology.file import dumps, load, toml_value
 __all__ = [
     "Config", "TopologySpec", "as_table_of", "changed_fields", "check_config", "check_end", "config_of", "course_hash",
     "course_text", "from_mapping", "is_course_file", "load_config", "read_config", "seat_tables", "stored_course",
-    "to_mapping", "with_declared_settings", "with_host_trains", "with_topology", "written_tables",
+    "to_mapping", "with_declared_settings", "with_host_trains", "with_settings", "with_topology", "written_tables",
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
@@ -223,6 +223,15 @@ def read_config(path: Path, course: str, profile: str, *, check: bool, code: Col
     except ConfigError as error:
         where = f"{path}{f' as {course}' if course else ''}"
         raise ConfigError("\n".join(f"{where}: {line}" for line in str(error).splitlines())) from error
+
+
+def with_settings(tables: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
+    """A copy of the tables with these settings, which are named as on the command line."""
+    found = dict(tables)
+    for setting, value in settings.items():
+        table, _, rest = setting.partition(".")
+        found[table] = with_settings(found.get(table, {}), {rest: value}) if rest else value
+    return found
 
 
 def written_tables(path: Path) -> dict[str, Any]:

@@ -9,18 +9,16 @@ from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.config import Config, written_tables
+from p2pfl.app.course.config import Config
 from p2pfl.app.runs.method_results import result_entries, result_of
-from p2pfl.app.simulation.arguments import AlgorithmChoice, Course, ModelChoice, config_from
+from p2pfl.app.simulation.arguments import AlgorithmChoice, Course, ModelChoice, changes_of, config_from
 from p2pfl.app.simulation.notebook import progress_line
 from p2pfl.app.simulation.run import simulate as simulate_setup
 from p2pfl.app.simulation.sweep import Sweep
-from p2pfl.data.specs import is_import_path
 from p2pfl.errors import CourseError, require
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
@@ -66,7 +64,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
 
     Raises ConfigError for a course that cannot be run.
     """
-    context, changes = copy_context(), _changes(course, model, data, settings, rounds)
+    context, changes = copy_context(), changes_of(course, model, data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)
     if not (isinstance(course, Setup) and course.config is config and data is None):
         course = context.run(prepare, config, data=data)
@@ -90,7 +88,7 @@ def sweep(
     """
     for name, given in (("algorithms", algorithms), ("seeds", seeds)):
         require(isinstance(given, Iterable) and not isinstance(given, str), f"{name} is a single value; give a list")
-    context, changes = copy_context(), _changes(course, model, data, settings, rounds)
+    context, changes = copy_context(), changes_of(course, model, data, settings, rounds)
     require("seed" not in changes, "settings has seed, which a sweep varies; give seeds instead")
     configs, seeds = dict[str, list[Config[Any]]](), [*dict.fromkeys(seeds)]
     for key, choice in algorithms.items() if isinstance(algorithms, Mapping) else (("", each) for each in algorithms):
@@ -108,25 +106,6 @@ def sweep(
         return Sweep({label: context.run(by_seed, runs) for label, runs in configs.items()})
 
     return _run(work, lambda done: None, max(runs[0].course.rounds for runs in configs.values()))
-
-
-def _changes(
-    course: Course, model: ModelChoice, data: Any, settings: Mapping[str, Any] | None, rounds: int | None
-) -> dict[str, Any]:
-    """The settings that a call replaces. Raises ConfigError."""
-    mend = "give a dict such as {'train.lr': 0.1}, and the settings of an algorithm as algorithm="
-    require(isinstance(settings or {}, Mapping), f"settings is a {type(settings).__name__}; {mend}")
-    require(not isinstance(data, str | Path), "data is a path; give it as settings={'data.source': ...}")
-    changes = dict(settings or {}) | ({} if rounds is None else {"course.rounds": rounds})
-    is_file = isinstance(course, Path | str) and Path(course).exists()
-    tables = written_tables(Path(str(course))) if is_file else course or {}
-    in_course = not isinstance(tables, Mapping) or "data" in tables
-    named = tables.get("model") if isinstance(tables, Mapping) else None
-    name = changes.get("model.name", named.get("name") if isinstance(named, Mapping) else "")
-    has_model = model is not None or is_import_path(str(name))
-    has_data = in_course or data is not None or not changes.keys().isdisjoint(("data", "data.source", "data.files"))
-    require(has_data or not has_model, "model is given, but no data; give data=(x, y), or set data.source to 'digits'")
-    return changes
 
 
 def _outcome(setup: Setup, **options: Any) -> Outcome:

@@ -10,12 +10,22 @@ from typing import Any, Protocol
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
-from p2pfl.app.course.config import Config, as_table_of, changed_fields, course_text, from_mapping, load_config
+from p2pfl.app.course.config import (
+    Config,
+    as_table_of,
+    changed_fields,
+    course_text,
+    from_mapping,
+    load_config,
+    with_settings,
+    written_tables,
+)
+from p2pfl.data.specs import is_import_path
 from p2pfl.errors import require
 from p2pfl.learn.import_path import name_object
 from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["AlgorithmChoice", "Course", "ModelChoice", "config_from"]
+__all__ = ["AlgorithmChoice", "Course", "ModelChoice", "changes_of", "config_from"]
 
 
 class _Settings(Protocol):
@@ -26,6 +36,25 @@ class _Settings(Protocol):
 Course = Setup | Config[Any] | Mapping[str, Any] | Path | str | None
 AlgorithmChoice = str | Algorithm | _Settings | tuple[Algorithm, _Settings]
 ModelChoice = str | Callable[..., Any] | None
+
+
+def changes_of(
+    course: Course, model: ModelChoice, data: Any, settings: Mapping[str, Any] | None, rounds: int | None
+) -> dict[str, Any]:
+    """The settings that a call replaces. Raises ConfigError."""
+    mend = "give a dict such as {'train.lr': 0.1}, and the settings of an algorithm as algorithm="
+    require(isinstance(settings or {}, Mapping), f"settings is a {type(settings).__name__}; {mend}")
+    require(not isinstance(data, str | Path), "data is a path; give it as settings={'data.source': ...}")
+    changes = dict(settings or {}) | ({} if rounds is None else {"course.rounds": rounds})
+    is_file = isinstance(course, Path | str) and Path(course).exists()
+    tables = written_tables(Path(str(course))) if is_file else course or {}
+    in_course = not isinstance(tables, Mapping) or "data" in tables
+    named = tables.get("model") if isinstance(tables, Mapping) else None
+    name = changes.get("model.name", named.get("name") if isinstance(named, Mapping) else "")
+    has_model = model is not None or is_import_path(str(name))
+    has_data = in_course or data is not None or not changes.keys().isdisjoint(("data", "data.source", "data.files"))
+    require(has_data or not has_model, "model is given, but no data; give data=(x, y), or set data.source to 'digits'")
+    return changes
 
 
 def config_from(
@@ -45,13 +74,8 @@ def config_from(
         of_another = () if is_unnamed else ("hidden", "parameters", "start")
         kept = {key: value for key, value in tables.get("model", {}).items() if key not in of_another}
         tables["model"] = kept | {"name": _model_name(model)}
-    for setting, value in settings.items():
-        *path, last = setting.split(".")
-        inner = tables
-        for part in path:
-            inner = inner.setdefault(part, {})
-        inner[last] = changed_fields(value) if is_dataclass(type(value)) else value
-    return from_mapping(tables)
+    plain = {key: changed_fields(value) if is_dataclass(type(value)) else value for key, value in settings.items()}
+    return from_mapping(with_settings(tables, plain))
 
 
 def _loaded(course: Course, algorithm: str, *, check: bool) -> Config[Any]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.app.course.catalogue import entry_of
+from p2pfl.app.course.config import with_settings
 from p2pfl.app.runs.method_results import result_entries, result_of
 from p2pfl.app.studies.control import SiteClient
 from p2pfl.app.studies.jobs import DataOffer
@@ -21,11 +22,11 @@ from p2pfl.errors import require
 from p2pfl.privacy.protocols.exact import MIN_MASKED
 
 if TYPE_CHECKING:
-    from p2pfl.learn.columns.described import DescribedColumns
     from p2pfl.learn.columns.regression.estimates import CoxResult, GlmResult
     from p2pfl.learn.columns.regression.survival import SurvivalResult
     from p2pfl.learn.columns.results import MethodResult
-    from p2pfl.learn.columns.table_one import TableOne
+    from p2pfl.learn.columns.summary.described import DescribedColumns
+    from p2pfl.learn.columns.summary.table_one import TableOne
 
 __all__ = ["Study", "study"]
 
@@ -129,16 +130,13 @@ class Study:
 
     def ask(self, method: str, **course: Any) -> MethodResult:
         """Run any method of p2pfl on tables. After an interruption, the same question finds the same job."""
-        tables: dict[str, Any] = {}
-        for setting, value in {**self.settings, "data.derive": self._needed(course)}.items():
-            table, _, name = setting.rpartition(".")
-            (tables.setdefault(table, {}) if table else tables)[name] = value
-        tables["course"] = {**tables.get("course", {}), **course, "name": method}
+        asked = {f"course.{name}": value for name, value in (course | {"name": method}).items()}
+        settings = {**self.settings, **asked, "data.derive": self._needed(course)}
         require(entry_of(method).kind == "tables", f"{method!r} is no method on tables; use `p2pfl submit` to train")
         if self._frames:
-            answer = _rehearsed(tables, self._frames)
+            answer = _rehearsed(settings, self._frames)
         else:
-            job = self._service.follow(self._service.submit(tables, self.name), log.warning)
+            job = self._service.follow(self._service.submit(with_settings({}, settings), self.name), log.warning)
             answer = self._service.result(job.id)
         return cast("MethodResult", result_of(result_entries(method, answer)))
 
@@ -166,11 +164,12 @@ class Study:
         return [offer for site in sites for offer in site.offers if offer.name == self.name]
 
 
-def _rehearsed(tables: dict[str, Any], frames: Sequence[Any]) -> bytes:
+def _rehearsed(settings: dict[str, Any], frames: Sequence[Any]) -> bytes:
     """Simulate a question, on a thread because a notebook has an event loop."""
     from p2pfl.app.simulation.api import simulate  # noqa: PLC0415 - real sites need no simulator
 
-    course = {"privacy": "masked" if len(frames) >= MIN_MASKED else "plain", **tables["course"], "server_trains": True}
-    whole = tables | {"course": course, "topology": {"n": len(frames)}, "partition": {"scheme": "own"}}
+    masks = {"course.privacy": "masked" if len(frames) >= MIN_MASKED else "plain"}
+    sites = {"course.server_trains": True, "topology.n": len(frames), "partition.scheme": "own"}
+    whole = with_settings({}, masks | settings | sites)
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(simulate, whole, data=dict(enumerate(frames))).result().result.encode()

@@ -78,6 +78,7 @@ class Predictor(ABC):
     code: Collection[str]
     seat: int | None
     dates: str | None
+    probing: bool = False  # the probes of an export have the codes and units of the course, not the site's own
     formats: ClassVar[tuple[str, ...]] = ("torch", "onnx")
 
     @property
@@ -137,7 +138,8 @@ class _TablePredictor(Predictor):
 
     @cached_property
     def _run(self) -> TableRun:
-        return open_table_run(self.folder, self.seat, self.dates)
+        run = open_table_run(self.folder, self.seat, self.dates)
+        return replace(run, spec=replace(run.spec, own=replace(run.spec.own, computed={}))) if self.probing else run
 
     def predict(self, source: str) -> PredictedRows:
         run = self._run
@@ -181,7 +183,7 @@ class _TablePredictor(Predictor):
         return run.measured([table if held is None else table.take(held) for table, held in tables], own)
 
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
-        return table_files(self._run, formats, self.predict)
+        return table_files(self._run, formats, replace(self, probing=True).predict)
 
 
 class _JointPredictor(Predictor):
@@ -217,7 +219,7 @@ class _JointPredictor(Predictor):
         return len(scores), {**usual, **measure(model.config.metrics.own, scores, y)}
 
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
-        return network_files(open_joined(self.folder, self.code), formats, self.predict)
+        return network_files(open_joined(self.folder, self.code), formats, replace(self, probing=True).predict)
 
 
 class _NetworkPredictor(Predictor):
@@ -231,7 +233,7 @@ class _NetworkPredictor(Predictor):
     def _trained(self) -> TrainedModel:
         found = open_run(self.folder, self.code, 1 if self._by_user else self.seat)
         own = replace(found.inputs.own, dates=self.dates) if self.dates else found.inputs.own
-        return replace(found, inputs=replace(found.inputs, own=own))
+        return replace(found, inputs=replace(found.inputs, own=replace(own, computed={}) if self.probing else own))
 
     @property
     def has_pixels(self) -> bool:
@@ -298,7 +300,7 @@ class _NetworkPredictor(Predictor):
         return len(y), {"loss": float(trained.model.loss(outputs, y)), **own}
 
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
-        return network_files(open_run(self.folder, self.code, self.seat), formats, self.predict)
+        return network_files(open_run(self.folder, self.code, self.seat), formats, replace(self, probing=True).predict)
 
 
 def _read(source: str, trained: TrainedModel) -> Dataset:

@@ -89,7 +89,7 @@ def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
     sums = _table_sums if terms.family == "tables" else _sums
     checks = (_abilities, _first_weights, sums, _noise, _rows, single_rows, _person, _columns, _values, _neighbour_sums)
-    return [breach for check in checks for breach in check(policy, terms, site)]
+    return [breach for check in (*checks, _expressions) for breach in check(policy, terms, site)]
 
 
 def refuse(found: Sequence[Breach]) -> None:
@@ -357,6 +357,19 @@ def _person(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
             fix = f"if it means the same, give --column {shlex.quote(f'{named}={policy.person}')}"
         counted = f"has data.person = {named!r}" if named else "counts rows, and not persons"
         yield Breach("person", f"person is {policy.person!r}, but the course {counted}; {fix}")
+
+
+def _expressions(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """A training stops at an empty subset or a bad cell, and a peer's expression can tie that to one person."""
+    data = terms.data_of(site.seat)
+    if not (data.where or data.derive) or terms.family == "tables" or not site.trains:
+        return
+    setting = "data.where" if data.where else "data.derive"
+    if site.own_code:
+        yield Breach(setting, f"your own code reads the data, so it must apply {setting} itself", binding=False)
+    elif not (terms.noise.plain or site.own_course):
+        risk = f"{setting} can make one row decide whether this site trains, which no noise hides"
+        yield Breach(setting, f"{risk}; read the course, and give it yourself with --course FILE")
 
 
 def _counts(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str, str]]:

@@ -59,6 +59,10 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
     nodes = "Any number of" if terms.is_open else terms.seats
     yield f"{nodes} nodes take part, {length}, with the method {terms.algorithm}."
     yield f"The course has the hash {agreed_hash(terms.tables)[:8]}. These terms are of {date.today()}."
+    data = terms.data_of(site.seat)
+    yield from [f"Only the rows with {data.where} are used."] * bool(data.where)
+    yield from (f"The column {name} is computed as {text}." for name, text in data.derive.items() if name != text)
+    yield from [f"The model is {terms.settings.formula}."] * bool(terms.settings.formula)
     if terms.family == "tables":
         yield from _of_tables(terms, site)
         return
@@ -91,7 +95,8 @@ def _of_tables(terms: Terms, site: SiteFacts) -> Iterator[str]:
         yield "This site's rows were not checked: that needs --data."
     else:
         unit = "persons" if site.person else "rows"
-        yield f"All {site.rows:,} {unit} of this site would be used, with these columns: {_listed(site.columns or ())}."
+        rows = f"{'Up to' if terms.data.where else 'All'} {site.rows:,} {unit}"
+        yield f"{rows} of this site would be used, with these columns: {_listed(site.columns or ())}."
     if not terms.noise.plain:
         yield "Only the columns that the course lists are used, and only the values that it lists are told apart."
 

@@ -33,6 +33,7 @@ _OF_NUMBERS: Mapping[str, Callable[..., Any]] = {
 _TRUTHS = {"true": 1.0, "yes": 1.0, "false": 0.0, "no": 0.0}
 _DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _GREATEST = 3.4e38  # of float32, as for the numbers of a file
+_LAST_DAY = 2_932_896  # of the year 9999
 
 
 class Evaluator:
@@ -103,9 +104,8 @@ class Evaluator:
                 found = _piecewise(kind, _as_numbers(x).cells, fixed)
             case _:
                 found = _computed(kind, given)
-        return SiteColumn(
-            np.where(np.abs(found.cells) <= _GREATEST, found.cells, np.nan), found.values, date=found.date
-        )
+        within = np.abs(found.cells) <= (_LAST_DAY if found.date else _GREATEST)
+        return SiteColumn(np.where(within, found.cells, np.nan), found.values, date=found.date)
 
 
 def _number(text: str) -> float:

@@ -35,7 +35,7 @@ def with_own_columns(grid: Grid, spec: SiteSpec, read: ReadColumns, absent: Coll
         if not matches(own.sources(name), absent):
             with blaming(f"--column {name}"):
                 found[name] = evaluator.value(parse(text))
-    gone = {*map(name_key, (*sources, *own.computed))} - {*map(name_key, own.names.values())}
+    gone = {*map(name_key, (*sources, *own.computed))} - {*map(name_key, (spec.person, *own.names.values()))}
     columns = {name: cells for name, cells in grid.columns.items() if name_key(name) not in gone}
     return _with(replace(grid, columns=columns), found)
 

@@ -47,7 +47,7 @@ class MeasureModel(RowQuestion):
         if model is None or label is None or model.design.label is None or model.design.label.values != label.values:
             raise ValueError("the model is for another label")
         scores, labels = model.scores(rows.table), rows.labels
-        used = (rows.used & ~np.isnan(scores).reshape(len(labels), -1).any(1)).astype(float)
+        used = (rows.used & ~np.isnan(np.column_stack([scores])).any(1)).astype(float)
         if label.values is not None and len(label.values) > 2:
             return {"right": counted(2, (scores.argmax(1) == labels).astype(np.int64), used)}
         values = np.abs(scores - labels) if label.values is None else scores[:, 1] - scores[:, 0]

@@ -188,7 +188,8 @@ def _result(
     for group, curve in zip(kept, curves, strict=True):
         curve.at_risk = numbers_at_risk(counts[group], shares[group], cells, least)
     notes = sentences(changes) + [REPEATS_NOTE] * (sum(persons) < int(sizes.sum()))
-    lacking = (group for group in curves if any(each.events and not each.steps for each in group.causes or [group]))
+    lacking = [group for group in curves if any(each.events and not each.steps for each in group.causes)]
+    lacking += (group for group in curves if group.events and not (group.steps or group.causes))
     notes += [f"{each.name!r} has too few events for a curve" for each in lacking]
     test = log_rank(counts[kept]) if len(kept) > 1 and not settings.censored else None
     design = replace(design.changed(Feature.bare), rows=int(sizes[kept].sum()), changes=[*design.changes, *changes])

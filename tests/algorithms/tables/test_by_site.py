@@ -50,6 +50,15 @@ def test_estimates_equal_r_and_are_pooled_as_by_metafor(name, data, settings, fi
     assert [len(plot.estimates) for plot in result.shown().pictures[1:]] == [5, 5]
 
 
+def test_a_site_fits_the_formula_with_its_reference_strata_and_weights():
+    frames = sites(["horTh", "pnodes", "menostat", "age"])
+    formula = "Surv(time, cens) ~ C(horTh, ref='yes') * log(pnodes) + strata(menostat)"
+    result = fitted("cox", frames, {}, formula=formula, weight="age", errors="robust", by_site=True)
+    fit = "coxph(Surv(time, cens) ~ I(horTh == 'no') * log(pnodes) + strata(menostat), d, age, robust = TRUE)"
+    expected = r_frame(f"f <- {fit}; cbind(coef(f), sqrt(diag(vcov(f))))", frames[0])
+    np.testing.assert_allclose(result.frame("sites")[["estimate", "error"]][::4], expected, rtol=1e-6)
+
+
 def test_equal_errors_give_the_closed_form():
     found = random_effects([SiteEstimate("", value, 0.5, 0, 0) for value in (1.0, 2.0, 6.0)])
     assert (found.estimate, found.tau2, found.error**2, found.q) == pytest.approx((3, 7 - 0.25, 7 / 3, 56))

@@ -117,7 +117,7 @@ def test_without_censoring_the_incidence_is_a_binomial_share():
 def test_a_rare_cause_competes_but_no_total_tells_its_count():
     frame = gbsg2().copy()
     frame.loc[frame.query("cens == 1").index[:3], "cens"] = 2
-    (curve,) = curves(frame, censored="0").curves
+    (curve,) = fitted("kaplan-meier", frame, {}, formula="Surv(time, cens) ~ 1", censored="0").curves
     assert (curve.rows, curve.events, curve.steps) == (686, "hidden", [])
     assert [(each.events, bool(each.steps)) for each in curve.causes] == [(296, True), ("<10", False)]
 

@@ -95,7 +95,7 @@ def _at_risk(counts: Counts) -> Counts:
 def _with_band(events: Counts, at_risk: Counts) -> Numbers:
     """The curve and the edges of its band, from Greenwood's variance of the logarithm of minus its logarithm."""
     left = (at_risk - events).astype(np.float64)
-    curve = np.cumprod(left / at_risk)
+    curve = np.cumprod(left / at_risk, dtype=np.float64)
     return _log_log(curve, np.cumsum(events / (at_risk * np.maximum(left, 1))))
 
 

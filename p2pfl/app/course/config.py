@@ -10,6 +10,7 @@ import typing
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -349,7 +350,7 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
     if name not in ALGORITHMS:
         raise ConfigError(f"course.name is {name!r}, which is not an algorithm{_nearest(name, ALGORITHMS)}")
     reader = _Reader({})
-    tables = reader.tables(_with_profile(given), typing.get_type_hints(Config) | {"course": ALGORITHMS[name].settings})
+    tables = reader.tables(_with_profile(given), _hints(Config) | {"course": ALGORITHMS[name].settings})
     has_rule = any(each.name == "robust" for each in dataclasses.fields(ALGORITHMS[name].settings))
     if "course.robust" in reader.mistakes and entry_of(name).kind == "gossip" and not has_rule:
         reader.mistakes["course.robust"] = (
@@ -506,10 +507,15 @@ def _tables(name: str, kind: Any, value: Any) -> None:
         return
     if not isinstance(value, Mapping):
         raise ConfigError(f"{name} is {value!r}; it must be a table, [{name}]")
-    types = typing.get_type_hints(kind)
+    types = _hints(kind)
     _known(f"{name}.", value, {field.name for field in dataclasses.fields(kind)})
     for key, inner in value.items():
         _tables(f"{name}.{key}", types[key], inner)
+
+
+@lru_cache(maxsize=256)
+def _hints(kind: Any) -> dict[str, Any]:
+    return typing.get_type_hints(kind)
 
 
 def _known(prefix: str, given: Iterable[str], known: Iterable[str]) -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import filecmp
+import gc
 import logging
 import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -43,7 +45,14 @@ class ServingSite:
             self._process.close()
             raise
         self.service.report = self._report
-        from_mapping({"course": {"name": "glm", "formula": "y ~ x"}})  # imports now what the first job would wait for
+        usual = from_mapping({"course": {"name": "glm", "formula": "y ~ x"}})
+        for data in self.service.data.values():  # loads now what the first job would wait for
+            try:
+                spec = replace(usual.data, person=data.offer().person)
+                data.table(data.localised(replace(usual, data=spec), 0).data)
+            except UserError as error:
+                log.warning("jobs on %s may fail: %s", data.name, error)
+        gc.freeze()  # or collections during jobs would search all that was loaded
 
     async def run(self) -> None:
         """Serve until the process is stopped."""

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from p2pfl.app.course.building.site_tables import whole_table
+from p2pfl.app.course.building.site_tables import reading_spec, whole_table
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import host_part
 from p2pfl.app.host.options import LocalData, NodeOptions
@@ -23,9 +23,10 @@ from p2pfl.app.studies.site_file import DataRules
 from p2pfl.app.studies.store import load, save
 from p2pfl.app.terminal.console import Display
 from p2pfl.data.names import matches
-from p2pfl.data.specs import OwnExport, SiteSpec
+from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, read_grid
 from p2pfl.errors import ConfigError, require
+from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.policy import Policy
 from p2pfl.topology.file import toml_value
 
@@ -52,6 +53,7 @@ class ServedData:
         self.name, self.rules, self.folder = name, rules, home / STATE / "data" / name
         self.source = home / Path(rules.path).expanduser()
         self.options = NodeOptions(**asdict(rules.policy), privacy_ledgers=ledgers, privacy_data=rules.ledger)
+        self._parsed: tuple[DataSpec, SiteTable] | None = None
         self.rows = RowRecord(self.folder / "rows", rules.policy.rows)
         self.version, self._places, self._size = 0, list[int](), 0
         if (kept := load(self.folder / "version.json", _Version)) is None:
@@ -102,9 +104,15 @@ class ServedData:
         save(self.folder / "version.json", kept)
         self.version, self.file, self.grid, self._places, self._size = kept.number, file, grid, places, size
 
+    def table(self, spec: DataSpec) -> SiteTable:
+        """All rows, as a localised course reads them. Most jobs read them like the one before."""
+        if (parsed := self._parsed) is None or parsed[0] != reading_spec(spec):
+            parsed = self._parsed = reading_spec(spec), whole_table(spec, self.grid)
+        return parsed[1]
+
     def sets_of(self, config: Config[Any]) -> RowSets:
         """The sets of rows of a localised course, comparable with those of earlier versions."""
-        table, size = whole_table(config.data, self.grid), -(-self._size // 8) * 8
+        table, size = self.table(config.data), -(-self._size // 8) * 8
         unnamed = f"data.person: some rows have no value in {config.data.person!r}; publish the table without them"
         require(len(table) == len(self._places), unnamed)
         found, places = row_sets(config, table, self.rules.policy.rows), size - 1 - np.array(self._places)

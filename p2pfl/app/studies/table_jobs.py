@@ -51,7 +51,8 @@ class TableJobs(SumRouter):
     def setup(self, local: LocalJob) -> Setup:
         """The course with this site's table. Raises ConfigError."""
         if (setup := self._setups.get(local.id)) is None:
-            setup = prepare(local.config, local.seat, data={local.seat: self._data[local.job.data].grid})
+            table = self._data[local.job.data].table(local.config.data)
+            setup = prepare(local.config, local.seat, data={local.seat: table})
             self._setups = dict([*self._setups.items(), (local.id, setup)][-_PREPARED:])
         return setup
 

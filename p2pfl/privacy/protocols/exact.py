@@ -214,7 +214,7 @@ def _count_bytes(name: str, values: Sequence[int] | NDArray[np.integer], limit: 
 
 def _real_bytes(name: str, value: float | Fraction | np.floating, sites: int) -> bytes:
     try:
-        whole = round(Fraction(value.item() if isinstance(value, np.generic) else value) * (1 << _POINT))
+        whole = round((value.item() if isinstance(value, np.generic) else value) * (1 << _POINT))  # an exact product
     except (OverflowError, ValueError):  # infinity, NaN
         raise _overflow(name) from None
     if abs(whole) * sites >= 1 << (_REAL_BITS - 1):

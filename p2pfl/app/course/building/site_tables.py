@@ -21,7 +21,7 @@ from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table, nam
 from p2pfl.errors import require
 from p2pfl.learn.columns.site_table import SiteTable
 
-__all__ = ["site_tables", "whole_table"]
+__all__ = ["reading_spec", "site_tables", "whole_table"]
 
 _NAMED = 3  # natural ids in the name of a site
 
@@ -76,18 +76,8 @@ def _frame(source: str, seed: int, seat: int | None) -> Any:
     return frame
 
 
-def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
-    """All rows of a file or a frame, without the subset and the derived columns of the course."""
-    from p2pfl.data.tables.cells import frame_grid  # noqa: PLC0415 - as above
-    from p2pfl.data.tables.features import persons_of, read_recorded, take_timeline  # noqa: PLC0415 - loads polars
-    from p2pfl.data.tables.warnings import category_notes  # noqa: PLC0415 - as above
-
-    path = Path(spec.source).expanduser()
-    if frame is None:
-        require(
-            is_table(path), f"data.source is {spec.source!r}, but this course reads a table; name a file, as a .csv"
-        )
-        require(path.is_file(), f"data.source: there is no file {path}; the path is relative to {Path.cwd()}")
+def reading_spec(spec: DataSpec) -> DataSpec:
+    """The settings that decide `whole_table`."""
     missing: Final = "refuse" if spec.missing == "refuse" else "fill"  # either keeps all rows that have a person
     whole = replace(spec, label="", labels=(), text="", tokenizer="", task="regression", missing=missing)
     inputs = {*map(name_key, spec.inputs)}  # `course_table` does the rest
@@ -95,6 +85,24 @@ def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
     whole = replace(whole.without_expressions(), drop=drop)
     if isinstance(whole, SiteSpec):
         whole = replace(whole, own=replace(whole.own, missing=""))
+    return whole
+
+
+def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
+    """All rows of a file or a frame, without the subset and the derived columns of the course."""
+    from p2pfl.data.tables.cells import frame_grid  # noqa: PLC0415 - as above
+    from p2pfl.data.tables.features import persons_of, read_recorded, take_timeline  # noqa: PLC0415 - loads polars
+    from p2pfl.data.tables.warnings import category_notes  # noqa: PLC0415 - as above
+
+    if isinstance(frame, SiteTable):  # it has been read already
+        return frame
+    path = Path(spec.source).expanduser()
+    if frame is None:
+        require(
+            is_table(path), f"data.source is {spec.source!r}, but this course reads a table; name a file, as a .csv"
+        )
+        require(path.is_file(), f"data.source: there is no file {path}; the path is relative to {Path.cwd()}")
+    whole = reading_spec(spec)
     columns, record, notes = read_recorded(path, whole, grid=None if frame is None else frame_grid(path, frame))
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
         del columns[spec.person]

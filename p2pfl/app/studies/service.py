@@ -74,6 +74,7 @@ class SiteService:
     async def run(self) -> None:
         """Serve until this is cancelled. Raises JournalError if the disk fails."""
         node, caught_up = self.node, self._now() + _CATCH_UP_SECONDS
+        federation, refreshed = self.federation, None
         overdue = {each.id for each in self._open.values() if each.job.expires <= self._now()}
         for member, addresses in self.federation.kept.addresses.items():
             for address in addresses:
@@ -81,7 +82,9 @@ class SiteService:
         try:
             while True:
                 seen = node.changes
-                self.exchange.greet(everybody=self.federation.refresh(self._offers))
+                facts = (int(self._now()), node.relations, self._offers, *node.members, *federation.profiles.values())
+                self.exchange.greet(everybody=facts != refreshed and federation.refresh(self._offers))
+                refreshed = facts
                 for job_id in [job_id for job_id, task in self._tasks.items() if task.done()]:
                     with suppress(asyncio.CancelledError):
                         self._tasks.pop(job_id).result()
@@ -145,12 +148,14 @@ class SiteService:
             if self.node.id in record.keys or record.ending is not None:
                 return review
             objections += review.objections
+            leader = self.federation.name_of(record.job.leader)
+            terms = (*review.terms, "", "The job", f"  - {leader} leads it, and is the server or hub of these terms.")
             if set(objections) <= set(record.stored.approved):
                 if review.sets is not None:
                     data.rows.add(review.sets)
-                self._say(record, "yes", key=review.key, terms=review.terms, objections=objections)
+                self._say(record, "yes", key=review.key, terms=terms, objections=objections)
             else:
-                self._say(record, "asks", terms=review.terms, objections=objections)
+                self._say(record, "asks", terms=terms, objections=objections)
                 self.report(self._view(record))
             return review
 

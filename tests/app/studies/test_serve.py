@@ -2,6 +2,8 @@
 
 import json
 import stat
+import subprocess
+import sys
 from pathlib import Path
 
 import psutil
@@ -55,11 +57,10 @@ def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
 
         north = next(view.id for view in sites["north"].sites() if view.is_own)
         restart("east", 'managers = ["north", "south"]')
-        restart("north", 'founder = "north"', "--listen", f"127.0.0.1:{free_port()}")
+        restart("north", 'founder = "north"', "--listen", address := f"127.0.0.1:{free_port()}")
         sites.until(lambda: known("north")["managers"] and known("south")["managers"])
-        sites.until(lambda: known("south")["addresses"][north])
         sites.kill("east")
-        restart("south", 'founder = "north"')
+        restart("south", 'founder = "north"', "--peers", address)  # a loopback address is not taken from a relayed peer
         sites.until(lambda: str(known("north")["founder"]) == str(known("south")["founder"]) == north)
         sites.add("ben", None, sites.command("north", "invite", "--name", "ben"))
         sites.until(lambda: {v.name for v in sites["ben"].sites() if v.is_online} == {"ben", "north", "south"})
@@ -68,3 +69,20 @@ def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
 def test_without_a_service_the_client_names_the_command(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="p2pfl serve"):
         SiteClient(tmp_path).jobs()
+
+
+@pytest.mark.full
+def test_sites_without_any_port_meet_at_a_relay(tmp_path: Path) -> None:
+    sites, address = Processes(tmp_path), f"127.0.0.1:{free_port()}"
+    try:
+        sites.add("east", sites.frames["east"], "--dial-only", "--relay", address)
+        sites.until(sites["east"].sites)
+        line = ["-m", "p2pfl", "relay", sites.command("east", "key", "--for-relay"), "--listen", address]
+        sites.running["relay"] = subprocess.Popen([sys.executable, *line])
+        for name in ("north", "south"):
+            sites.add(name, sites.frames[name], sites.command("east", "invite", "--name", name))
+        south = sites["south"]
+        sites.until(lambda: len(south.sites()) == 3)
+        assert_pooled_fit(south.result(south.wait(south.submit(GLM, "heart"), 60).id))
+    finally:
+        sites.__exit__()

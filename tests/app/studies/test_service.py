@@ -446,3 +446,25 @@ def test_new_data_get_the_rules_of_policy_toml(tmp_path: Path) -> None:
     for pair in ("heart=other.csv", "lung=absent.csv", "../up=heart.csv"):
         with pytest.raises(ConfigError):
             add_data(tmp_path, [pair])
+
+
+async def test_survival_and_estimates_by_site(tmp_path: Path) -> None:
+    async with in_memory(tmp_path) as sites:
+        cox = {"name": "cox", "formula": "Surv(kg, ill == 1) ~ log(age) + sex"}
+        assert (await sites.ask({"course": cox})).state == "done"
+        view = await sites.ask({"course": cox | {"by_site": True}})
+        for name in SITES:
+            assert await objections(sites, name, view) == ["site_statistics"]
+            await sites[name].approve(view.id)
+        assert await states(sites, view.id) == {"done"}
+        assert b"north" in await sites["anna"].result(view.id)
+
+
+async def test_a_course_that_is_too_deep_is_never_stored(tmp_path: Path) -> None:
+    async with in_memory(tmp_path) as sites:
+        job = sites["anna"].store.records[(await sites.ask(GLM)).id].job
+        msgspec.structs.force_setattr(job, "course", '{"a":' * 500 + "1" + "}" * 500)
+        news = msgspec.msgpack.encode(StudyNews(job=SignedText.of(job, signer_of("anna"))))
+        with pytest.raises(RemoteError, match="StudyJob"):
+            await sites["anna"].node.peer(job.leader).ask(ShareStudy(bulk(news)))
+        assert len(await sites["east"].jobs()) == 1

@@ -79,7 +79,6 @@ class CommonSettings:
 
     # Evaluation and stopping
     evaluate = Setting("none")
-    edge_rounds = Setting(1)
     evaluate_every = Setting(1)
     patience = Setting(0)
     keep = Setting("last")

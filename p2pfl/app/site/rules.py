@@ -173,7 +173,7 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
                 f"{_NO_TORCH if site.without_torch else fix}, or remove the rule",
             )
         return
-    sums = terms.settings.rounds * terms.settings.edge_rounds + terms.pools + bool(terms.pooling)
+    sums = terms.settings.rounds * (terms.settings.edge_rounds or 1) + terms.pools + bool(terms.pooling)
     sums += terms.sends_metrics * -(-terms.settings.rounds // max(1, terms.settings.evaluate_every))
     many = "endless" if terms.is_endless else sums
     if policy.sessions_per_hour and (terms.is_endless or policy.sessions_per_hour < sums):

@@ -102,7 +102,7 @@ def _masks(
 ) -> Iterator[tuple[str, _Mask]]:
     settings, rows = config.shape.settings, np.ones(len(used), bool)
     if config.shape.result in ("coefficients", "hazards") or config.data.missing == "drop":
-        rows = ~np.isnan([each.cells for each in used.columns.values()]).any(0)
+        rows &= ~np.isnan([each.cells for each in used.columns.values()]).any(0)
     if settings.weight:
         rows &= used.numbers(settings.weight) > 0
     yield "the job's rows", rows

@@ -24,9 +24,10 @@ from p2pfl.learn.columns.persons import persons_at
 from p2pfl.learn.columns.site_table import Counts, SiteColumn, SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
 
-__all__ = ["COUNTING", "cell_summand", "check_own_cells", "check_pairs", "take_singles"]
+__all__ = ["ALLOW", "COUNTING", "cell_summand", "check_own_cells", "check_pairs", "take_singles"]
 
 COUNTING = ("singles", "pairs")
+ALLOW = "or let that site allow it with --single-rows (single_rows in its policy)"
 _MAX_VALUES = 2000  # of all columns
 Interactions = Sequence[Sequence[str]]
 
@@ -119,12 +120,11 @@ def check_pairs(
         return
     names.append("course.site_intercepts")
     rule = f"a site's policy forbids totals of single rows, but {where}, fewer than {least} rows or persons"
-    allow = "or let that site allow it with --single-rows (single_rows in its policy)"
     if counts["rows"][0] < least:
-        raise CourseError(f"{rule} have no missing cell; list columns with missing cells in data.drop, {allow}")
+        raise CourseError(f"{rule} have no missing cell; list columns with missing cells in data.drop, {ALLOW}")
     if small := [sorted({*map(int, key.split())}) for key, cells in counts.items() if cells[cells < least].any()]:
         columns = " together with one of ".join(names[at] for at in min(small, key=len))
-        raise CourseError(f"{rule} have one value of {columns}; list a column in data.drop, merge rare values, {allow}")
+        raise CourseError(f"{rule} have one value of {columns}; list a column in data.drop, merge rare values, {ALLOW}")
 
 
 def check_own_cells(asked: Enquiry, table: SiteTable, time: str, interactions: Interactions = ()) -> None:

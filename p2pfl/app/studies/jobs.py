@@ -56,6 +56,8 @@ class StudyJob(Struct, frozen=True):
     """The revision of the method."""
     created: _Time
     expires: _Time
+    rare_cells: bool = False
+    """Whether it asks a person at each site to allow sums over rare values."""
 
     def __post_init__(self) -> None:
         orjson.dumps(self.tables)  # raises for a nesting that is too deep to be shown

@@ -42,6 +42,8 @@ class JobReview:
     objections: tuple[str, ...]
     sets: RowSets | None
     """None if noise protects the rows, within a budget that the site has set."""
+    lifts: frozenset[str]
+    """The objections whose approval the policy in `local` takes for granted."""
 
 
 def _demand(holds: object, sentence: str) -> None:
@@ -126,6 +128,11 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
             excused += [Breach(each.rule, f"an approval sets {rule} for this job", binding=False) for each in cured]
             policy, found = milder, left
     refuse(found)
+    if job.rare_cells and policy.row_rule:
+        objections.append("single_rows: whoever adds the sums can work out single rows that have rare values")
+        excused.append(Breach(policy.row_rule, "an approval sets single_rows for this job", binding=False))
+        policy = replace(policy, single_rows=True)
+    lifts = frozenset(objections)
     if terms.algorithm not in data.rules.methods:
         objections.append(f"methods: site.toml does not list {terms.algorithm}")
     if not terms.sums and not terms.is_noisy and (local.seat or terms.flow != "tables"):
@@ -136,4 +143,4 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
     if terms.flow != "tables":
         lines.append("the submitter may fetch the final model, if all sites end with the same one")
-    return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets)
+    return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets, lifts)

@@ -25,7 +25,7 @@ from p2pfl.app.studies.served_data import ServedData
 from p2pfl.app.studies.site_file import read_site_file
 from p2pfl.app.studies.store import JobRecord, JobStore
 from p2pfl.app.studies.submission import completed_course, offers_of
-from p2pfl.app.studies.table_jobs import NoResult, TableJobs
+from p2pfl.app.studies.table_jobs import ASK_AGAIN, NoResult, TableJobs
 from p2pfl.app.studies.training_jobs import TrainingJobs
 from p2pfl.errors import CourseError, P2pflError, PolicyError, require, unknown
 from p2pfl.node.node import Node
@@ -146,6 +146,8 @@ class SiteService:
             objections = tuple(member_objections(record, data, self.federation, self.store.records.values()))
             review = await asyncio.to_thread(review_course, self.node, record, data, self._runner(record.job.tables))
             if self.node.id in record.keys or record.ending is not None:
+                if not review.lifts <= {*record.stored.approved}:
+                    raise OpenRefusal("its policy has become stricter since it agreed; submit again")
                 return review
             objections += review.objections
             leader = self.federation.name_of(record.job.leader)
@@ -225,7 +227,9 @@ class SiteService:
         job = StudyJob(course, data, tuple(offers), versions, self.node.id, revision, now, now + expires_seconds)
         course_of(job, code)
         for old in self.store.records.values():
-            is_same = msgspec.structs.replace(old.job, created=job.created, expires=job.expires) == job
+            renewed = msgspec.structs.replace(old.job, created=now, expires=job.expires, rare_cells=job.rare_cells)
+            if (is_same := renewed == job) and old.ending is not None and old.ending.reason.endswith(ASK_AGAIN):
+                job = msgspec.structs.replace(job, rare_cells=True)
             if is_same and (old.state == "done" or (old.ending is None and now < old.job.expires)):
                 return old.id
         while (signed := SignedText.of(job, self.federation.signer)).id in self.store.records:  # the clock stood still

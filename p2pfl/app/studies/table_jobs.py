@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
+from p2pfl.algorithms.tables.rare_cells import ALLOW
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.status.sent import kind_of
@@ -26,8 +27,9 @@ from p2pfl.rounds.sums.messages import SumRequest
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
 
-__all__ = ["NoResult", "TableJobs"]
+__all__ = ["ASK_AGAIN", "NoResult", "TableJobs"]
 
+ASK_AGAIN = "or ask again, and the job will wait for a person at each such site"
 _PREPARED = 8  # jobs whose tables stay in memory between their review and their run
 
 
@@ -102,7 +104,7 @@ class TableJobs(SumRouter):
             except CourseError as error:
                 raise NoResult(str(error)) from error
             if role.failure is not None:
-                raise NoResult(str(role.failure))
+                raise NoResult(str(role.failure).replace(ALLOW, ASK_AGAIN))
             return role.result
 
     async def reply(self, ask: SumRequest, peer: Peer | None) -> Any:

@@ -1,0 +1,44 @@
+"""What the users of standing sites are told, and that they can act on it."""
+
+import asyncio
+
+import polars as pl
+import pytest
+from scipy.stats import chi2_contingency
+
+import p2pfl
+from p2pfl.app.commands.main import main
+from p2pfl.app.studies.control import SiteClient
+from p2pfl.app.studies.table_jobs import ASK_AGAIN
+from tests.app.studies.kit import GLM, SITES, in_memory, patients
+from tests.app.studies.test_service import NOISY, states
+
+FRAMES = [patients(seed) for seed in range(3)]
+ROW = pl.int_range(200)
+RARE = {  # a and b meet in one row of each site
+    name: frame.with_columns(a=(ROW <= 40).cast(int), b=ROW.is_between(40, 99).cast(int))
+    for name, frame in zip(SITES, FRAMES, strict=True)
+} | {"anna": None}
+BOTH = {"course": {"name": "glm", "formula": "ill ~ a + b"}}
+
+
+async def test_rare_values_need_a_person_at_each_site_for_each_job(tmp_path):
+    async with in_memory(tmp_path, RARE) as sites:
+        assert ASK_AGAIN in (await sites.ask(BOTH)).reason
+        job = (await sites.ask(BOTH)).id
+        for name in SITES:
+            assert await states(sites, job) == {"waiting"}
+            assert (await sites[name].approve(job)).objections[0].startswith("single_rows")
+            await sites.stop(name)
+            await sites.start(name)
+        assert await states(sites, job) == {"done"} and (await sites.ask(BOTH)).id == job
+        assert ASK_AGAIN in (await sites.ask(BOTH | {"seed": 1})).reason
+
+
+async def test_a_restart_lifts_no_rule(tmp_path):
+    async with in_memory(tmp_path, RARE) as sites:
+        await sites.configure("north", policy="single_rows = true")
+        await sites.ask(BOTH)
+        assert set((view := await sites.ask(BOTH)).waits_for) == {"east", "south"}
+        await sites.configure("north", policy="min_rows = 10")
+        assert await states(sites, view.id) == {"refused"}

@@ -67,6 +67,8 @@ class SiteFacts:
     """The site's own name for the course's data.person; None if it has no other."""
     doubtful_names: bool = False
     """Whether its description would have names of columns that may be the cells of a row."""
+    reads_later: bool = False
+    """Whether it has data, but reads them only once the course is accepted."""
 
     def behind_update(self, terms: Terms) -> float:
         """The fewest distinct rows or persons behind one of its updates. Only DP-SGD draws persons, and not rows."""

@@ -73,6 +73,8 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
         yield "Your own code reads this site's data. p2pfl sees only the model and the numbers that the code returns."
     elif not site.trains:
         yield "This site does not train. It collects the updates of others."
+    elif site.reads_later:
+        yield "This site checks its rows against its policy when the training starts, before it sends any data."
     elif site.rows is None:
         yield "This site's rows were not checked: that needs --data, and columns that fit the course and the policy."
     elif terms.family != "vertical":
@@ -95,8 +97,9 @@ def _of_tables(terms: Terms, site: SiteFacts) -> Iterator[str]:
         yield "This site's rows were not checked: that needs --data."
     else:
         unit = "persons" if site.person else "rows"
-        rows = f"{'Up to' if terms.data.where else 'All'} {site.rows:,} {unit}"
-        yield f"{rows} of this site would be used, with these columns: {_listed(site.columns or ())}."
+        rows = f"{'Up to' if terms.data.where else 'All'} {site.rows:,} {unit} of this site"
+        rows += ", those that meet data.where," * bool(terms.data.where)
+        yield f"{rows} would be used, with these columns: {_listed(site.columns or ())}."
     if not terms.noise.plain:
         yield "Only the columns that the course lists are used, and only the values that it lists are told apart."
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -13,7 +14,7 @@ from p2pfl.app.course.config import written_tables
 from p2pfl.app.runs.method_results import print_result, result_entries, result_files
 from p2pfl.app.studies.control import SiteClient
 from p2pfl.app.studies.jobs import JobView, local_time
-from p2pfl.app.terminal.console import Display, table
+from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
@@ -108,8 +109,7 @@ def jobs_command(arguments: list[str]) -> int:
         return 0
     if action == "list":
         jobs = service.jobs()
-        rows = [[each.id[:8], local_time(each.created), each.submitter, each.method, each.standing] for each in jobs]
-        display.table(table("", ["job", "submitted", "by", "method", "state"], [[*map(one_line, r)] for r in rows]))
+        _print(display, [line for each in jobs for line in _summary(each)] or ["there are no jobs yet"])
     else:
         require(bool(options.job), f"the job is missing; write p2pfl jobs {action} ID, with an id from `p2pfl jobs`")
         act = {"approve": service.approve, "refuse": service.refuse, "cancel": service.cancel}.get(action, service.job)
@@ -132,10 +132,17 @@ def publish_command(arguments: list[str]) -> int:
     return 0
 
 
+def _summary(job: JobView) -> list[str]:
+    lines = [f"{job.id[:8]}  {local_time(job.created)}  {job.submitter}: {job.method} on {job.data}"]
+    for text in ("; ".join(job.question()), job.standing):
+        lines += (f"    {line}" for line in textwrap.wrap(one_line(text), 96, max_lines=2))
+    return lines
+
+
 def _details(job: JobView) -> list[str]:
     asked = f"{job.submitter} asks for {job.method} on {job.data} at {', '.join(job.sites)}"
     objections = (f"objection: {each}" for each in job.objections)
-    return [asked, *job.question(), *job.terms, *objections, f"expires {local_time(job.expires)}; folder {job.folder}"]
+    return [*objections, asked, *job.question(), *job.terms, f"expires {local_time(job.expires)}; folder {job.folder}"]
 
 
 def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -22,7 +22,7 @@ from p2pfl.app.studies.store import JobRecord
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.node.node import Node
 
-__all__ = ["JobReview", "OpenRefusal", "check_offer", "course_of", "member_objections", "review_course"]
+__all__ = ["JobReview", "OpenRefusal", "check_offer", "course_of", "member_objections", "party_terms", "review_course"]
 
 _DAY_SECONDS = 86400
 _APPROVABLE = ("single_rows", "site_statistics")  # the rules that a person may lift for one job
@@ -87,6 +87,14 @@ def member_objections(
         yield f"sites: the last job had other sites, and the two results can show the share of {differing}"
 
 
+def party_terms(job: StudyJob, name_of: Callable[[str], str]) -> tuple[str, ...]:
+    """The first section of a job's terms, which names those whom the others call by their roles."""
+    shape, leader, submitter = CourseShape(job.tables), name_of(job.leader), name_of(job.submitter)
+    result = "the result" if shape.flow == "tables" else "the final model, if all sites end with the same one"
+    role = "the hub" if shape.flow == "peers" or shape.settings.is_elected else "the server and the hub"
+    return "The job", f"  - {leader} is {role} of these terms.", f"  - The submitter, {submitter}, gets {result}.", ""
+
+
 def course_of(job: StudyJob, code: Collection[str]) -> Config[Any]:
     """Read the course of a job, which may import only `code`. Raises OpenRefusal."""
     try:
@@ -140,7 +148,6 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     sets = None if policy.epsilon_rules else data.sets_of(local.config)
     if sets is not None and (objection := data.rows.objection(sets)):
         objections.append(objection)
+    facts = replace(facts, reads_later=facts.rows is None)
     lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
-    if terms.flow != "tables":
-        lines.append("the submitter may fetch the final model, if all sites end with the same one")
     return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets, lifts)

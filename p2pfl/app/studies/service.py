@@ -19,7 +19,7 @@ from p2pfl.app.studies.control import STATE
 from p2pfl.app.studies.exchange import JobExchange
 from p2pfl.app.studies.federation import Federation
 from p2pfl.app.studies.jobs import EXPIRES_SECONDS, DataOffer, JobView, SignedText, SiteDecision, SiteView, StudyJob
-from p2pfl.app.studies.review import JobReview, OpenRefusal, check_offer, course_of, member_objections, review_course
+from p2pfl.app.studies.review import JobReview, OpenRefusal, check_offer, course_of, member_objections, party_terms, review_course
 from p2pfl.app.studies.runner import JobRunner
 from p2pfl.app.studies.served_data import ServedData
 from p2pfl.app.studies.site_file import read_site_file
@@ -150,8 +150,7 @@ class SiteService:
                     raise OpenRefusal("its policy has become stricter since it agreed; submit again")
                 return review
             objections += review.objections
-            leader = self.federation.name_of(record.job.leader)
-            terms = (*review.terms, "", "The job", f"  - {leader} leads it, and is the server or hub of these terms.")
+            terms = (*party_terms(record.job, self.federation.name_of), *review.terms)
             if set(objections) <= set(record.stored.approved):
                 if review.sets is not None:
                     data.rows.add(review.sets)

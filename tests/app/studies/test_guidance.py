@@ -42,3 +42,21 @@ async def test_a_restart_lifts_no_rule(tmp_path):
         assert set((view := await sites.ask(BOTH)).waits_for) == {"east", "south"}
         await sites.configure("north", policy="min_rows = 10")
         assert await states(sites, view.id) == {"refused"}
+
+
+async def test_jobs_are_shown_with_what_a_person_decides_by(tmp_path, monkeypatch, capsys):
+    async with in_memory(tmp_path, RARE) as sites:
+        for _ in range(2):
+            await sites.ask(BOTH | {"data": {"where": "age > 30"}})
+        await sites.ask({"course": {"name": "fedavg"}, "data": {"label": "ill"}})
+        *_, waiting, training = views = await sites["north"].jobs()
+    monkeypatch.setattr(SiteClient, "jobs", lambda _: views)
+    monkeypatch.setattr(SiteClient, "job", lambda *_: waiting)
+    assert main(["jobs"]) == 0
+    listed = capsys.readouterr().out
+    assert "heart" in listed and "ill ~ a + b" in listed and max(map(len, listed.splitlines())) <= 100
+    assert main(["jobs", "show", waiting.id]) == 0
+    shown = capsys.readouterr().out
+    assert shown.splitlines()[1].startswith("objection") and "data.where" in shown
+    assert f"{waiting.sites[0]} is the server" in shown and "anna, gets" in shown
+    assert training.terms and "--data" not in "".join(training.terms)

@@ -122,6 +122,8 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     """Read the data for a job, and apply the policy. Raises PolicyError, and errors that may quote the data."""
     job, policy = record.job, data.rules.policy
     course = course_of(job, policy.code)
+    if course.privacy.plain and (limits := " and ".join(policy.epsilon_rules)):
+        raise OpenRefusal(f"its {limits} demands noise; give p2pfl.study an epsilon, or the course a table [privacy]")
     local = LocalJob(
         node=node, id=record.id, job=job, folder=record.folder, config=data.localised(course, job.sites.index(node.id)),
         policy=policy, ledgers=data.options.ledgers, ended=record.ended,

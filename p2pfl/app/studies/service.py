@@ -27,7 +27,7 @@ from p2pfl.app.studies.store import JobRecord, JobStore
 from p2pfl.app.studies.submission import completed_course, offers_of
 from p2pfl.app.studies.table_jobs import ASK_AGAIN, NoResult, TableJobs
 from p2pfl.app.studies.training_jobs import TrainingJobs
-from p2pfl.errors import CourseError, P2pflError, PolicyError, require, unknown
+from p2pfl.errors import ConfigError, CourseError, P2pflError, PolicyError, require, unknown
 from p2pfl.node.node import Node
 from p2pfl.text import one_line
 
@@ -39,6 +39,7 @@ _CATCH_UP_SECONDS = 10.0  # after a start, to hear of results before jobs count 
 _MAX_EXPIRY_SECONDS = 366 * 86400
 _MAX_REASON = 1000
 _DETAILS = "`p2pfl jobs show` at that site has the details"
+_USUAL_CAUSES = " (usual causes: too few rows meet data.where, or a column has texts where numbers are needed)"
 _CALLS = ("sites", "submit", "jobs", "job", "wait", "result", "approve", "refuse", "cancel", "publish")
 
 
@@ -168,6 +169,7 @@ class SiteService:
             reason = f"the job breaks these rules of its policy: {', '.join(error.rules)}; {_DETAILS}"
         else:
             reason = f"it cannot run the course on its data ({type(error).__name__}); {_DETAILS}"
+            reason += _USUAL_CAUSES * isinstance(error, ConfigError)
         if not isinstance(error, P2pflError):
             log.error("job %s has failed", record.id[:8], exc_info=error)
         answer = "refused" if isinstance(error, PolicyError) else "failed"

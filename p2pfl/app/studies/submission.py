@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.derived_tables import role_columns
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.course.identity import portable
@@ -65,4 +66,6 @@ def completed_course(
         for column in config.data.underived((*roles, *config.data.inputs, *config.data.use)):
             lacking = f"{site} offers no column {column!r}; `p2pfl sites` lists the columns"
             require(bool(matches([column], (*offer.columns, *calendar_columns(config.data)))), lacking)
+    if config.shape.flow == "tables" and not config.privacy.plain:
+        prepare(config, len(offers))  # a seat without rows: this checks the public ranges and categories
     return msgspec.json.encode(portable(to_mapping(config))).decode()

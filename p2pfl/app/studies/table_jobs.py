@@ -12,6 +12,7 @@ from p2pfl.algorithms.tables.rare_cells import ALLOW
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.status.sent import kind_of
+from p2pfl.app.studies.review import OpenRefusal
 from p2pfl.app.studies.runner import LocalJob
 from p2pfl.app.studies.served_data import ServedData
 from p2pfl.app.studies.store import JobStore
@@ -70,7 +71,8 @@ class TableJobs(SumRouter):
                 limit = local.ledgers.example_limit if shape.noise.per_example else local.ledgers.limit
                 after = account.spent + account.plan.total
                 if limit and not ledger.of(local.id) and after.epsilon(limit.delta) > limit.epsilon * (1 + 1e-9):
-                    raise PolicyError("privacy.epsilon is more than is left", tuple(local.policy.epsilon_rules))
+                    rules = " and ".join(local.policy.epsilon_rules)
+                    raise OpenRefusal(f"privacy.epsilon is more than is left of its {rules}; see `p2pfl sites`")
         return self._data[local.job.data].reader(local.config).facts(setup, local.seat), ""
 
     async def run(self, local: LocalJob) -> bytes:

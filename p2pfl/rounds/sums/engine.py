@@ -306,11 +306,11 @@ def table_algorithm(
         )
         made = chosen(context)
         if context.table is not None:
+            fix = " that meet data.where; correct or widen it" if context.data.where else "; give it more rows"
             require(
                 context.table.units >= max(1, given.min_rows),
                 f"course.min_rows is {given.min_rows}, but a site's table has only {context.table.units} "
-                f"{'rows' if context.table.persons is None else 'persons'}; "
-                "give it more rows, or run the course without this site",
+                f"{'rows' if context.table.persons is None else 'persons'}{fix}, or run the course without this site",
             )
             made.check(context.table)
 

@@ -60,3 +60,17 @@ async def test_jobs_are_shown_with_what_a_person_decides_by(tmp_path, monkeypatc
     assert shown.splitlines()[1].startswith("objection") and "data.where" in shown
     assert f"{waiting.sites[0]} is the server" in shown and "anna, gets" in shown
     assert training.terms and "--data" not in "".join(training.terms)
+
+
+async def test_a_submitter_can_tell_its_mistakes_apart(tmp_path):
+    async with in_memory(tmp_path) as sites:
+        data = {"ranges": {"age": [20, 90]}, "labels": ["0", "1"]}
+        with pytest.raises(p2pfl.ConfigError, match=r"'sex'.*data\.categories"):
+            await sites.ask(NOISY | {"course": {"name": "glm", "formula": "ill ~ age + sex"}, "data": data})
+        assert not await sites["anna"].jobs()
+        view = await sites.ask(GLM | {"data": {"label": "ill", "where": "sex == 'x'"}})
+        own = await sites[view.reason.partition(":")[0]].job(view.id)
+        assert "data.where" in view.reason and "0 rows" not in view.reason and "data.where" in own.objections[0]
+        await sites.configure("south", policy="example_epsilon_max = 1.0")
+        assert "demands noise" in (await sites.ask(GLM)).reason
+        assert "is left" in (await sites.ask(NOISY)).reason

@@ -74,7 +74,8 @@ class PublicColumns:
     def _feature(self, name: str, has_categories: bool) -> Feature:
         setting = "categories" if has_categories else "ranges"
         own = matches([name], getattr(self.data, setting))
-        require(name in own, f"data.{setting} lacks {name!r}, which a course with noise must list; {_INIT}")
+        other = " (in data.categories if it has texts)" * (not has_categories and name in self.data.use)
+        require(name in own, f"data.{setting} lacks {name!r}, which a course with noise must list{other}; {_INIT}")
         values = list(self.data.categories[own[name]]) if has_categories else None
         require(values != [], f"data.categories.{name} is empty; list its values, or remove it")
         values, date = values and self.formula.ordered(name, values), bool(matches([name], self.data.calendar))

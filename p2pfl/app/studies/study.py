@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
@@ -104,8 +105,11 @@ class Study:
         return self.derive(**{weight: f"1 + exp({sign} * ({fit.linear_predictor()}))"})
 
     def describe(self, columns: Sequence[str] = (), **course: Any) -> DescribedColumns:
-        """Means, quantiles, counts and correlations of these columns, or of all."""
-        chosen = self._with({"data.use": [columns] if isinstance(columns, str) else list(columns)})
+        """Means, quantiles, counts and correlations of these columns, or of all. "C(smoke)" has categories."""
+        given = [columns] if isinstance(columns, str) else columns
+        coded = {each: each[2:-1].strip(" `") for each in given if re.fullmatch(r"C\(.+\)", each)}
+        categories = dict.fromkeys(coded.values(), ()) | self.settings.get("data.categories", {})
+        chosen = self._with({"data.use": [coded.get(each, each) for each in given], "data.categories": categories})
         return cast("DescribedColumns", chosen.ask("statistics", **course))
 
     def table_one(self, by: str, columns: Sequence[str] = (), **course: Any) -> TableOne:

@@ -74,3 +74,14 @@ async def test_a_submitter_can_tell_its_mistakes_apart(tmp_path):
         await sites.configure("south", policy="example_epsilon_max = 1.0")
         assert "demands noise" in (await sites.ask(GLM)).reason
         assert "is left" in (await sites.ask(NOISY)).reason
+
+
+def test_table_one_counts_a_coded_column():
+    found = p2pfl.study(data=FRAMES).table_one("sex", ["C(ill)", "age"])
+    counts = pl.concat(FRAMES).group_by("sex").agg(yes=pl.sum("ill"), no=(1 - pl.col("ill")).sum()).drop("sex")
+    assert found.tests["ill"].p == pytest.approx(chi2_contingency(counts.to_numpy()).pvalue) and "Yates" in str(found)
+
+
+def test_a_fit_prints_the_estimate_of_each_site():
+    fit = p2pfl.study(data=FRAMES).glm("kg ~ age", by_site=True)
+    assert [f"{each:.4g}" in str(fit) for each in fit.frame("sites").estimate] == [True] * 3

@@ -248,18 +248,19 @@ class _Regression(TableModel, kw_only=True):
         return Estimate(name, *(min(end, sys.float_info.max) for end in self._values(each)))
 
     def _of_sites(self, axis: str) -> tuple[list[TextTable], list[ForestPlot]]:
-        """The table of the meta-analysis, and a forest plot for each term."""
-        lines, plots = [], []
+        """The tables of the sites and of the meta-analysis, and a forest plot for each term."""
+        own, lines, plots = [], [], []
         for term in self.by_site:
             estimates = [self._drawn(each.site, each) for each in term.sites]
+            own += [[term.term, each.name, *_with_interval(each)] for each in estimates]
             if pooled := term.pooled:
                 estimates.append(drawn := self._drawn("random effects", pooled))
-                value, low, high = (worded(end, (drawn.high - drawn.low) / 2) for end in self._values(pooled))
                 differences = worded(pooled.tau2), f"{pooled.i2:.0%}", worded_p(pooled.q_p)
-                lines.append([term.term, value, f"{low} to {high}", worded_p(pooled.p), *differences])
+                lines.append([term.term, *_with_interval(drawn), worded_p(pooled.p), *differences])
             plots.append(ForestPlot(f"{term.term} by site", axis, estimates, bool(self.ratio)))
         columns = ["term", self.ratio or "estimate", "95 % interval", "p", "tau^2", "I^2", "p of Q"]
-        return [TextTable("Random-effects meta-analysis", columns, lines)] * bool(lines), plots
+        sites = [TextTable("Estimates by site", ["term", "site", *columns[1:3]], own)] * bool(own)
+        return sites + [TextTable("Random-effects meta-analysis", columns, lines)] * bool(lines), plots
 
     def _of_kind(self, kind: str) -> list[Coefficient]:
         return [each for each in self.coefficients if each.kind == kind]
@@ -362,3 +363,8 @@ class CoxResult(_Regression, kw_only=True):
     def scores(self, table: SiteTable) -> Numbers:
         """The logarithm of the risk, relative to a row with the mean of each term."""
         return self._linear(table) - math.fsum(each.estimate * each.centre for each in self.coefficients)
+
+
+def _with_interval(each: Estimate) -> tuple[str, str]:
+    value, low, high = (worded(end, (each.high - each.low) / 2) for end in (each.value, each.low, each.high))
+    return value, f"{low} to {high}"

@@ -18,7 +18,8 @@ __all__ = ["DescribedColumns"]
 
 _STRONGEST = 10  # pairs of columns
 _TESTS = (
-    " The p-values are Welch's for numbers and Pearson's for categories, and take all rows as independent. A test that "
+    " The p-values are Welch's for numbers and Pearson's for categories (with Yates's correction for two by two), "
+    "and take all rows as independent. A test that "
     "needs a hidden value has none; ~ marks one that guesses a small count of missing cells."
 )
 

@@ -16,12 +16,14 @@ from p2pfl.app.host.service.link_options import network_secret
 from p2pfl.app.host.service.network_access import (
     HUB_IDENTITY,
     HUB_PORT,
+    accepted_last,
     address_for_others,
     new_invitation,
     offered,
     up_to_date,
 )
 from p2pfl.app.host.service.signatory import Signatory, choose_card
+from p2pfl.app.studies.control import STATE
 from p2pfl.app.terminal.options import Positional, Repeated
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
@@ -80,6 +82,9 @@ def invite_command(arguments: list[str]) -> int:
     given = parse(InviteOptions, arguments, "p2pfl invite")
     if given.list:
         return list_sites(given.identity)
+    if STATE.exists() and not (given.address or accepted_last()):
+        has_run = any(card.digest for card in AccessFiles.cards(ACCESS))
+        require(has_run, "`p2pfl serve` has no address yet; try again once it has started, or give --address")
     if given.name is None:
         alone = "--expires" if given.expires is not None else "--also" if given.also else ""
         require(not alone, f"{alone} needs a personal invitation; add --name and the name of the site")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pfl.app.host.service.network_access import accepted_last, hub_key, hub_options, invited, leading_words
 from p2pfl.app.host.service.process_options import ProcessOptions
+from p2pfl.app.studies.control import STATE
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Hidden, Repeated
 from p2pfl.app.terminal.parser import parse, wants_help
@@ -44,6 +46,9 @@ def serve_command(arguments: list[str]) -> int:
     elif "--dial-only" in rest:
         del values["listen"]
     options = parse(ServeOptions, rest, "p2pfl serve", ServeOptions(**values), _HELP)
+    with suppress(OSError):  # tells `p2pfl invite` of this service before the slow imports; JobStore reports a failure
+        for folder in (STATE.parent, STATE):
+            folder.mkdir(0o700, exist_ok=True)
     from p2pfl.app.host.service.process import run_program  # noqa: PLC0415 - loads the node, which --help does not need
     from p2pfl.app.studies.serve import ServingSite  # noqa: PLC0415 - as above
     from p2pfl.app.studies.site_file import add_data  # noqa: PLC0415 - as above

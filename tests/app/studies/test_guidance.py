@@ -85,3 +85,12 @@ def test_table_one_counts_a_coded_column():
 def test_a_fit_prints_the_estimate_of_each_site():
     fit = p2pfl.study(data=FRAMES).glm("kg ~ age", by_site=True)
     assert [f"{each:.4g}" in str(fit) for each in fit.frame("sites").estimate] == [True] * 3
+
+
+@pytest.mark.parametrize("options", [[], ["--name", "south"]])
+def test_no_invitation_guesses_the_address_of_a_starting_service(tmp_path, monkeypatch, capsys, options):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("p2pfl.app.host.service.process.run_program", lambda *_: main(["invite", *options]))
+    assert main(["serve", "--listen", "127.0.0.1:27800"]) != 0
+    printed = capsys.readouterr()
+    assert not printed.out and "--address" in printed.err

@@ -19,7 +19,15 @@ from p2pfl.app.studies.control import STATE
 from p2pfl.app.studies.exchange import JobExchange
 from p2pfl.app.studies.federation import Federation
 from p2pfl.app.studies.jobs import EXPIRES_SECONDS, DataOffer, JobView, SignedText, SiteDecision, SiteView, StudyJob
-from p2pfl.app.studies.review import JobReview, OpenRefusal, check_offer, course_of, member_objections, party_terms, review_course
+from p2pfl.app.studies.review import (
+    JobReview,
+    OpenRefusal,
+    check_offer,
+    course_of,
+    member_objections,
+    party_terms,
+    review_course,
+)
 from p2pfl.app.studies.runner import JobRunner
 from p2pfl.app.studies.served_data import ServedData
 from p2pfl.app.studies.site_file import read_site_file

@@ -1,7 +1,5 @@
 """What the users of standing sites are told, and that they can act on it."""
 
-import asyncio
-
 import polars as pl
 import pytest
 from scipy.stats import chi2_contingency

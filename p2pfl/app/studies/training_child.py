@@ -19,19 +19,21 @@ from p2pfl.app.host.service.process import NodeProcess, run_program
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.studies.store import save
-from p2pfl.app.studies.training.plan import KEY, OUTCOME, PLAN, RUN, TrainingOutcome, TrainingPlan
+from p2pfl.app.studies.training.plan import AGREED, KEY, OUTCOME, PLAN, RUN, TrainingOutcome, TrainingPlan
 from p2pfl.app.studies.training.published import publish
 from p2pfl.app.studies.training_links import CHILD, ChildTransport, seat_address
 from p2pfl.app.terminal.exit_codes import exit_of, leaving
-from p2pfl.errors import P2pflError
+from p2pfl.errors import P2pflError, PolicyError
 from p2pfl.learn.arithmetic import make_reproducible
+from p2pfl.node.events import Event
 from p2pfl.privacy.policy import Policy
+from p2pfl.rounds.finish.events import ModelAgreed
 
 __all__ = ["main"]
 
 
 class _Child:
-    """A HostProgram. Seat 0 is its hub, and the others refuse a course with another hash than the signed one."""
+    """A HostProgram and Observer. Seat 0 is the hub; the others refuse any course but the signed one."""
 
     def __init__(self, folder: Path, plan: TrainingPlan, options: NodeOptions) -> None:
         refuse_algorithm("the job's course", plan.course, options.code)
@@ -42,6 +44,15 @@ class _Child:
         data = LocalData(plan.source, of_job=plan.export)
         self._trainer = TrainerNode(options, config, data, process=self._process)
         self._folder, self._seat, self.node = folder, plan.seat, self._process.node
+        self._sites = len(plan.keys)
+        self.node.observe(self)
+
+    def push(self, event: Event) -> None:
+        if isinstance(event, ModelAgreed) and event.members == self._sites:
+            save(self._folder / AGREED, b"")
+
+    def finish(self) -> None:
+        return None
 
     async def run(self) -> RunFolder:
         run = await self._trainer.run(self._up())
@@ -70,7 +81,6 @@ def main(folder: Path) -> int:
         peers=(seat_address(0),) if plan.seat else (),
         dial_only=True,
         hole_punching=False,
-        patience_seconds=0,  # the lease decides
         name=plan.name,
         seat=plan.seat,
         runs=folder,
@@ -82,7 +92,7 @@ def main(folder: Path) -> int:
     try:
         return run_program(options, partial(_Child, folder, plan))
     except P2pflError as error:
-        save(folder / OUTCOME, TrainingOutcome(error=str(error)))
+        save(folder / OUTCOME, TrainingOutcome(str(error), error.rules if isinstance(error, PolicyError) else ()))
         return exit_of(error)
 
 

@@ -22,12 +22,12 @@ from p2pfl.app.studies.store import JobStore, save
 from p2pfl.app.studies.training.plan import KEY, OUTCOME, PLAN, PUBLISHED, RUN, TrainingOutcome, TrainingPlan
 from p2pfl.app.studies.training.process_group import TrainingLimits, run_limited
 from p2pfl.app.studies.training.published import FetchPart, FilePart, download, read_part
-from p2pfl.app.studies.training.slots import SlotLeases
+from p2pfl.app.studies.training.slots import LEASE_SECONDS, SlotLeases
 from p2pfl.app.studies.training_links import LinkCarrier
 from p2pfl.crypto.identity import Identity
 from p2pfl.data.names import matches
 from p2pfl.data.specs import SiteSpec
-from p2pfl.errors import ConfigError, CourseError, LinkError, require
+from p2pfl.errors import ConfigError, CourseError, LinkError, PeersLost, PolicyError, require
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.text import plain
@@ -50,7 +50,7 @@ class TrainingJobs:
     def complete(self, tables: dict[str, Any]) -> dict[str, Any]:
         """Unless the course says otherwise, all sites train, a server waits for all, and gossip ends in one model."""
         _check(shape := from_mapping(tables, check=False).shape)
-        usual: dict[str, Any] = {"finish": "agree"}
+        usual: dict[str, Any] = {"finish": "agree", "rejoin_seconds": LEASE_SECONDS}
         if shape.flow == "server":
             trains = CourseShape(_with_defaults(tables, course={"server_trains": True})).settings.server_trains
             usual = {"server_trains": trains, "min_clients": shape.seats - (not trains)}
@@ -79,8 +79,8 @@ class TrainingJobs:
             async with interrupted_by(partial(_left_behind, local)):
                 await self._leases.lease(local.id, local.job.sites, partial(self._train, local))
         outcome = (local.folder / OUTCOME).read_bytes()
-        if error := msgspec.json.decode(outcome, type=TrainingOutcome).error:
-            raise CourseError(error)
+        if (end := msgspec.json.decode(outcome, type=TrainingOutcome)).error:
+            raise PolicyError(end.error, end.broken_rules) if end.broken_rules else CourseError(end.error)
         return outcome
 
     def _has_finished(self, job_id: str) -> bool:
@@ -104,7 +104,7 @@ class TrainingJobs:
             (sys.executable, "-P", "-m", f"{__package__}.training_child", str(folder)),
             folder / "training.log",
         )
-        async with self._carrier.carrying(local):
+        async with self._carrier.carrying(local), interrupted_by(partial(_gossip_pause, local)):
             for _ in range(_STARTS):
                 code = await run_limited(command, log, self._limits)
                 if (folder / OUTCOME).exists():
@@ -136,6 +136,16 @@ class TrainingJobs:
         part = await asyncio.to_thread(read_part, record.folder / PUBLISHED, request)
         record.note_sent(Reveals.FINAL_MODEL.value, [peer.label], part.data.nbytes)
         return part
+
+
+async def _gossip_pause(local: LocalJob) -> PeersLost | None:
+    """Gossip would run all its rounds without an absent site. So all stop, and resume together."""
+    node = local.node
+    while local.config.shape.flow == "peers" and not local.ended.is_set():
+        if not all(site == node.id or node.peer(site).connected for site in local.job.sites):
+            return PeersLost("a site is offline")
+        await node.change()
+    return None
 
 
 async def _left_behind(local: LocalJob) -> CourseError:

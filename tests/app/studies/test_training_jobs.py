@@ -82,7 +82,8 @@ def assert_one_model(sites: Processes, job: str) -> Path:
 
 
 @real
-@pytest.mark.parametrize("killed", ["north", pytest.param("east", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("killed", ["north", "east"])
 def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_path: Path, killed: str) -> None:
     with Processes(tmp_path, FRAMES) as sites:
         job = approved(sites, course(**PEERS, rounds=8, round_seconds=0.2))
@@ -170,6 +171,29 @@ def test_a_limit_at_one_site_ends_the_job_at_all(tmp_path: Path) -> None:
         assert sites["anna"].wait(job := approved(sites, course()), 200).state == "failed"
         assert "training.memory_gb" in sites["north"].job(job).objections[0]
         sites.until(lambda: not children(sites, *SITES))
+
+
+@real
+@pytest.mark.full
+def test_gossip_pauses_while_a_site_is_away(tmp_path: Path) -> None:
+    with Processes(tmp_path, FRAMES) as sites:
+        job = approved(sites, course(name="dpsgd", rounds=8, round_seconds=0.5))
+        sites.until(lambda: rounds(sites, "east", job), 200)
+        sites.kill("east")
+        sites.until(lambda: not children(sites, "north", "south"), 200)
+        sites.start("east")
+        assert_one_model(sites, job)
+        assert [rounds(sites, name, job)[-1]["participants"] for name in SITES] == [3, 3, 3]
+
+
+@real
+@pytest.mark.full
+def test_a_rule_that_only_the_child_can_check_refuses_the_job(tmp_path: Path) -> None:
+    frames = {name: FRAMES[name].with_columns(ward=pl.format("ward-{}", "male")) for name in SITES}
+    with Processes(tmp_path, {**frames, "anna": None}) as sites:
+        tables = course() | {"privacy": {"mode": "ldp", "epsilon": 5.0}, "data": {"label": "ill"}, "metrics": {}}
+        view = sites["anna"].wait(approved(sites, tables), 200)
+        assert view.state == "refused" and "values" in view.reason and "ward-" not in view.reason
 
 
 async def test_no_approval_allows_code(tmp_path: Path) -> None:

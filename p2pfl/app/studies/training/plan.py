@@ -8,10 +8,11 @@ from msgspec import Struct
 
 from p2pfl.data.specs import OwnExport
 
-__all__ = ["KEY", "OUTCOME", "PLAN", "PUBLISHED", "RUN", "TrainingOutcome", "TrainingPlan"]
+__all__ = ["AGREED", "KEY", "OUTCOME", "PLAN", "PUBLISHED", "RUN", "TrainingOutcome", "TrainingPlan"]
 
 KEY, PLAN, OUTCOME = "child/identity.key", "child/plan.json", "child/outcome.json"
 RUN, PUBLISHED = "run", "published"
+AGREED = "child/agreed"  # exists once gossip has ended with the mean of all sites
 
 
 class TrainingPlan(Struct, frozen=True):
@@ -32,6 +33,7 @@ class TrainingOutcome(Struct, frozen=True, omit_defaults=True):
     """The end of a training. That of seat 0 is the result of the job, unless it has an error."""
 
     error: str = ""
+    broken_rules: tuple[str, ...] = ()
     model_hash: str = ""
     files: dict[str, tuple[int, str]] = {}
     """The size and the SHA-256 of each file that the submitter may fetch."""

@@ -16,7 +16,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.offers import stored_text
 from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.runs.run_folder import read_mark
-from p2pfl.app.studies.training.plan import PUBLISHED, TrainingOutcome
+from p2pfl.app.studies.training.plan import AGREED, PUBLISHED, TrainingOutcome
 from p2pfl.atomic import sync, whole_file
 from p2pfl.errors import CourseError
 from p2pfl.node.forwarding import wrapped
@@ -56,8 +56,8 @@ def publish(run: Path) -> TrainingOutcome:
     is_tuned = shape.settings.finetune_epochs or shape.settings.personal != "none"
     if shape.has_personal_models or is_tuned:
         return TrainingOutcome(withheld="each site has a model of its own; fetch it there")
-    if shape.flow == "peers" and shape.settings.finish != "agree":
-        return TrainingOutcome(withheld="each site has a model of its own; submit with course.finish = 'agree'")
+    if shape.flow == "peers" and not (run.parent / AGREED).exists():
+        return TrainingOutcome(withheld="gossip ends in one model only with course.finish = 'agree' and all sites")
     if own.hidden or own.standardised or own.changes or (own.means and not kind.fills):
         return TrainingOutcome(withheld="the model needs each site's own statistics (see data.prepare); fetch it there")
     inputs = ModelInputs(kind, means=dict(zip(kind.features, kind.fills, strict=False)), columns=own.columns)

@@ -48,7 +48,10 @@ class SlotLeases:
         return LeaseState(request.job in self.held or self._has_finished(request.job))
 
     async def lease(self, job: str, sites: Iterable[str], work: Callable[[], Awaitable[None]]) -> None:
-        """Do the work once all sites have a slot. If the lease expires, it is cancelled, and later called again."""
+        """Do the work once all sites have a slot. If the lease expires, it is cancelled, and later called again.
+
+        It may also give up the lease, by raising PeersLost.
+        """
         node = self._node
         others = [node.peer(site) for site in sites if site != node.id]
         earlier = [peer for peer in others if peer.id < node.id]

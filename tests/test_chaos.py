@@ -1,6 +1,6 @@
 """Faults of networks and hosts, on nodes that are processes behind proxies. Each test mends what another has left.
 
-The letters F are those of docs/faults.md. Upper bounds of times are promises of the product, not speeds.
+The letters F are those of docs/explanation/faults.md. Upper bounds of times are promises of the product, not speeds.
 """
 
 from __future__ import annotations

@@ -37,9 +37,9 @@ from tests.reference.fields import BLOCK
 from tests.reference.pages import described, written
 
 ROOT = Path(__file__).parents[1]
-FOLDERS = (".", "docs", "examples", "examples/compare", "examples/deploy", "topologies")
-PAGES = sorted(path for folder in FOLDERS for path in (ROOT / folder).glob("*.md"))
-DOCS = sorted((ROOT / "docs").glob("*.md"))
+FOLDERS = (".", "examples", "examples/compare", "examples/deploy", "topologies")
+DOCS = sorted((ROOT / "docs").rglob("*.md"))
+PAGES = [*sorted(path for folder in FOLDERS for path in (ROOT / folder).glob("*.md")), *DOCS]
 MANUAL = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "topologies" / "README.md", *DOCS]
 
 
@@ -157,12 +157,12 @@ REPLACED = {
     r"play(s|ed|ing)?": "run",
     r"skewed": "non-IID",
 }
-"""Older words, and the words of docs/glossary.md that replace them."""
+"""Older words, and the words of docs/README.md that replace them."""
 
 
 def test_pages_use_the_words_of_the_glossary() -> None:
     """Code keeps its spelling: names in code type, and keys such as `course.coordinator` in examples."""
-    texts = {page: re.sub(r"`[^`\n]+`", "", hand_written(page)) for page in MANUAL if page.name != "glossary.md"}
+    texts = {page: re.sub(r"`[^`\n]+`", "", hand_written(page)) for page in MANUAL if page != ROOT / "docs/README.md"}
     none_of(
         f"{page.relative_to(ROOT)}: write {word!r} for {found[0]!r}"
         for page, text in texts.items()
@@ -200,7 +200,7 @@ def test_reference_tables_are_current() -> None:
 
 
 def test_the_api_page_has_every_export_and_the_commands_page_every_command() -> None:
-    api, listed = ((ROOT / "docs" / page).read_text("utf-8") for page in ("api.md", "commands.md"))
+    api, listed = ((ROOT / "docs/reference" / page).read_text("utf-8") for page in ("api.md", "commands.md"))
     names = set(re.findall(r"^\| `(?:class |async )?(\w+)", api, re.MULTILINE))
     assert {*p2pfl.__all__, *algorithms.__all__} <= names
     assert re.findall(r"^## p2pfl (.+)", listed, re.MULTILINE) == NAMES
@@ -217,7 +217,14 @@ def blocks(page: str, language: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", "docs/course-files.md", "docs/models.md", "docs/slow-links.md", "docs/threats.md"]
+    "page",
+    [
+        "README.md",
+        "docs/reference/course-files.md",
+        "docs/how-to/models.md",
+        "docs/how-to/large-models.md",
+        "docs/explanation/privacy.md",
+    ],
 )
 def test_course_files_on_the_pages_are_accepted(page: str) -> None:
     found = blocks(page, "toml")
@@ -228,7 +235,7 @@ def test_course_files_on_the_pages_are_accepted(page: str) -> None:
 
 
 async def test_the_study_in_extending_gives_both_means(capsys: pytest.CaptureFixture[str]) -> None:
-    program = blocks("docs/extending.md", "python")[0]
+    program = blocks("docs/how-to/extending.md", "python")[0]
     names: dict[str, Any] = {"__name__": "study"}
     exec(compile(program, "extending.md", "exec", dont_inherit=True), names)
     network = MemoryNetwork()
@@ -245,7 +252,7 @@ async def test_the_study_in_extending_gives_both_means(capsys: pytest.CaptureFix
 
 def test_the_rule_and_the_sampler_in_extending_work(tmp_path: Path) -> None:
     """Without the two largest and the two smallest of five updates, the median is left."""
-    (file := tmp_path / "mine.py").write_text("\n".join(blocks("docs/extending.md", "python")[1:]))
+    (file := tmp_path / "mine.py").write_text("\n".join(blocks("docs/how-to/extending.md", "python")[1:]))
 
     def played(rule: str) -> Outcome:
         course = {"name": "fedavg", "rounds": 3, "fraction": 0.5, "sampler": f"{file}:longest_ago"}
@@ -258,13 +265,13 @@ def test_the_simulation_from_python_tells_its_accuracy(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(ROOT)
-    [program] = blocks("docs/simulation.md", "python")
+    [program] = blocks("docs/how-to/simulation.md", "python")
     exec(compile(program, "simulation.md", "exec", dont_inherit=True), {})
     assert float(capsys.readouterr().out) > 0.9
 
 
 def test_the_course_on_the_page_of_policies_keeps_the_policy_there(tmp_path: Path) -> None:
-    policy, course = blocks("docs/policy.md", "toml")
+    policy, course = blocks("docs/how-to/privacy-settings.md", "toml")
     (tmp_path / "policy.toml").write_text(policy)
     options = SiteOptions(**read_policy(tmp_path / "policy.toml"))
     assert options.require and not breaches(options, terms_of(from_mapping(tomllib.loads(course))), SiteFacts())

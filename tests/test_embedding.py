@@ -20,7 +20,7 @@ import pytest
 from p2pfl import NetworkKey, Node
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "docs" / "embedding.md").read_text("utf-8")
+PAGE = (ROOT / "docs/how-to/training-loop.md").read_text("utf-8")
 SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n## ")[1:])
 CODE = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 BLOCKS = {title: CODE.findall(text) for title, text in SECTIONS.items()}

@@ -1,4 +1,4 @@
-"""docs/faults.md is complete: it has every fault and every invariant, and each names its tests."""
+"""docs/explanation/faults.md is complete: it has every fault and every invariant, and each names its tests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from p2pfl.sim.faults.checkers import CHECKERS
 
 ROOT = Path(__file__).parents[1]
-TEXT = (ROOT / "docs" / "faults.md").read_text(encoding="utf-8")
+TEXT = (ROOT / "docs/explanation/faults.md").read_text(encoding="utf-8")
 
 
 def rows(kind: str) -> list[list[str]]:

@@ -14,7 +14,9 @@ from tests.test_examples import TELLING
 
 ROOT = Path(__file__).parents[1]
 ROWS = re.findall(
-    r"^\| (?!\*\*|FederatedScope \|)(.+?) \| (.*) \|$", (ROOT / "docs/federatedscope.md").read_text("utf-8"), re.M
+    r"^\| (?!\*\*|FederatedScope \|)(.+?) \| (.*) \|$",
+    (ROOT / "docs/reference/federatedscope.md").read_text("utf-8"),
+    re.M,
 )
 COMMANDS = {feature: lines for feature, cell in ROWS if (lines := re.findall(r"`(p2pfl .*?)`", cell))}
 SHORTER = {"simulate": ["--course.rounds", "2"], "tune": ["--course.rounds", "3"]}

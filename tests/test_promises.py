@@ -19,7 +19,7 @@ from p2pfl.privacy.thresholds import Resilience, plan
 from tests.link.encrypted.test_channel import channels
 
 ROOT = Path(__file__).parents[1]
-TEXT = "\n\n".join((ROOT / "docs" / page).read_text(encoding="utf-8") for page in ("privacy.md", "threats.md"))
+TEXT = (ROOT / "docs/explanation/privacy.md").read_text(encoding="utf-8")
 TEXT = re.sub(r"<!-- table: .*?<!-- end -->", "", TEXT, flags=re.DOTALL)  # the code writes these tables
 MARKER = re.compile(r"<!--(.*?)-->")
 DEFAULT = "Default"

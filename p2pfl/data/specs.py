@@ -94,7 +94,7 @@ class DataSpec:
     source: str = "digits"
     """`digits`, `breast-cancer`, `fashion-mnist`, `shakespeare`, `polblogs` (a graph), `bookings` (instructions),
     the path of your own data, or a
-    function that returns them, as `./load.py:patients` or `package.module:patients` (see docs/data.md). A file can be a
+    function that returns them, as `./load.py:patients` or `package.module:patients` (see docs/how-to/data.md). A file can be a
     .csv file or an .npz file (with an array `edges` it is a graph). A folder can hold the files of MNIST, EMNIST, CIFAR
     or LEAF (JSON), one sub-folder of images for each class, such a folder in each of `train` and `test` (or `val`), a
     data set written by `save_to_disk` of Hugging Face's `datasets`, a graph in Planetoid's format (ind.cora.x and so
@@ -218,7 +218,7 @@ class DataSpec:
     """Hold out equal rows, and the two directions of a link, one by one. Runs of releases before 0.4.0 have it, so that
     they resume with their split. It holds only on this host."""
     where: str = field(default="", repr=False, kw_only=True)
-    """Tables: only the rows for which this is true are used, as in "age >= 18"; see docs/formulas.md."""
+    """Tables: only the rows for which this is true are used, as in "age >= 18"; see docs/how-to/data.md."""
     derive: dict[str, str] = field(default_factory=dict, repr=False, kw_only=True)
     """Tables: new columns, each computed from its own row, as in {bmi = "kg / (m * m)"}."""
     use: tuple[str, ...] = field(default=(), repr=False, kw_only=True)

@@ -42,7 +42,7 @@ class ModelSpec:
 
     name: str = "mlp"
     """`logistic`, `mlp`, `cnn`, `char-lstm`, `transformer` (for text; with the parameters `layers`, `heads` and
-    `width`), `matrix-factorization` (for ratings), `gcn`, `sage`, `gat`, `gin`, `gpr` (see docs/graphs.md),
+    `width`), `matrix-factorization` (for ratings), `gcn`, `sage`, `gat`, `gin`, `gpr` (see docs/how-to/tasks.md),
     `resnet8` and `resnet18` (with the parameter `norm`: `group` or `batch`), or your own module:
     `package.module:Class` or `./file.py:Class`. Your class gets `input_shape` (without the batch) and `outputs` if it
     has parameters with these names, and for ratings also `sizes` (the numbers of users and items) and their `mean`.
@@ -50,7 +50,7 @@ class ModelSpec:
     parameters = {pretrained = NAME, rank = 8} names a model of
     the Hugging Face hub or its folder, and the rank of its adapters. Only the adapters are trained and sent. They
     also take `method`, `modules`, `alpha`, `virtual_tokens`, `base` and `checkpointing`. `own`: the sites'
-    scripts bring the model and the data; see docs/training-loop.md."""
+    scripts bring the model and the data; see docs/how-to/training-loop.md."""
     hidden: tuple[int, ...] = ()
     """Widths of the hidden layers, for a model that takes `hidden`; empty for the model's default."""
     parameters: dict[str, Option] = field(default_factory=dict)
@@ -121,7 +121,7 @@ class TrainSpec:
     function: str = ""
     """Your own training function, `package.module:function` or `./file.py:function`, instead of the built-in training.
     It gets those of `params`, `model`, `shard`, `spec`, `seed`, `round` and `drift` that it has parameters for; see
-    docs/training-loop.md."""
+    docs/how-to/training-loop.md."""
     limit_seconds: float = bounded(0.0, least=0)
     """Training that takes longer than this fails for the round, if above 0. It protects against a model that hangs. A
     training that hangs keeps its thread or process until it ends."""
@@ -206,7 +206,7 @@ class MetricsSpec:
     `exact_match`, `rouge_1`, `rouge_2`, `rouge_l` and `multiple_choice`.
     Or your own, `package.module:function` or `./file.py:function`:
     it gets the outputs and the targets of all examples of an evaluation, returns a number, and is reported under the
-    function's name; see docs/metrics.md."""
+    function's name; see docs/how-to/metrics.md."""
     clients: tuple[str, ...] = ()
     """Summaries of each metric over the clients, if clients or nodes evaluate: `mean`, not weighted by examples;
     `groups`, the mean of each group; `fairness`, the spread: standard deviation, minimum, maximum, deciles, means of

@@ -142,7 +142,7 @@ class Listener(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LinkLimits:
-    """Limits that hold for any peer. Each is one row of the table of limits in docs/protocol.md."""
+    """Limits that hold for any peer. Each is one row of the table of limits in docs/reference/protocol.md."""
 
     max_head: int = 256 * 1024  # bytes
     max_message: int = 1 << 36  # bytes of all buffers of one packet; on most hosts, memory allows less

@@ -1,4 +1,4 @@
-"""The function of docs/data.md that loads a data set of OpenML works with what scikit-learn returns."""
+"""The function of docs/how-to/data.md that loads a data set of OpenML works with what scikit-learn returns."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_the_function_for_openml(tmp_path, monkeypatch) -> None:
         return x.assign(kind=kinds), y.map({0: "bad", 1: "good"}).astype("category")
 
     monkeypatch.setattr(sklearn.datasets, "fetch_openml", fetch_openml)
-    (program,) = (block for block in blocks("docs/data.md", "python") if "fetch_openml" in block)
+    (program,) = (block for block in blocks("docs/how-to/data.md", "python") if "fetch_openml" in block)
     (file := tmp_path / "public.py").write_text(program)
     outcome = p2pfl.simulate("digits", settings={"data.source": f"{file}:credit", "course.rounds": 5})
     assert outcome.rounds[-1].metrics["accuracy"] > 0.9

@@ -1,4 +1,4 @@
-"""The tables of docs/api.md: each public name with its signature and the first paragraph of its docstring."""
+"""The tables of docs/reference/api.md: each public name with its signature and the first paragraph of its docstring."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.reference.fields import BLOCK, ROOT, cell
 WHOLE = ("p2pfl", "p2pfl.algorithms")
 """Modules whose whole `__all__` is public. Of the others, only what pages and examples import is."""
 TABLES = ("DataSpec", "FedAvgSettings", "FedProxSettings", "MixingSettings", "ModelSpec", "PartitionSpec", "TrainSpec")
-"""Classes whose parameters are in docs/course-files.md."""
+"""Classes whose parameters are in docs/reference/course-files.md."""
 MEMBERS = {
     "Node": "start run stop begin_stop add name seat addresses peers linked meet ask_all tell_all agree events observe "
     "emit notify_change websocket asgi",
@@ -49,7 +49,7 @@ def public() -> dict[str, list[str]]:
 def _programs() -> Iterator[str]:
     for path in (ROOT / "examples").rglob("*.py"):
         yield path.read_text("utf-8")
-    for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md")):
+    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")):
         yield from re.findall(r"```python\n(.*?)```", BLOCK.sub("", page.read_text("utf-8")), re.DOTALL)
 
 

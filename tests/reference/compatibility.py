@@ -1,4 +1,4 @@
-"""The table of docs/course-files.md that says which settings go together."""
+"""The table of docs/reference/course-files.md that says which settings go together."""
 
 from __future__ import annotations
 

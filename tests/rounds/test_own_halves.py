@@ -114,7 +114,7 @@ def test_a_state_that_cannot_be_saved_is_named(tmp_path: Path, caplog: pytest.Lo
 
 @pytest.mark.parametrize(("name", "stock"), [("CONTROLLED", "scaffold"), ("TRACKING", "gradtrack")])
 def test_the_examples_of_the_manual_equal_our_algorithms_and_resume(tmp_path: Path, name: str, stock: str) -> None:
-    page = (Path(__file__).parents[2] / "docs/extending.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/how-to/extending.md").read_text()
     [code] = [each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if f"\n{name} = " in each]
     (file := tmp_path / "mine.py").write_text(code)
     setup, saved = course(f"{file}:{name}"), list[Checkpoint]()

@@ -31,7 +31,7 @@ class FlowerOptions:
 
     flower: str = ""
     """Your ClientApp or client_fn, as ./client_app.py:app or package.module:name, instead of --fit. It runs unchanged;
-    see docs/flower.md."""
+    see docs/how-to/training-loop.md."""
     run_config: tuple[str, ...] = ()
     """Settings for the Flower app, such as local-epochs=3. They replace those in its pyproject.toml."""
     node_config: tuple[str, ...] = ()
@@ -47,7 +47,7 @@ class ClientOptions:
     """Join a course with your own training function over numpy arrays, or with a Flower app. It does not need torch."""
 
     fit: str = ""
-    """Your training function, as package.module:function or ./file.py:function. docs/training-loop.md
+    """Your training function, as package.module:function or ./file.py:function. docs/how-to/training-loop.md
     describes its arguments."""
     score: str = ""
     """Your evaluation function, for courses whose clients evaluate. It takes the arrays of a model, and returns loss,

@@ -143,7 +143,7 @@ class InitOptions:
     time: Annotated[str, "--data.time"] = ""
     """For cox and kaplan-meier: the column of times."""
     algorithm: str = DEFAULT_ALGORITHM
-    """A name from docs/algorithms.md, or ./mine.py:NAME; boost is recommended for tables."""
+    """A name from docs/reference/algorithms.md, or ./mine.py:NAME; boost is recommended for tables."""
     nodes: int | None = None
     """The number of nodes, with the server; by default 3, or one for each file."""
     open: bool = False
@@ -223,7 +223,9 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
         require(there, f"--data is {name}, which does not exist; give the path of your table or folder")
     require(bool(files) or "label" not in given, "--label is for a table of yours; name it with --data")
     vertical = f"--algorithm is {options.algorithm}, whose parties have different columns, which one table cannot show"
-    require(entry_of(options.algorithm).kind != "vertical", f"{vertical}; start from the file in docs/vertical.md")
+    require(
+        entry_of(options.algorithm).kind != "vertical", f"{vertical}; start from the file in docs/how-to/vertical.md"
+    )
     algorithm = from_mapping({"course": {"name": options.algorithm}}, check=False).course
     of_tables = ALGORITHMS[options.algorithm].of_tables
     if options.epsilon is not None:

@@ -1,4 +1,4 @@
-"""Says who can read the update of one node. No answer promises more than the table in docs/privacy.md."""
+"""Says who can read the update of one node. No answer promises more than the table in docs/explanation/privacy.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Checks invariants that must hold in every run, whatever faults happen. Each checker reads a recorded history.
 
-Their docstrings state the invariants, which are numbered as in docs/faults.md.
+Their docstrings state the invariants, which are numbered as in docs/explanation/faults.md.
 """
 
 from __future__ import annotations

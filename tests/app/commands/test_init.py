@@ -109,7 +109,7 @@ def test_without_data_the_course_is_about_digits(here: Path) -> None:
     ("arguments", "sentence"),
     [
         (["--data", "none.csv"], "--data is none.csv, which does not exist"),
-        (["--algorithm", "vertical-boost"], "docs/vertical.md"),
+        (["--algorithm", "vertical-boost"], "docs/how-to/vertical.md"),
         (["--algorithm", "boost"], "--data"),
         (["--algorithm", "fedagv"], "did you mean fedavg?"),
         (["--peers", "--algorithm", "fedbuff"], "course.coordinator"),

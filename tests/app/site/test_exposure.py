@@ -94,7 +94,7 @@ def test_a_policy_demands_its_column_of_persons():
 def test_the_page_lists_all_that_leaves_in_the_course_of_init(tmp_path, monkeypatch, options, column):
     monkeypatch.chdir(tmp_path)
     assert main(["init", "--data", patients(tmp_path / "t.csv", 300), "--label", "diagnosis", *options]) == 0
-    page = (Path(__file__).parents[3] / "docs" / "privacy.md").read_text("utf-8")
+    page = (Path(__file__).parents[3] / "docs/explanation/privacy.md").read_text("utf-8")
     table = re.search(r"<!-- table: what leaves -->(.*?)<!-- end", page, re.DOTALL)[1]
     head, _, *rows = (line.strip("| ").split(" | ") for line in table.strip().splitlines())
     listed = {(re.sub(r" \((a |the hub).*", "", row[0]), row[head.index(column)]) for row in rows}

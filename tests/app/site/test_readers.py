@@ -1,4 +1,4 @@
-"""The answer to "Who can read one update" promises no more than the table in docs/privacy.md."""
+"""The answer to "Who can read one update" promises no more than the table in docs/explanation/privacy.md."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import pytest
 
 from p2pfl.app.site.readers import Viewpoint, who_can_read
 
-PAGE = re.sub(r"<!--.*?-->", "", (Path(__file__).parents[3] / "docs" / "privacy.md").read_text(encoding="utf-8"))
+PAGE = re.sub(
+    r"<!--.*?-->", "", (Path(__file__).parents[3] / "docs/explanation/privacy.md").read_text(encoding="utf-8")
+)
 TABLE = PAGE.partition("| Setting | A curious")[2].partition("\n\n")[0].splitlines()[2:]
 ROWS = {cells[1].strip(): cells[2:5] for cells in (line.split("|") for line in TABLE)}
 LIMITS = {  # words of the table, and what the answer must then say

@@ -92,7 +92,7 @@ def test_it_is_done_at_once_where_the_process_is_not_ours_to_end() -> None:
 
 
 def test_help_and_manual_agree_that_only_a_node_survives_an_interrupt() -> None:
-    manual = (Path(__file__).parents[3] / "docs/operation.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/how-to/operation.md").read_text()
     for code in (Exit.DONE, Exit.INTERRUPTED):
         (meaning,) = re.findall(rf"^ +{code:d} +(.*)", EXIT_CODES, re.MULTILINE)
         assert "node" in meaning and f"| {code:d} | {meaning} |" in manual

@@ -74,7 +74,7 @@ def _about_trouble(finding: Finding, trouble: Problem, here: Here) -> Advice:
         Problem.NO_ROUTE: _no_route(finding),
         Problem.TLS: f"TLS failed ({why}); name the authority of its certificate with --tls-ca, and dial a host name "
         "that the certificate contains",
-        Problem.PROXY: f"{why}; docs/proxies.md has examples",
+        Problem.PROXY: f"{why}; docs/how-to/hosts.md has examples",
         Problem.STRANGER: f"the program there is no p2pfl node, or expects TLS ({why}); correct the port, or write "
         "wss://",
         Problem.NETWORK: f"the handshake failed ({why}); use the same --network and --network-key on both hosts",

@@ -41,7 +41,7 @@ TROUBLES = {
     Problem.SILENT: "open TCP port 7700 there",
     Problem.NO_ROUTE: "check the network",
     Problem.TLS: "with --tls-ca",
-    Problem.PROXY: "proxies.md",
+    Problem.PROXY: "hosts.md",
     Problem.STRANGER: "correct the port, or write wss://",
     Problem.NETWORK: "use the same --network and --network-key",
     Problem.OTHER: "a node with another identity answers",

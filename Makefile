@@ -5,17 +5,17 @@ BIN := .venv/bin
 # Tests start hundreds of processes, each of which would compile the package anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-all lint types bench clean
+.PHONY: demo test test-all lint types docs bench clean
 
 demo: .venv/package
 	$(BIN)/python examples/demo.py
 
 PYTEST := $(BIN)/python -m pytest -n auto --dist loadgroup --durations 15
 
-test: .venv/installed lint # one of the tests is `make types`
+test: .venv/installed lint docs # one of the tests is `make types`
 	$(PYTEST)
 
-test-all: .venv/installed lint
+test-all: .venv/installed lint docs
 	$(PYTEST) -m "" --hypothesis-profile thorough
 
 lint: .venv/installed
@@ -24,6 +24,10 @@ lint: .venv/installed
 
 types: .venv/installed
 	$(BIN)/mypy
+
+docs: .venv/installed
+	$(BIN)/mkdocs build --strict
+	@echo "to read it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
 bench: .venv/installed
 	$(BIN)/python -m tests.benchmarks $(BENCH)

@@ -94,8 +94,9 @@ class DataSpec:
     source: str = "digits"
     """`digits`, `breast-cancer`, `fashion-mnist`, `shakespeare`, `polblogs` (a graph), `bookings` (instructions),
     the path of your own data, or a
-    function that returns them, as `./load.py:patients` or `package.module:patients` (see docs/how-to/data.md). A file can be a
-    .csv file or an .npz file (with an array `edges` it is a graph). A folder can hold the files of MNIST, EMNIST, CIFAR
+    function that returns them, as `./load.py:patients` or `package.module:patients` (see docs/how-to/data.md).
+    A file can be a .csv file or an .npz file (with an array `edges` it is a graph).
+    A folder can hold the files of MNIST, EMNIST, CIFAR
     or LEAF (JSON), one sub-folder of images for each class, such a folder in each of `train` and `test` (or `val`), a
     data set written by `save_to_disk` of Hugging Face's `datasets`, a graph in Planetoid's format (ind.cora.x and so
     on), or many graphs in that of TUDataset. Ratings are a .csv file with columns user, item and rating, or a folder of

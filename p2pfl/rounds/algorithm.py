@@ -212,7 +212,7 @@ class Traits:
     requires: tuple[Requirement, ...] = ()
     """Requirements for a course file that are not in compatibility.TABLE, because only this algorithm has them."""
     invariants: tuple[str, ...] | None = None
-    """Those of docs/explanation/faults.md that hold besides I3, I7, I8, I11 and I16. None: the declaring function's default."""
+    """Those of docs/explanation/faults.md that hold besides I3, I7, I8, I11 and I16. None: the usual ones."""
 
 
 @formerly(part="party_model")

@@ -28,7 +28,7 @@ CLIENTS, BATCH, RANK, RATE = 2, 32, 4, 0.003
 
 
 def course(folder: Path, pretrained: str, messages: int) -> Setup:
-    """The classifier of docs/how-to/models.md. Half of the messages have at most 12 words, and a few fill the window."""
+    """The classifier of docs/how-to/models.md. Half the messages have at most 12 words, and a few fill the window."""
     draw = random.Random(0)
     texts = (" ".join(draw.choices(WORDS, k=1 + int(draw.lognormvariate(2.5, 0.6)))) for _ in range(messages))
     (folder / "messages.csv").write_text("text,label\n" + "".join(f"{text},{'win' in text}\n" for text in texts))

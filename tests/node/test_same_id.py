@@ -1,4 +1,4 @@
-"""One id at two places: a copied key, or a host that is back before its end was noticed. See docs/reference/protocol.md."""
+"""One id at two places: a copied key, or a host that is back before its end was noticed."""
 
 from __future__ import annotations
 

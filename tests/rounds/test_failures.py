@@ -1,4 +1,4 @@
-"""Failures within a node, and messages that are sent twice: rounds fail, and nodes continue. See docs/explanation/faults.md."""
+"""Failures within a node, and messages that are sent twice: rounds fail, and nodes continue."""
 
 from __future__ import annotations
 

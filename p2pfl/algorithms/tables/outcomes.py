@@ -32,8 +32,8 @@ class OutcomeSettings(TableSettings):
     """The one of the label's two values that counts as the event, or as 1. By default the later one in sorted order,
     such as 1, yes or true."""
     formula: str = ""
-    """The model as in R, such as "Surv(days, dead) ~ arm * sex + log(bmi)"; see docs/how-to/data.md. It sets data.label,
-    data.time and data.use."""
+    """The model as in R, such as "Surv(days, dead) ~ arm * sex + log(bmi)"; see docs/how-to/data.md. It sets
+    data.label, data.time and data.use."""
 
 
 def check_step(step: float) -> None:

@@ -77,7 +77,7 @@ def parse_course(
     code += [name for each in defaults.values() for name in getattr(each, "code", ())]
     config = read_config(file, typed, last_value("--world.profile", arguments), check=False, code=code)
     origin = file if file.exists() else f"the example {file}"
-    note = f"The defaults shown are the values of {origin}. docs/reference/course-files.md has the defaults of a course file."
+    note = f"The defaults shown are the values of {origin}. docs/reference/course-files.md has the usual defaults."
     page = replace(page or HelpPage(), note=note)
     parsed = parse(options, arguments, program, options(config=config, **defaults), page)
     check_config(parsed.config)  # and not the file alone: an option may resolve a conflict in it

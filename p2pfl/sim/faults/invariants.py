@@ -1,4 +1,4 @@
-"""The invariants that hold for each algorithm, numbered as in docs/explanation/faults.md. `checkers` has a function for each."""
+"""The invariants that hold for each algorithm, numbered as in docs/explanation/faults.md. `checkers` tests them."""
 
 from __future__ import annotations
 

@@ -1,0 +1,51 @@
+site_name: p2pfl
+site_dir: build/site
+theme:
+  name: material
+  font: false # no requests to other hosts
+  features: [content.code.copy, navigation.sections]
+hooks: [tests/reference/site.py]
+markdown_extensions:
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+not_in_nav: /project/
+nav:
+  - Start: README.md
+  - Tutorials:
+      - Train among peers: tutorials/peers.md
+      - Ask a study's questions: tutorials/studies.md
+      - Train with a server: tutorials/quickstart.md
+  - How-to:
+      - Data and formulas: how-to/data.md
+      - Statistics, trees and regression: how-to/tables.md
+      - Models: how-to/models.md
+      - Other tasks and graphs: how-to/tasks.md
+      - Sites with different columns: how-to/vertical.md
+      - Measure and use a model: how-to/metrics.md
+      - Simulate and tune: how-to/simulation.md
+      - GPUs, large models and slow links: how-to/large-models.md
+      - Your own loop, Flower app or service: how-to/training-loop.md
+      - Your own algorithm: how-to/extending.md
+      - Hosts and networks: how-to/hosts.md
+      - Open and endless courses: how-to/open-courses.md
+      - Standing sites: how-to/sites.md
+      - Privacy settings and policies: how-to/privacy-settings.md
+      - Monitor and operate: how-to/operation.md
+  - Explanation:
+      - Privacy and threats: explanation/privacy.md
+      - Faults: explanation/faults.md
+      - Results: explanation/results.md
+      - Architecture: explanation/architecture.md
+  - Reference:
+      - Commands: reference/commands.md
+      - Course files: reference/course-files.md
+      - Algorithms: reference/algorithms.md
+      - Python API: reference/api.md
+      - Status as JSON: reference/status.md
+      - Protocol: reference/protocol.md
+      - Coming from FederatedScope: reference/federatedscope.md

@@ -1,12 +1,11 @@
 site_name: p2pfl
 site_dir: build/site
 theme:
-  name: material
-  font: false # no requests to other hosts
-  features: [content.code.copy, navigation.sections]
+  name: readthedocs
+  highlightjs: false # it would be loaded from another host
+extra_css: [site.css]
 hooks: [tests/reference/site.py]
 markdown_extensions:
-  - pymdownx.superfences
   - toc:
       permalink: true
 validation:

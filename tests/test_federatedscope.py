@@ -15,7 +15,7 @@ from tests.test_examples import TELLING
 ROOT = Path(__file__).parents[1]
 ROWS = re.findall(
     r"^\| (?!\*\*|FederatedScope \|)(.+?) \| (.*) \|$",
-    (ROOT / "docs/reference/federatedscope.md").read_text("utf-8"),
+    (ROOT / "docs/reference/federatedscope.md").read_text("utf-8").replace("`… ", "`p2pfl simulate digits "),
     re.M,
 )
 COMMANDS = {feature: lines for feature, cell in ROWS if (lines := re.findall(r"`(p2pfl .*?)`", cell))}

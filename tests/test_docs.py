@@ -172,13 +172,13 @@ def test_pages_use_the_words_of_the_glossary() -> None:
 
 
 def test_no_page_sends_a_user_to_a_source_file() -> None:
-    """Only the architecture and the table for contributors name files of the package."""
-    source = re.compile(r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE)[\w/.]+|\]\((\.\./)?tests/[\w/.]+")
+    """Only the architecture names files of the package. Any page may link to the measurements."""
+    source = re.compile(r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE)[\w/.]+|\]\((\.\./)*tests/[\w/.]+")
     none_of(
         f"{page.relative_to(ROOT)}: {found[0]}"
         for page in MANUAL
         if page.name != "architecture.md"
-        for found in source.finditer(re.sub(r"(?s)## Adding to p2pfl itself.*?\n## ", "", hand_written(page)))
+        for found in source.finditer(hand_written(page).replace("tests/benchmarks/README.md", ""))
     )
 
 
@@ -252,7 +252,7 @@ def test_course_files_on_the_pages_are_accepted(page: str) -> None:
 
 
 async def test_the_study_in_extending_gives_both_means(capsys: pytest.CaptureFixture[str]) -> None:
-    program = blocks("docs/how-to/extending.md", "python")[0]
+    program = blocks("docs/how-to/extending.md", "python")[-1]
     names: dict[str, Any] = {"__name__": "study"}
     exec(compile(program, "extending.md", "exec", dont_inherit=True), names)
     network = MemoryNetwork()
@@ -269,7 +269,7 @@ async def test_the_study_in_extending_gives_both_means(capsys: pytest.CaptureFix
 
 def test_the_rule_and_the_sampler_in_extending_work(tmp_path: Path) -> None:
     """Without the two largest and the two smallest of five updates, the median is left."""
-    (file := tmp_path / "mine.py").write_text("\n".join(blocks("docs/how-to/extending.md", "python")[1:]))
+    (file := tmp_path / "mine.py").write_text("\n".join(blocks("docs/how-to/extending.md", "python")[:-1]))
 
     def played(rule: str) -> Outcome:
         course = {"name": "fedavg", "rounds": 3, "fraction": 0.5, "sampler": f"{file}:longest_ago"}

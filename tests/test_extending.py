@@ -1,4 +1,4 @@
-"""A new metric and a new rule of a policy work everywhere after the edits that docs/how-to/extending.md lists."""
+"""A new metric and a new rule of a policy work everywhere after the edits that CONTRIBUTING.md lists."""
 
 from __future__ import annotations
 

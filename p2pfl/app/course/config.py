@@ -507,7 +507,7 @@ def _tables(name: str, kind: Any, value: Any) -> None:
         return
     if not isinstance(value, Mapping):
         raise ConfigError(f"{name} is {value!r}; it must be a table, [{name}]")
-    types = _hints(kind)
+    types = _hints(typing.cast("type", kind))
     _known(f"{name}.", value, {field.name for field in dataclasses.fields(kind)})
     for key, inner in value.items():
         _tables(f"{name}.{key}", types[key], inner)

@@ -26,6 +26,7 @@ __all__ = ["SITE_FILE", "DataRules", "SiteFile", "add_data", "read_site_file"]
 
 SITE_FILE = "site.toml"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+_USUAL = ("coefficients", "hazards", "summary", "curves")  # the results of the methods that need no approval
 _HEAD = """\
 # The data that this site offers, and its rules. Restart `p2pfl serve` after a change.
 # managers = ["north", "south"]  # at the founder: the members that may invite, remove, and replace the founder
@@ -55,7 +56,7 @@ class DataRules:
     """A table [data.NAME] of site.toml. `export` has its keys that say how the file differs from the study's."""
 
     path: str
-    methods: list[str] = field(default_factory=lambda: ["glm", "cox", "statistics", "kaplan-meier"])
+    methods: list[str] = field(default_factory=lambda: [name for name in CATALOGUE if CATALOGUE[name].result in _USUAL])
     jobs_per_day: int = 200
     submitters: tuple[str, ...] | None = None
     partners: tuple[str, ...] | None = None

@@ -7,7 +7,7 @@ import os
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -108,9 +108,9 @@ class JobRecord:
     @property
     def state(self) -> JobState:
         """How the job stands."""
-        if self.ending is None or self.ending.answer in ("yes", "asks"):
+        if self.ending is None:
             return "running" if self.is_accepted else "waiting"
-        return self.ending.answer
+        return cast("JobState", self.ending.answer)
 
     @property
     def result_file(self) -> Path:

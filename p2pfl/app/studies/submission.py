@@ -9,7 +9,7 @@ import msgspec
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.derived_tables import role_columns
-from p2pfl.app.course.config import from_mapping, to_mapping
+from p2pfl.app.course.config import from_mapping, to_mapping, with_settings
 from p2pfl.app.course.identity import portable
 from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.studies.federation import Federation
@@ -54,7 +54,8 @@ def completed_course(
         tables[name] = tables[name] | values
     refuse_algorithm("the job", tables, code)
     if not from_mapping(tables, check=False).data.person:
-        tables["data"]["person"] = next((each.person for each in offers.values() if each.person), "")
+        person = next((each.person for each in offers.values() if each.person), "")
+        tables = with_settings(tables, {"data.person": person})
     config = from_mapping(runner.complete(tables))
     if config.shape.flow == "tables" and config.course.privacy == "masked" and len(offers) < MIN_MASKED:
         raise ConfigError(

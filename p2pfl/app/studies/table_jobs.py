@@ -10,6 +10,8 @@ from typing import Any
 
 from p2pfl.algorithms.tables.rare_cells import ALLOW
 from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import with_settings
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.status.sent import kind_of
 from p2pfl.app.studies.review import OpenRefusal
@@ -48,8 +50,7 @@ class TableJobs(SumRouter):
 
     def complete(self, tables: dict[str, Any]) -> dict[str, Any]:
         """One site adds, and has rows like all others."""
-        course, topology = tables["course"] | {"server_trains": True}, {"n": tables["topology"]["n"]}
-        return tables | {"course": course, "topology": topology}
+        return with_settings(tables, {"course.server_trains": True, "topology": {"n": CourseShape(tables).topology_n}})
 
     def setup(self, local: LocalJob) -> Setup:
         """The course with this site's table. Raises ConfigError."""

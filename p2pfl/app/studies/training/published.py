@@ -48,7 +48,7 @@ class FetchPart(Request[FilePart], tag="studies/fetch-part", reveals=Reveals.NOT
 def publish(run: Path) -> TrainingOutcome:
     """Write the published folder beside the finished run of seat 0, without that site's paths, names and values."""
     mark = read_mark(run)
-    course = mark and stored_text(StoredRun(run, mark).journal)
+    course = None if mark is None else stored_text(StoredRun(run, mark).journal)
     if mark is None or course is None:
         raise CourseError(f"{run} is damaged; submit the course again")
     own, kind, tables = read_inputs(run)[WHOLE], course.kind, as_released(msgspec.json.decode(course.text))

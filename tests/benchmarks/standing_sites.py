@@ -15,23 +15,24 @@ import psutil
 from tests.app.studies.kit import Processes, usual_frames
 
 
-def main() -> None:
+def costs(times):
+    """The CPU seconds of all services and the seconds of waiting, for each question."""
     with tempfile.TemporaryDirectory() as home, Processes(Path(home), usual_frames(2000)) as sites:
         processes, anna = [psutil.Process(each.pid) for each in sites.running.values()], sites["anna"]
 
         def used() -> float:
             return sum(sum(each.cpu_times()[:2]) for each in processes)
 
-        for number in range(10):
+        for number in range(times):
             course = {"name": "glm", "formula": "ill ~ age * sex + log(kg)"}
             tables = {"course": course, "data": {"where": f"age >= {20 + 3 * number}"}}
             before, began = used(), time.monotonic()
             anna.result(anna.wait(anna.submit(tables, "heart"), 60).id)
             seconds = time.monotonic() - began
             time.sleep(0.2)  # until all have stored the result
-            sys.stdout.write(f"question {number + 1}: {used() - before:.2f} CPU seconds in all, {seconds:.2f} s\n")
-        sys.stdout.write(f"largest service: {max(each.memory_info().rss for each in processes) / 1e6:.0f} MB\n")
+            yield used() - before, seconds
 
 
 if __name__ == "__main__":
-    main()
+    for cpu, seconds in costs(10):
+        sys.stdout.write(f"{cpu:.2f} CPU seconds in all, {seconds:.2f} s\n")

@@ -59,6 +59,29 @@ def simulation(rounds: int, nodes: int, images: int, tables: dict[str, dict[str,
     return {"CPU ms a round": 1000 * (ends[rounds] - ends[0]) / rounds}
 
 
+def masked_peers(rounds: int) -> dict[str, float]:
+    """Simulate eight peers that elect their server, and mask their updates."""
+    _need("rounds/election/replica.py")
+    course = {"name": "fedavgm", "coordinator": "elect", "server_trains": True, "privacy": "secagg+consistency"}
+    return simulation(rounds, 8, 0, {"course": course, "topology": {}})
+
+
+def question(times: int) -> dict[str, float]:
+    """Ask three standing sites for a regression."""
+    _need("app/studies")
+    sys.path.append(str(Path(__file__).parents[3]))
+    from statistics import median
+
+    from tests.benchmarks.standing_sites import costs
+
+    return {"CPU s": median(cpu for cpu, _ in costs(times))}
+
+
+def _need(part: str) -> None:
+    if not Path(os.environ["PYTHONPATH"], "p2pfl", part).exists():
+        sys.exit("there is no command for this scenario in this tree")
+
+
 def _exchanges(clients: int, size: int, times: int) -> float:
     """The CPU seconds in which a node asks all its clients once, over encrypted links. `size`: bytes of tensors."""
     import uvloop

@@ -65,6 +65,8 @@ SCENARIOS = {
     "many-clients": Scenario("command", _many(20_001), _many(21), memory=True),
     "gossip": _course(60, 16, {"name": "dpsgd"}, topology={"family": "torus"}),
     "secagg": _course(20, 11, {"privacy": "secagg+consistency", "secagg": {"most_examples": 200}}),
+    "masked-peers": Scenario("masked_peers", {"rounds": 20}, {"rounds": 1}),
+    "question": Scenario("question", {"times": 10}, {"times": 1}),
     "empty-round": Scenario("empty_rounds", {"rounds": 2000}, {"rounds": 5}, **_SHORT),
     "host-round": Scenario("hosts", {"rounds": 200}, {"rounds": 3}),
     "link": Scenario("link", {"megabytes": 32, "times": 16}, {"megabytes": 1, "times": 1}, **_SHORT),

@@ -87,7 +87,8 @@ def _outdated(privacy: PrivacyStatus, moment: float) -> PrivacyStatus:
 
 def _rebuilt(result: Result) -> NodeStatus:
     """The parts of a status that follow from the course and the report."""
-    config, report, simulated = result.config, result.report, not is_of_hosts(result.path)
+    config, report = result.config, result.report
+    simulated = not (is_of_hosts(result.path) or report.get("fetched"))
     seat = None if simulated else object_of(result.path / "run.json").get("seat")
     view = _viewpoint(result.course, seat)
     shape = CourseShape(config)
@@ -96,9 +97,10 @@ def _rebuilt(result: Result) -> NodeStatus:
     sent = report.get("bytes_sent")
     left = PrivacyAnswer(detail=f"This run kept no record of it.{f' It sent {size(sent)} in all.' if sent else ''}")
     spent, budget = _spent(result)
+    seen = "" if seat is None else f" Seen from seat {seat}."
     return NodeStatus(
         time=0.0,
-        about=f"A simulation of {what}." if simulated else f"A run of {what}. Seen from seat {seat}.",
+        about=f"A simulation of {what}." if simulated else f"A run of {what}.{seen}",
         seat=seat,
         view=view,
         simulated=simulated,

@@ -12,6 +12,8 @@ import msgspec
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import written_tables
 from p2pfl.app.runs.method_results import print_result, result_entries, result_files
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.studies.control import SiteClient
 from p2pfl.app.studies.jobs import JobView, local_time
 from p2pfl.app.terminal.console import Display
@@ -149,16 +151,16 @@ def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> N
     """Store the result of a job. Raises CourseError if it has none."""
     result, folder = service.result(job.id), runs / job.id[:8]
     if entry_of(job.method).kind == "tables":
-        print_result(display, report := result_entries(job.method, result))
+        print_result(display, report := result_entries(job.method, result) | {"fetched": True})
         stored = {"report.json": msgspec.json.encode(report), "course.json": msgspec.json.encode(job.course)}
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            for name, content in (result_files(report) | stored).items():
+            for name, content in (result_files(report) | stored | {"metrics.jsonl": b""}).items():
                 (folder / name).write_bytes(content)
         except OSError as error:
             raise ConfigError(f"{folder}: {error.strerror}; fetch the job again, with another --runs") from error
     else:
-        service.fetch(job.id, folder)
+        print_verdict(display, Result.read(service.fetch(job.id, folder), may_be_empty=True).report)
     display.line(f"run folder {folder}")
     display.row("result", folder=str(folder))
 

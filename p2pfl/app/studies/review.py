@@ -90,7 +90,7 @@ def member_objections(
 def party_terms(job: StudyJob, name_of: Callable[[str], str]) -> tuple[str, ...]:
     """The first section of a job's terms, which names those whom the others call by their roles."""
     shape, leader, submitter = CourseShape(job.tables), name_of(job.leader), name_of(job.submitter)
-    result = "the result" if shape.flow == "tables" else "the final model, if all sites end with the same one"
+    result = "the result" if shape.flow == "tables" else "the common model, if there is one, and its pooled metrics"
     role = "the hub" if shape.flow == "peers" or shape.settings.is_elected else "the server and the hub"
     return "The job", f"  - {leader} is {role} of these terms.", f"  - The submitter, {submitter}, gets {result}.", ""
 

@@ -6,8 +6,10 @@ from scipy.stats import chi2_contingency
 
 import p2pfl
 from p2pfl.app.commands.main import main
+from p2pfl.app.runs.summaries import Result
 from p2pfl.app.studies.control import SiteClient
 from p2pfl.app.studies.table_jobs import ASK_AGAIN
+from p2pfl.app.studies.training.common_report import common_report
 from tests.app.studies.kit import GLM, SITES, in_memory, patients
 from tests.app.studies.test_service import NOISY, states
 
@@ -92,3 +94,13 @@ def test_no_invitation_guesses_the_address_of_a_starting_service(tmp_path, monke
     assert main(["serve", "--listen", "127.0.0.1:27800"]) != 0
     printed = capsys.readouterr()
     assert not printed.out and "--address" in printed.err
+
+
+@pytest.mark.parametrize("scope", ["pooled over 3 sites", "pooled over 2 sites", "of this site only"])
+@pytest.mark.parametrize("mode", ["plain", "ddp"])
+def test_a_submitter_gets_only_the_metrics_of_all_sites(tmp_path, scope, mode):
+    quality = {"rows": 90, "by": "auc", "metrics": {"auc": 0.875}, "guessing": {"auc": 0.5}}
+    own = {"quality": quality, "scope": scope, "split": "", "cause": "secret", "notes": ["secret"]}
+    course = {"topology": {"n": 3}, "privacy": {"mode": mode}}
+    told = str(common_report(Result(tmp_path, "", "", [], {"model_hash": "", "verdict": own}, config=course), []))
+    assert ("0.875" in told) == ("3" in scope and mode == "plain") and "secret" not in told

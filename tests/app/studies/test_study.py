@@ -120,4 +120,4 @@ def test_standing_sites_answer_ten_questions_alone_and_ask_before_one_about_a_pa
         sites.until(approve_all)
         run = command("jobs", "fetch", job)[0]["folder"]
     assert list(pd.read_csv(f"{run}/coefficients.csv").term)[-1] == "arm=placebo"
-    assert main(["predict", run, "heart.csv"]) == 0
+    assert main(["predict", run, "heart.csv"]) == main(["report", run, "--html", "r.html"]) == 0

@@ -78,6 +78,8 @@ def assert_one_model(sites: Processes, job: str) -> Path:
         table, out = sites.home / "north/heart.csv", sites.home / f"{job}-{name}.csv"
         assert main(["predict", str(runs[name]), str(table), "--to", str(out)]) == 0
     assert (sites.home / f"{job}-anna.csv").read_text() == (sites.home / f"{job}-north.csv").read_text()
+    assert main(["report", str(runs["anna"]), "--html", str(page := sites.home / f"{job}.html")]) == 0
+    assert "simulat" not in page.read_text()
     return runs["anna"]
 
 
@@ -141,6 +143,9 @@ def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_val
         job = approved(sites, tables)
         published = b"".join(file.read_bytes() for file in assert_one_model(sites, job).iterdir())
         assert len(published) > 5e6
+        got, own = (json.loads((tmp_path / name / job / "report.json").read_bytes()) for name in ("anna", "north"))
+        assert got["verdict"]["lines"][0] == own["verdict"]["lines"][0]
+        assert "pooled over 3" in sites.command("anna", "jobs", "fetch", job)
         assert not [text for text in (b"rare-value", b"own-name", b"heart.csv") if text in published]
         with pytest.raises(ConfigError, match="exists"):
             sites["anna"].fetch(job, tmp_path / "anna" / job)

@@ -11,11 +11,13 @@ import msgspec
 
 from p2pfl.app.course.identity import as_released
 from p2pfl.app.course.model_inputs import INPUTS, WHOLE, ModelInputs, read_inputs
-from p2pfl.app.course.run_files import MODEL
+from p2pfl.app.course.run_files import MODEL, REPORT
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.offers import stored_text
 from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.runs.run_folder import read_mark
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.studies.training.common_report import common_report
 from p2pfl.app.studies.training.plan import AGREED, PUBLISHED, TrainingOutcome
 from p2pfl.atomic import sync, whole_file
 from p2pfl.errors import CourseError
@@ -27,7 +29,7 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["FetchPart", "FilePart", "download", "publish", "read_part"]
 
-_FILES = (_COURSE := "course.json", INPUTS, MODEL)
+_FILES = (_COURSE := "course.json", _ROUNDS := "metrics.jsonl", INPUTS, MODEL, REPORT)
 _PART = 4 << 20  # bytes
 
 
@@ -64,11 +66,15 @@ def publish(run: Path) -> TrainingOutcome:
     (folder := run.with_name(PUBLISHED)).mkdir(exist_ok=True)
     (folder / _COURSE).write_bytes(msgspec.json.encode(tables))
     (folder / INPUTS).write_bytes(msgspec.json.encode({WHOLE: inputs}))
+    result = Result.read(run, may_be_empty=True)
+    rounds = [{"round": row["round"], "participants": row["participants"], "metrics": {}} for row in result.rows]
+    (folder / _ROUNDS).write_bytes(msgspec.json.Encoder().encode_lines(rounds))
+    (folder / REPORT).write_bytes(msgspec.json.encode(common_report(result, kind.classes)))
     shutil.copyfile(run / MODEL, folder / MODEL)
     for path in (*folder.iterdir(), folder):
         sync(path)
     files = {name: _fingerprint(folder / name) for name in _FILES}
-    return TrainingOutcome(model_hash=StoredRun(run, mark).report["model_hash"], files=files)
+    return TrainingOutcome(model_hash=result.report["model_hash"], files=files)
 
 
 def _fingerprint(path: Path) -> tuple[int, str]:

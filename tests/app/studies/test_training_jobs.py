@@ -84,8 +84,7 @@ def assert_one_model(sites: Processes, job: str) -> Path:
 
 
 @real
-@pytest.mark.full
-@pytest.mark.parametrize("killed", ["north", "east"])
+@pytest.mark.parametrize("killed", ["north", pytest.param("east", marks=pytest.mark.full)])
 def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_path: Path, killed: str) -> None:
     with Processes(tmp_path, FRAMES) as sites:
         job = approved(sites, course(**PEERS, rounds=8, round_seconds=0.2))

@@ -78,12 +78,13 @@ def assert_one_model(sites: Processes, job: str) -> Path:
         table, out = sites.home / "north/heart.csv", sites.home / f"{job}-{name}.csv"
         assert main(["predict", str(runs[name]), str(table), "--to", str(out)]) == 0
     assert (sites.home / f"{job}-anna.csv").read_text() == (sites.home / f"{job}-north.csv").read_text()
+    assert main(["report", str(runs["anna"]), "--html", str(page := sites.home / f"{job}.html")]) == 0
+    assert "simulat" not in page.read_text()
     return runs["anna"]
 
 
 @real
-@pytest.mark.full
-@pytest.mark.parametrize("killed", ["north", "east"])
+@pytest.mark.parametrize("killed", ["north", pytest.param("east", marks=pytest.mark.full)])
 def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_path: Path, killed: str) -> None:
     with Processes(tmp_path, FRAMES) as sites:
         job = approved(sites, course(**PEERS, rounds=8, round_seconds=0.2))
@@ -141,6 +142,9 @@ def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_val
         job = approved(sites, tables)
         published = b"".join(file.read_bytes() for file in assert_one_model(sites, job).iterdir())
         assert len(published) > 5e6
+        got, own = (json.loads((tmp_path / name / job / "report.json").read_bytes()) for name in ("anna", "north"))
+        assert got["verdict"]["lines"][0] == own["verdict"]["lines"][0]
+        assert "pooled over 3" in sites.command("anna", "jobs", "fetch", job)
         assert not [text for text in (b"rare-value", b"own-name", b"heart.csv") if text in published]
         with pytest.raises(ConfigError, match="exists"):
             sites["anna"].fetch(job, tmp_path / "anna" / job)

@@ -43,7 +43,10 @@ def public() -> dict[str, list[str]]:
         for node in ast.walk(ast.parse(program)):
             if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == "p2pfl":
                 found.setdefault(str(node.module), set()).update(alias.name for alias in node.names)
-    return {module: sorted(found[module], key=str.lower) for module in (*WHOLE, *sorted(found.keys() - WHOLE))}
+    return {
+        module: sorted(found[module], key=lambda name: (name.lower(), name))
+        for module in (*WHOLE, *sorted(found.keys() - WHOLE))
+    }
 
 
 def _programs() -> Iterator[str]:

@@ -158,7 +158,7 @@ async def test_seats_are_given_once_and_a_joiner_passes_the_course_on(tmp_path: 
 
 async def test_code_that_a_course_names_runs_where_its_user_says_so(tmp_path: Path) -> None:
     path = "p2pfl.learn.models.builtin:logistic"
-    text = FEDAVG.replace("n = 3", "n = 2") + f'[model]\nname = "{path}"\n'
+    text = FEDAVG.replace("n = 3", "n = 2") + f'[model]\nname = "{path}"\n[data]\nsource = "digits"\n'
     words = ("--course", str(written(tmp_path, text)), "--code", path)
     async with node(tmp_path / "hub", *words, "--listen", ":0") as hub:
         with pytest.raises(ConfigError, match=rf"^the peer's course has model.name '{path}'.*--code {path}$"):

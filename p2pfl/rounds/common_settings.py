@@ -69,7 +69,6 @@ class CommonSettings:
     rejoin_seconds = Setting(0.0)
     round_seconds = Setting(0.0)
     privacy = Setting("plain")
-    server_optimizer = Setting("none")
     server_trains = Setting(False)
     hosts_may_set = Setting[tuple[str, ...]](())
     robust_groups = Setting(0, "robust.groups")

@@ -8,6 +8,7 @@ from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.common_settings import CommonSettings
+from p2pfl.rounds.server.settings import FedAvgSettings
 
 __all__ = ["checked", "checked_when_open"]
 
@@ -37,7 +38,7 @@ def checked(
         names -= {"I9", "I12"}
     if not CommonSettings(settings).takes_plain_mean:
         names -= {"I1", "I2", "I12", "I12 in sum"}
-    if not compress.plain or CommonSettings(settings).server_optimizer != "none":
+    if not compress.plain or (isinstance(settings, FedAvgSettings) and settings.server_optimizer != "none"):
         names -= {"I12"}
     if privacy is not None and not privacy.plain:
         names = (names & {*_ANY, "I9"}) | {"I5"}

@@ -109,7 +109,12 @@ TRUSTED = {  # by module, the origin of the tables that it reads
     "app.course.config": "files, which it checks itself",
     "app.host.course_text": "peers, checked there",
     "app.host.joining_sites": "the name of an algorithm that has been read before",
-    "app.simulation.api": "a user's program",
+    "app.simulation.arguments": "a user's program",
+    "app.studies.review": "peers, checked there",
+    "app.studies.serve": "a constant",
+    "app.studies.submission": "this site's user, checked there",
+    "app.studies.training_child": "a job, checked there again",
+    "app.studies.training_jobs": "the same user, checked by the submission",
     "app.tuning.options": "a course that has been read before",
     "app.tuning.worker": "the same",
 }

@@ -75,6 +75,7 @@ def test_a_variant_of_the_user_has_the_flow_of_its_settings_but_no_trusted_famil
 def test_every_setting_of_a_view_exists_with_its_type():
     """A misspelt or mistyped one would silently have its default."""
     courses = [Config(ALGORITHMS[name].settings()) for name in CATALOGUE]
+    courses.append(from_mapping({"course": {"name": "hierarchical"}, "topology": {"parameters": {"edges": 3}}}))
     for view, sources in ((CourseShape, courses), (CommonSettings, [each.course for each in courses])):
         for name, setting in settings_of(view).items():
             values = [value for each in sources if (value := value_at(each, *setting._path)) is not None]

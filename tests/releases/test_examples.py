@@ -86,7 +86,11 @@ def test_a_course_file_is_played_unchanged(
     monkeypatch.chdir(unpacked("examples", tmp_path, release))
     if Path(name).name in WITH_DOWNLOADS:
         make_up_downloads(tmp_path)
-    assert p2pfl("simulate", f"examples/{name}", "--course.rounds", "1") == 0
+    command = ["simulate", f"examples/{name}", "--course.rounds", "1"]
+    if name == "compare/fedbn.toml":  # it has its own model and no data, and the digits are no default for that
+        assert p2pfl(*command) == 2
+        command += ["--data.source", "digits"]
+    assert p2pfl(*command) == 0
 
 
 @pytest.mark.full

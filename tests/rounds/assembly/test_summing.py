@@ -7,7 +7,6 @@ import pytest
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import SeatContext
@@ -29,17 +28,11 @@ def test_every_mode_has_its_roles() -> None:
 @pytest.mark.parametrize(
     "course", ["scaffold", "fednova", "qfedavg", "feddyn", "fedopt", "fedprox", "fedswa", "fedavgm"]
 )
-def test_a_rule_is_taken_if_its_updates_are_models(course: str) -> None:
+def test_any_mean_can_be_masked(course: str) -> None:
     learner = Played(FEDAVG, FedAvgSettings(), build("star", 3)).learner(0)
     learner = replace(learner, train=replace(learner.train, lr=0.1))
     at = SeatContext(0, build("star", 6), learner, ALGORITHMS[course].settings(privacy=CONSISTENT))
-    if course in ("scaffold", "fednova", "qfedavg"):
-        with pytest.raises(
-            ConfigError, match=f"course.privacy is .*, which {course} does not support: its clients send more"
-        ):
-            ALGORITHMS[course].play(at)
-    else:
-        assert isinstance(ALGORITHMS[course].play(at)[0]._aggregation, MaskedAggregation)
+    assert isinstance(ALGORITHMS[course].play(at)[0]._aggregation, MaskedAggregation)
 
 
 class Repeating(Server):

@@ -34,6 +34,10 @@ from p2pfl.app.host.source_files import SourceServer
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.status.disks import DiskReports
+from p2pfl.app.studies.exchange import JobExchange
+from p2pfl.app.studies.training.slots import SlotLeases
+from p2pfl.app.studies.training_jobs import TrainingJobs
+from p2pfl.app.studies.training_links import LinkCarrier
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteError
@@ -57,7 +61,7 @@ from p2pfl.rounds.gossip.node import Gossiping
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
-from p2pfl.rounds.secure.messages import Enlist
+from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden
 from p2pfl.rounds.secure.neighbourhood import SummingMixer
 from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
@@ -89,6 +93,7 @@ OF_EVERY_HOST = (
     CourseServer,
 )
 OF_A_RELAY = (RelayNode,)
+OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see app/studies
 OF_THE_HUB = (SeatAllocator, SeatRegister, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
@@ -271,6 +276,14 @@ async def refuses_to_evaluate(setup, seats, seat):
         await server.ask(seat, evaluation(setup))
 
 
+async def refuses_to_add_its_metrics(setup, seats, seat):
+    server = server_of(seats, seat)
+    with pytest.raises(RemoteError, match=r"course\.evaluate"):
+        await server.ask(seat, EvaluateHidden(0, evaluation(setup).params))
+    with pytest.raises(RemoteError, match="not evaluated"):
+        await server.ask(seat, AddMetrics(()))
+
+
 async def passes_on_that_its_clients_refuse(setup, seats, seat):
     server = server_of(seats, seat)
     score = await server.ask(seat, evaluation(setup))
@@ -352,6 +365,7 @@ REFUSALS = {
     ArrayTrainer.evaluate: refuses_to_evaluate,
     Edge.evaluate: passes_on_that_its_clients_refuse,
     PledgedTrainer.evaluate: refuses_to_evaluate,
+    PledgedTrainer.add_metrics: refuses_to_add_its_metrics,
     PledgedTrainer.train: refuses_to_train_in_the_clear,
     BoostPassiveParty.fetch_bins: refuses_to_send_its_bins,
 }
@@ -416,7 +430,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
     plain = [prepare(from_mapping(tables_of(name))) for name in ALGORITHMS]
     protected = [setup for name in ("fedavg", "dpsgd", *VARIANTS) for setup in setups(name)]
-    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_RELAY}
+    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_RELAY, *OF_A_SERVICE}
     covered = handlers({*roles, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
     assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
 

@@ -19,7 +19,6 @@ def test_mistakes_name_the_field(setting: str, value: float) -> None:
     ("setting", "value"),
     [
         ("sampler", "oort"), ("sampler", "power-of-choice"), ("sampler", "responsiveness"),
-        ("evaluate", "clients"), ("evaluate", "both"),
     ],
 )  # fmt: skip
 def test_what_looks_at_one_client_does_not_go_with_it(setting: str, value: str) -> None:

@@ -139,6 +139,7 @@ def test_where_updates_cannot_be_compared_it_is_refused():
         Played(FEDASYNC, FedAsyncSettings(diagnose=True), build("star", 3)).play()
     with pytest.raises(ConfigError, match=r"course.diagnose is true, which local does not support"):
         Played(LOCAL, LocalSettings(diagnose=True), build("star", 3)).play()
-    pressed = replace(FEDAVG, play=lambda place: FEDAVG.play(replace(place, compress=CompressSpec(UpSpec("top-k")))))
-    with pytest.raises(ConfigError, match=r"\[compress\] is given, and course\.diagnose"):
+    changes = CompressSpec(UpSpec("top-k", memory="ef21"))
+    pressed = replace(FEDAVG, play=lambda place: FEDAVG.play(replace(place, compress=changes)))
+    with pytest.raises(ConfigError, match=r"course\.diagnose.*ef21"):
         Played(pressed, FedAvgSettings(diagnose=True), build("star", 3)).play()

@@ -28,7 +28,8 @@ def test_every_message_type_of_the_package_has_a_declaration():
 
 
 def test_every_kind_but_nothing_is_in_one_row_of_the_table():
-    rows = Counter(kind for row in (*UPDATES, *DISCLOSURES) for kind in row.kinds)
+    """An edge has no examples. Its row allows nothing at a node that trains."""
+    rows = Counter(kind for row in (*UPDATES, *DISCLOSURES) if row.sender != "edge" for kind in row.kinds)
     assert rows == dict.fromkeys(set(Reveals) - {Reveals.NOTHING}, 1)
 
 
@@ -40,7 +41,7 @@ def test_every_kind_has_words_of_its_own():
 def test_messages_that_are_not_recorded_have_no_tensors():
     """The exceptions have random bytes or keys, or the encrypted bytes of a link whose ends record their messages."""
     unrecorded = [kind for kind in message_types() if reveals_of(kind) in (Reveals.NOTHING, Reveals.NODE)]
-    exceptions = {"Parcel", "TakeParcel", "Cargo", "AddToKey", "KeyParts"}
+    exceptions = {"Parcel", "TakeParcel", "Cargo", "LinkBytes", "AddToKey", "KeyParts"}
     assert {kind.__name__ for kind in unrecorded if has_tensors(kind)} == exceptions
 
 

@@ -208,7 +208,7 @@ DISCLOSURES = (
     Disclosure(
         "Metrics of a model on its rows, such as the accuracy", "trainer", "the server", (Reveals.METRICS,), _metrics
     ),
-    Disclosure("Totals of metrics on its rows", "trainer", "{receiver}", (Reveals.MASKED_SUMS,), _summed_metrics),
+    Disclosure("Totals of metrics on its rows", "trainer", "{receiver}", (), _summed_metrics),
     Disclosure(
         "On its held-out rows: counts of the final model's scores by class, or sums of its errors and of the label",
         "trainer",
@@ -252,7 +252,7 @@ DISCLOSURES = (
         "trainer",
         "the node that adds them",
         (Reveals.MASKED_SUMS,),
-        _masked_sums,
+        lambda terms: _masked_sums(terms) or (_summed_metrics(terms) and "for the metrics"),
     ),
     Disclosure(
         "The ids of its nodes with edges to other sites, and for each node the number of neighbours elsewhere",

@@ -85,7 +85,8 @@ def test_peers_send_only_the_kinds_that_the_terms_list(protection, by_slices, mo
     run = peers(setup)
     run.world.memory.watch = lambda link, packet: tags.add(unpack(packet)[2].tag)
     assert updates(run) == [4]
-    kinds = (kind for kind in package_classes() if issubclass(kind, Message))
+    # vertical trees have a message with the tag Split, too
+    kinds = (kind for kind in package_classes() if issubclass(kind, Message) and "vertical" not in kind.__module__)
     sent = {reveals_of(kind) for kind in kinds if getattr(kind, "tag", None) in tags}
     assert sent.isdisjoint(barred(Policy(require="secure-sum"), terms_of(setup.config)))
     assert (Reveals.UPDATE in sent) == (setup.config.course.privacy == "plain")

@@ -12,6 +12,7 @@ from torch.nn import functional
 
 from p2pfl.data.dataset import Batch
 from p2pfl.errors import ConfigError, require
+from p2pfl.learn.evaluation.outputs import record_inputs
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
 from p2pfl.learn.tasks.task import Task, WrappedTask
@@ -91,7 +92,7 @@ class PulledTask(WrappedTask):
 
     def outputs(self, module: nn.Module, batch: Batch) -> tuple[Any, Tensor]:
         seen: list[Tensor] = []
-        with module.get_submodule(self._head.name).register_forward_pre_hook(lambda _, given: seen.append(given[0])):
+        with record_inputs(module.get_submodule(self._head.name), seen):
             found = self.inner.outputs(module, batch)
         return found, seen[-1] if batch.places is None else seen[-1][batch.places]
 

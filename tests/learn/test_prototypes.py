@@ -1,3 +1,5 @@
+import copy
+
 import pytest
 import torch
 from torch import nn
@@ -7,9 +9,9 @@ from p2pfl.compute.job import OutputsJob
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
-from p2pfl.learn.evaluation.outputs import outputs_for
+from p2pfl.learn.evaluation.outputs import evaluated_batches, outputs_for
 from p2pfl.learn.model import Model
-from p2pfl.learn.prototypes import LinearHead, class_sums
+from p2pfl.learn.prototypes import LinearHead, PulledTask, class_sums
 
 DATA = load_dataset(DataSpec(subsample=0.05), 0)
 X, Y = DATA.batch(DATA.train_indices[:12])
@@ -56,3 +58,18 @@ def test_outputs_as_in_training_leave_the_statistics_as_they_are() -> None:
 def test_what_has_no_prototypes(module: nn.Module, loss) -> None:
     with pytest.raises(ConfigError, match=r"prototypes need .*linear layer"):
         LinearHead.of(Model.of(module, loss, X, Y))
+
+
+def test_a_copy_of_the_module_that_runs_meanwhile_gives_no_features() -> None:
+    """Another thread copies and runs the module, with its hooks, to choose a tier."""
+    model = normalised()
+    expected = outputs_for(model.initial, model, DATA.train, "1").features
+
+    def run_a_copy(module, inputs, outputs) -> None:
+        copy.deepcopy(module[1])(torch.zeros(3, 32))
+
+    model.module.register_forward_hook(run_a_copy)
+    assert outputs_for(model.initial, model, DATA.train, "1").features.equal(expected)
+    task = PulledTask(model.task, LinearHead.of(normalised()), torch.zeros(10, 32), torch.ones(10), 1.0)
+    batch = next(iter(evaluated_batches(model, DATA.train)))
+    assert len(task.outputs(model.module, batch)[1]) == len(batch.targets)

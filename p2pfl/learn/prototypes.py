@@ -9,15 +9,15 @@ import torch
 from safetensors.torch import load, save
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.utils.hooks import RemovableHandle
 
 from p2pfl.data.dataset import Batch
 from p2pfl.errors import ConfigError, require
-from p2pfl.learn.evaluation.outputs import record_inputs
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
 from p2pfl.learn.tasks.task import Task, WrappedTask
 
-__all__ = ["LinearHead", "PulledTask", "SentPull", "class_sums"]
+__all__ = ["LinearHead", "PulledTask", "SentPull", "class_sums", "record_inputs"]
 
 _BATCH = 512  # of an `OutputsJob`
 _NEVER = -1e6  # the logit of a class without a prototype
@@ -127,3 +127,8 @@ def class_sums(features: Tensor, labels: Tensor, classes: int, least: int) -> Te
         shares = functional.one_hot(theirs, classes) / len(theirs)
         total.add_((shares[:, :, None] * some[:, None]).sum(0), alpha=len(theirs) / len(labels))
     return total
+
+
+def record_inputs(layer: nn.Module, seen: list[Tensor]) -> RemovableHandle:
+    """Append each input of a layer to `seen`. A copy of the layer, which another thread may run, appends nothing."""
+    return layer.register_forward_pre_hook(lambda called, inputs: seen.append(inputs[0]) if called is layer else None)

@@ -7,17 +7,17 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils._pytree import tree_map
-from torch.utils.hooks import RemovableHandle
 
 from p2pfl.data.dataset import Batch, Shard
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ComputeError
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.model import LOSSES, Model
+from p2pfl.learn.prototypes import record_inputs
 
-__all__ = ["Outputs", "evaluated_batches", "joined", "on_host", "outputs_for", "predictions_of", "record_inputs"]
+__all__ = ["Outputs", "evaluated_batches", "joined", "on_host", "outputs_for", "predictions_of"]
 
 
 class Outputs(NamedTuple):
@@ -58,11 +58,6 @@ def outputs_for(
                 kept.append((seen[-1] if batch.places is None else seen[-1][batch.places]).cpu())
                 seen.clear()
     return Outputs(*joined(parts), _padded(kept, 0) if features else None)
-
-
-def record_inputs(layer: nn.Module, seen: list[Tensor]) -> RemovableHandle:
-    """Append each input of a layer to `seen`. A copy of the layer, which another thread may run, appends nothing."""
-    return layer.register_forward_pre_hook(lambda called, inputs: seen.append(inputs[0]) if called is layer else None)
 
 
 def on_host(outputs: Any) -> Any:

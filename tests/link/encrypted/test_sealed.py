@@ -623,7 +623,7 @@ async def test_what_a_hostile_peer_had_under_way_is_gone_with_the_link() -> None
         await near.wait_ended()
         assert isinstance(error, OversizeError)
         # By `type`: `isinstance` would ask objects of other libraries for their class, and some answer with a warning.
-        assert not [each for each in gc.get_objects() if type(each) is FrameReader and each._limits is limits]
+        assert not [each for each in gc.get_objects() if type(each) is FrameReader and each.limits is limits]
     finally:
         gc.enable()
 

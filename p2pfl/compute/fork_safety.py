@@ -46,7 +46,7 @@ def unused(things: Iterable[object]) -> ExitStack:
     with ExitStack() as held:
         held.enter_context(seeded(0))
         for model in {thing.module: thing for thing in things if isinstance(thing, Model)}.values():
-            held.enter_context(model._lock)
+            held.enter_context(model.lock)
         return held.pop_all()
 
 

@@ -82,7 +82,7 @@ class Model:
     _constants: Constants = field(init=False)
     _addresses: list[tuple[int, Tensor]] = field(init=False)  # where each of `_tensors` is bound, and its view
     _drew: dict[bool, bool] = field(default_factory=dict, kw_only=True)  # by `training`: whether a use has drawn
-    _lock: threading.Lock = field(default_factory=threading.Lock)
+    lock: threading.Lock = field(default_factory=threading.Lock)  # held during each use; take it after `seeded`
     # Vectors that were found to be finite: address and length, then storage and version.
     _sound: dict[tuple[int, int], tuple[ref[UntypedStorage], int]] = field(default_factory=dict)
 
@@ -200,7 +200,7 @@ class Model:
 
         Copies on one device share the initial weights and all constant parameters, which may be large.
         """
-        with self._lock:
+        with self.lock:
             if device is None:
                 constant = (each for each in tensors_of(self.module) if each.is_parameter and each.kind == "constant")
                 given: dict[int, Any] = {id(each.tensor): each.tensor for each in constant}
@@ -210,10 +210,10 @@ class Model:
             module = copy.deepcopy(self.module, given)
             carry_hooks(self.module, module, given)
             carry_kinds(self.module, module)
-        task, loss = self.task, self.loss
-        if device is not None:
-            if isinstance(loss, nn.Module):
+            task, loss = self.task, self.loss
+            if device is not None and isinstance(loss, nn.Module):
                 task = task.with_criterion(copy.deepcopy(loss, _moved(loss, device)))
+        if device is not None:
             for layer in module.modules():
                 if isinstance(layer, nn.RNNBase):
                     _suit_cudnn(layer, device)
@@ -255,7 +255,7 @@ class Model:
         ConfigError if the vector does not fit, or if the block has changed a constant tensor.
         """
         flat = flat.clone() if self.writes and not training else flat
-        with self._seeded(seed, training), self._lock:
+        with self._seeded(seed, training), self.lock:
             for buffer, first in self._unshared:
                 buffer.copy_(first)
             self._bind(flat)
@@ -314,7 +314,7 @@ class Model:
 
     def move_to_disk(self, folder: Path) -> None:
         """Free the memory of the initial weights, which few algorithms read after the first round."""
-        with self._lock:
+        with self.lock:
             object.__setattr__(self, "initial", file_backed(self.initial, folder))
             self._bind(self.initial)
 

@@ -79,7 +79,7 @@ def former_tier(model: Model, spec: TrainSpec) -> Tier | None:
     """The tier that `auto` chose up to 0.2.0, when no cohort had convolutions or pooling; None if it is the same."""
     if spec.tier != "auto" or spec.function or not model.plain:
         return None
-    chain = chain_of(model.module, model.example)
+    chain = chain_of(model.module, model.example, model.lock)
     if isinstance(chain, str) or not chain.example or _not_cohort(model, spec):
         return None
     return Tier("plain" if _not_fused(model, spec) else "fused", "an earlier release began the run")
@@ -180,7 +180,7 @@ def _goes_on(work: Fit) -> bool:
 
 def _not_cohort(model: Model, spec: TrainSpec) -> str:
     """The reason why a model cannot train in a cohort; empty if it can."""
-    chain = chain_of(model.module, model.example)
+    chain = chain_of(model.module, model.example, model.lock)
     if isinstance(chain, str):
         return chain
     if chain.example and spec.batch_size > (most := _MAX_ACTIVATIONS // chain.widths):
@@ -221,7 +221,7 @@ def _not_stateless(model: Model, *, frozen: bool = False) -> str:
 
 
 def _not_fused(model: Model, spec: TrainSpec) -> str:
-    if not large_layers(model.module):
+    if not large_layers(model.module, model.lock):
         return "no linear layer is large"
     return _not_followed(model) or _not_by_hand(spec)
 
@@ -240,7 +240,7 @@ def _not_by_hand(spec: TrainSpec) -> str:
 
 
 def _chain(model: Model) -> LinearChain:
-    chain = chain_of(model.module, model.example)
+    chain = chain_of(model.module, model.example, model.lock)
     assert isinstance(chain, LinearChain), "models that are not chains use other tiers"
     return chain
 

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
+from threading import Lock
 from typing import Any
 from weakref import ref
 
@@ -34,34 +35,36 @@ __all__ = ["fit_fused", "large_layers"]
 _LARGE = 2**15  # elements of a weight: below this size, a custom backward pass costs more than the gradient
 
 
-def large_layers(module: nn.Module) -> tuple[str, ...]:
+def large_layers(module: nn.Module, lock: Lock | None = None) -> tuple[str, ...]:
     """The names of the linear layers for which fused updates are possible and worthwhile.
 
-    Found once for each module.
+    Found once for each module. `lock`: that of its `Model`, because a training may change the layers for a while.
     """
-    return _found(ref(module))
+    return _found(ref(module), lock)
 
 
 @lru_cache(maxsize=256)
-def _found(module: ref[nn.Module]) -> tuple[str, ...]:
+def _found(module: ref[nn.Module], lock: Lock | None) -> tuple[str, ...]:
     original = module()
     assert original is not None, "the caller keeps it alive"
-    owners = Counter(id(parameter) for _, parameter in original.named_parameters(remove_duplicate=False))
-    return tuple(
-        name
-        for name, layer in original.named_modules()
-        if type(layer) is nn.Linear
-        and "forward" not in vars(layer)
-        and layer.weight.requires_grad
-        and layer.weight.numel() >= _LARGE
-        and owners[id(layer.weight)] == 1
-    )
+    with lock or contextlib.nullcontext():
+        owners = Counter(id(parameter) for _, parameter in original.named_parameters(remove_duplicate=False))
+        return tuple(
+            name
+            for name, layer in original.named_modules()
+            if type(layer) is nn.Linear
+            and "forward" not in vars(layer)
+            and layer.weight.requires_grad
+            and layer.weight.numel() >= _LARGE
+            and owners[id(layer.weight)] == 1
+        )
 
 
 def fit_fused(work: Fit) -> FitResult:
     """Train one client. The result equals that of `p2pfl.learn.training.train.fit`, up to rounding."""
     require_company(work)
     spec, flat = work.spec, work.begin()
+    large = [*map(work.model.module.get_submodule, large_layers(work.model.module, work.model.lock))]
     start = duplicate(work.start) if spec.follow else work.start
     descent, task = StepCoefficients.of(work), training_task(work.task or work.model.task, work.spec)
 
@@ -73,7 +76,7 @@ def fit_fused(work: Fit) -> FitResult:
         parts = parts_of(trainable, flat, velocity, start if spec.proximal else None, work.drift)
         changing = {"weights": flat, "velocity": velocity, "start": start if spec.follow else None}
         done = TrainingProgress(work, {name: tensor for name, tensor in changing.items() if tensor is not None})
-        with _called(work.model.module, dict(zip(map(id, weights), parts, strict=True)), descent) as layers:
+        with _called(large, dict(zip(map(id, weights), parts, strict=True)), descent) as layers:
             steps = repeated(batches(work.shard, spec, work.seed, work.model.least), spec.repeat)
             for x, y in islice(steps, done.steps, None):
                 batch = Batch(x, y, len(y))
@@ -124,12 +127,11 @@ def _transformed(device: str) -> bool:
 
 
 @contextlib.contextmanager
-def _called(module: nn.Module, parts: dict[int, Part], descent: StepCoefficients) -> Iterator[list[_Layer]]:
-    """Make the module's large linear layers call `_Linear` for the length of the block."""
+def _called(large: Sequence[nn.Module], parts: dict[int, Part], descent: StepCoefficients) -> Iterator[list[_Layer]]:
+    """Make these large linear layers call `_Linear` for the length of the block."""
     layers: list[_Layer] = []
     with contextlib.ExitStack() as lent:
-        for name in large_layers(module):
-            linear = module.get_submodule(name)
+        for linear in large:
             assert isinstance(linear, nn.Linear)
             layer = _Layer(linear.weight, linear.bias, parts[id(linear.weight)], descent)
             linear.forward = layer.forward  # type: ignore[method-assign]  # until the block ends

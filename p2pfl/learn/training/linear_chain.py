@@ -14,9 +14,11 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import chain
+from threading import Lock
 from typing import Any, Never
 from weakref import ref
 
@@ -91,27 +93,33 @@ class LinearChain:
         object.__setattr__(self, "widths", self.inputs + sum(images) + sum(layer.outputs for layer in dense))
 
 
-def chain_of(module: nn.Module, example: tuple[int, ...] = ()) -> LinearChain | str:
+def chain_of(module: nn.Module, example: tuple[int, ...] = (), lock: Lock | None = None) -> LinearChain | str:
     """The chain that `module` is equal to in training, or the reason why it is none. Found once for each module.
 
-    `example`: the shape of one input. Only convolutions and pooling need it.
+    `example`: the shape of one input. Only convolutions and pooling need it. `lock`: that of the module's `Model`.
+    A thread that trains may have attached hooks to the module, so the first call waits for it.
     """
-    return _found(ref(module), example)
+    return _found(ref(module), example, lock)
 
 
 @lru_cache(maxsize=256)
-def _found(module: ref[nn.Module], example: tuple[int, ...]) -> LinearChain | str:
+def _found(module: ref[nn.Module], example: tuple[int, ...], lock: Lock | None) -> LinearChain | str:
     original = module()
     assert original is not None, "the caller keeps it alive"
+    with seeded(0), lock or nullcontext():
+        return _traced(original, example)
+
+
+def _traced(original: nn.Module, example: tuple[int, ...]) -> LinearChain | str:
     try:
-        # A copy of the structure over the same tensors, because another thread may be evaluating the original.
+        # A copy of the structure over the same tensors, so that the original stays as it is.
         shared: dict[int, Any] = {id(tensor): tensor for tensor in chain(original.parameters(), original.buffers())}
         traced = copy.deepcopy(original, shared).train()
         layout = Layout.of(traced)
         entries = {id(tensor): at for at, tensor in enumerate(layout.tensors(traced))}
         trace = _Trace(layout, entries, [], example, example)
         before = _held(traced)
-        with seeded(0), ModuleState(traced).kept(0), torch.enable_grad():
+        with ModuleState(traced).kept(0), torch.enable_grad():
             with _OnlySymbols():
                 end = traced(_Symbol(trace, 0))
             if not all(map(_unchanged, before, _held(traced))):

@@ -1,5 +1,6 @@
 """The choice of a training backend. No client's result depends on it, or on the other clients."""
 
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 
 import pytest
@@ -244,3 +245,19 @@ def test_data_that_cannot_go_through_a_chain_is_trained_all_the_same() -> None:
     dataset = Dataset("rows", x, y, (), torch.arange(12), torch.arange(0))
     work = Fit(model.initial, model, dataset.train, TrainSpec(), 0)
     assert torch.equal(fit_one(work).params, fit_plainly(work).params)
+
+
+@pytest.mark.parametrize("smoothing", [0.0, 0.1])
+def test_a_tier_is_not_chosen_from_what_another_thread_does_to_the_module(digits: Dataset, smoothing: float) -> None:
+    model, seen = build_model(ModelSpec(hidden=(512,)), digits, 0), []
+    spec, layer = TrainSpec(label_smoothing=smoothing), model.module[1]
+    wanted = tier_of(model.copy(), spec)
+    with ThreadPoolExecutor(1) as other:
+        with model.using(model.initial.clone(), training=True):
+            layer.register_forward_pre_hook(lambda _, given: seen.append(type(given[0])))
+            layer.weight.requires_grad_(False)
+            found = other.submit(tier_of, model, spec)
+            wait([found], timeout=0.2)
+        assert (found.result(), seen) == (wanted, [])
+        with model.using(model.initial, training=False):  # an event loop asks again in each round, and must not wait
+            assert other.submit(tier_of, model, spec).result(timeout=30) == wanted

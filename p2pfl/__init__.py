@@ -19,9 +19,8 @@ if TYPE_CHECKING:
     from p2pfl.app.course.catalogue import ALGORITHMS
     from p2pfl.app.course.config import Config, TopologySpec, from_mapping, load_config
     from p2pfl.app.inference.trained_model import load_run
-    from p2pfl.app.simulation.api import simulate, sweep
+    from p2pfl.app.simulation.api import Sweep, simulate, sweep
     from p2pfl.app.simulation.run import Outcome
-    from p2pfl.app.simulation.sweep import Sweep
     from p2pfl.app.studies.study import Study, study
     from p2pfl.crypto.identity import Identity, NetworkKey
     from p2pfl.errors import (
@@ -93,9 +92,8 @@ _HOMES = {
     "app.course.catalogue": "ALGORITHMS",
     "app.course.config": "Config TopologySpec from_mapping load_config",
     "app.inference.trained_model": "load_run",
-    "app.simulation.api": "simulate sweep",
+    "app.simulation.api": "Sweep simulate sweep",
     "app.simulation.run": "Outcome",
-    "app.simulation.sweep": "Sweep",
     "app.studies.study": "Study study",
     "crypto.identity": "Identity NetworkKey",
     "errors": (

@@ -317,6 +317,7 @@ class Observer(Protocol):
 
     def finish(self) -> None:
         """No more events will follow."""
+        return
 
 
 class Observers:

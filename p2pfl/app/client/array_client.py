@@ -206,8 +206,7 @@ class ArrayClient:
 
     def _enter(self, course: CourseText, kept: OpenRun, trainers: Sequence[int]) -> None:
         shape, seat = course.terms, kept.mark.seat
-        for note in _scaling_notes(course, shape.data.standardise):
-            self._display.line(f"WARNING: {note}")
+        self._display.lines(_scaling_notes(course, shape.data.standardise), "WARNING: ")
         if self._entered is not None:
             self._entered(JoinedCourse(seat, shape.trains[seat], shape, kept.folder.path, trainers, course.state))
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequenc
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import NoneType, TracebackType
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Self, SupportsIndex, Unpack
 
 import numpy as np
@@ -91,7 +91,7 @@ def _is_own(peer: str, options: SiteOptions) -> bool:
     """Whether an address is one at which this node listens, so that all sites can name the same hub."""
 
     def place(address: str) -> tuple[str, int]:
-        found = parse_address(f"127.0.0.1{address}" if address.startswith(":") else address)
+        found = parse_address(address)
         return "127.0.0.1" if found.host == "localhost" else found.host, found.port
 
     return place(peer) in map(place, (*options.listen, *options.advertise))
@@ -204,9 +204,7 @@ class Rounds:
         self._is_open = True
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._client.close()
         self._leave(kind)
 
@@ -236,9 +234,7 @@ class Rounds:
         self._is_open = True
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         await self._closed()
         self._leave(kind)
 
@@ -254,7 +250,7 @@ class Rounds:
 
     async def _closed(self) -> None:
         self._client.leave()
-        await asyncio.to_thread(self._client.join)
+        await asyncio.to_thread(self._client.close)
 
     def _check_done(self) -> None:
         require(self._is_open, "the rounds are not open; use `with p2pfl.join(...) as rounds`")

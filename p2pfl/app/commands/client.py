@@ -5,7 +5,6 @@ It does not need torch.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -73,7 +72,7 @@ def client_command(arguments: list[str]) -> int:
     if options.flower.flower:
         flower = options.flower
         app = FlowerApp(flower.flower, flower.run_config, flower.node_config, flower.message_config)
-        make = partial(ArrayClient, fit=app.fit, score=app.score, entered=_entering(app))
+        make = partial(ArrayClient, fit=app.fit, score=app.score, entered=partial(_enter, app))
     else:
         score = load_callable("--score", options.score) if options.score else None
         make = partial(ArrayClient, fit=load_callable("--fit", options.fit), score=score, path=options.fit)
@@ -85,11 +84,7 @@ def client_command(arguments: list[str]) -> int:
     return run_program(options.node, program)
 
 
-def _entering(app: FlowerApp) -> Callable[[JoinedCourse], None]:
-    """Tells a Flower app its place among the seats that train."""
-
-    def entered(entry: JoinedCourse) -> None:
-        place = entry.trainers.index(entry.seat) if entry.seat in entry.trainers else 0
-        app.enter(entry.seat, len(entry.trainers), entry.state, place=place)
-
-    return entered
+def _enter(app: FlowerApp, entry: JoinedCourse) -> None:
+    """Tell a Flower app its place among the seats that train."""
+    place = entry.trainers.index(entry.seat) if entry.seat in entry.trainers else 0
+    app.enter(entry.seat, len(entry.trainers), entry.state, place=place)

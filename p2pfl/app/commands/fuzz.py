@@ -259,8 +259,7 @@ def _in_time(attempts: Iterator[Attempt], seconds: float) -> Iterator[Attempt]:
 
 def _show(display: Display, failure: Failure, trial: Trial, options: FuzzOptions) -> None:
     display.line(f"\n{_SEED}={failure.seed} fails on {trial.topology!r}")
-    for line in failure.lines():
-        display.line(f"  {line}")
+    display.lines(failure.lines(), "  ")
     where = f" --topologies {trial.topology.family}:{trial.n}" if options.topologies else ""
     faults = f" --faults {options.faults}" if options.faults else ""
     display.line(f"  to repeat it: {_SEED}={failure.seed} p2pfl fuzz {options.course}{where}{faults}\n")

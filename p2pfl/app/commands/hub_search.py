@@ -37,8 +37,7 @@ def open_search(options: NodeOptions, config: Config[Any]) -> Iterator[HubSearch
     display = Display(as_json=options.json, total=0, bar=False, verbose=True)
     display.line(f"search of {first.trials} trials; each site accepts it by adding --search {code}")
     display.row("search", code=code, trials=first.trials)
-    for note in warnings_of(config, tune.goal):
-        display.line(f"note: {note}")
+    display.lines(warnings_of(config, tune.goal), "note: ")
     if options.dry_run:
         yield None
         return

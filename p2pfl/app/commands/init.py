@@ -19,7 +19,7 @@ from p2pfl.app.commands.main import loading
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, entry_of
-from p2pfl.app.course.config import Config, from_mapping, to_mapping
+from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.exposure import method_exposure
 from p2pfl.app.site.policy_file import POLICY, policy_template
@@ -429,11 +429,7 @@ def _nodes(settings: _Settings) -> int:
 
 
 def _tables(settings: _Settings) -> dict[str, dict[str, Any]]:
-    tables: dict[str, dict[str, Any]] = {}
-    for each in settings.values():
-        table, _, name = each.field.partition(".")
-        tables.setdefault(table, {})[name] = each.value
-    return tables
+    return with_settings({}, {each.field: each.value for each in settings.values()})
 
 
 def _fitting(settings: _Settings, nodes: int | None) -> tuple[_Settings, Setup, list[str]]:

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import numpy as np
 
-from p2pfl.app.inference.predictions import PredictedRows, predictions, tell_notes, write_table
+from p2pfl.app.inference.predictions import PredictedRows, tell_notes, write_table
 from p2pfl.app.inference.predictor import open_model
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.terminal.console import writing
@@ -109,7 +109,4 @@ def _of_parties(options: PredictOptions) -> tuple[int, PredictedRows | None]:
     require(leads or options.to is None, "--to is for seat 0, which gets the predictions; leave it out here")
     require(not leads or options.to is not None, "--to is missing; name the file for the predictions of all rows")
     process = parse(ProcessOptions, options.links, "p2pfl predict RUN DATA")
-    code, found = predict_jointly(process, options.run, options.data, options.code)
-    if found is None:
-        return code, None
-    return code, PredictedRows(found.cells, predictions(found.scores, found.classes), found.whole)
+    return predict_jointly(process, options.run, options.data, options.code)

@@ -12,7 +12,7 @@ from rich.console import Console
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import attack_notes, data_notes, privacy_notes
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import is_course_file, load_config, to_mapping, with_topology
+from p2pfl.app.course.config import is_course_file, load_config, to_mapping
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.terms import Terms
@@ -144,7 +144,7 @@ def check_command(arguments: list[str]) -> int:
     options = parse(CheckOptions, arguments, "p2pfl check")
     config = None
     if is_course_file(options.course):
-        config = with_topology(load_config(options.course, code=options.code))
+        config = load_config(options.course, code=options.code)
         refuse_code_from_elsewhere(Path(options.course), config, options.code)
         if config.partition.scheme != "own":  # "own": the files are on other hosts
             prepare(config)

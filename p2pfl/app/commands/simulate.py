@@ -307,10 +307,8 @@ def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoi
         display.detail(f"training tier {tier}, computed by {compute!r}")
     shown = exposure_notes(Terms(to_mapping(config)))
     of_config = (code_notes(config), topology_notes(config), privacy_notes(config), shown, attack_notes(config))
-    for note in chain(*of_config, compression_notes(config), data_notes(setup), faster):
-        display.line(f"note: {note}")
-    for warning in setup.noise_warnings:
-        display.line(f"WARNING: {warning}")
+    display.lines(chain(*of_config, compression_notes(config), data_notes(setup), faster), "note: ")
+    display.lines(setup.noise_warnings, "WARNING: ")
     if start.standing.round:
         display.line(f"resuming after round {start.standing.round}")
 
@@ -477,8 +475,7 @@ def _show_end(display: Display, outcome: Outcome, results: dict[str, Any], folde
         f"{outcome.virtual_seconds:.2f} virtual seconds in {results['seconds']:.2f} real ones, "
         f"{outcome.bytes / 1e6:.2f} MB"
     )
-    for line in device_lines(results):
-        display.line(line)
+    display.lines(device_lines(results))
     if outcome.balance is not None:
         display.line(str(outcome.balance))
     print_outcome(display, results, _last_metrics(outcome), folder.path)

@@ -116,12 +116,9 @@ async def _of_folder(folder: Path) -> Statuses:
         status = saved_status(folder)
         if status is None or (status.state != "finished" and (folder / REPORT).exists()):
             status = stored_status(folder)
-        yield _silent(status) if _age(folder / STATUS) > SAVE_SECONDS + _SILENT_SECONDS else status
+        age = time.time() - (folder / STATUS).stat().st_mtime if (folder / STATUS).exists() else 0.0
+        yield _silent(status) if age > SAVE_SECONDS + _SILENT_SECONDS else status
         await asyncio.sleep(_EVERY_SECONDS)
-
-
-def _age(path: Path) -> float:
-    return time.time() - path.stat().st_mtime if path.exists() else 0.0
 
 
 def _silent(status: NodeStatus) -> NodeStatus:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from dataclasses import asdict
 from typing import Any
 
@@ -21,9 +21,8 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.words import command_line
-from p2pfl.app.tuning.inputs import inputs_of
 from p2pfl.app.tuning.options import Variants
-from p2pfl.app.tuning.record import Record
+from p2pfl.app.tuning.record import Record, inputs_of
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Point, Space
 from p2pfl.app.tuning.worker import TrialWorker
@@ -60,13 +59,13 @@ def tune_command(arguments: list[str]) -> int:
     name = options.run or f"tune-{short_name(options.config.course.name)}-{digest}"
     with (
         Record(options.runs / name, search) as record,
-        _workers(options.workers, record.lock) as workers,
+        ExitStack() as ending,
         Display(as_json=options.json, total=planned.rounds, verbose=options.verbose) as display,
     ):
         record.check_inputs(inputs)
+        workers = [ending.enter_context(closing(TrialWorker(record.lock))) for _ in range(options.workers)]
         notes = (*code_notes(options.config), *variants.notes(), *warnings_of(options.config, options.goal))
-        for line in (*planned.lines(), *(f"note: {note}" for note in notes)):
-            display.line(line)
+        display.lines((*planned.lines(), *(f"note: {note}" for note in notes)))
         if record.findings:
             display.line(f"resuming {record.path}, which has the results of {len(record.findings)} steps")
         try:
@@ -131,14 +130,3 @@ def _corners(points: Sequence[Point], space: Space) -> list[int]:
         ends = some.values if isinstance(some, Choices) else (min(there), max(there)) if there else ()
         corners.update(values.index(value) for value in ends if value in there)
     return sorted(corners)
-
-
-@contextmanager
-def _workers(count: int, lock: int) -> Iterator[list[TrialWorker]]:
-    """Start `count` processes, which hold the lock of the folder, and end with the block."""
-    workers: list[TrialWorker] = []
-    with ExitStack() as ending:
-        for _ in range(count):
-            workers.append(TrialWorker(lock))
-            ending.callback(workers[-1].end)
-        yield workers

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -52,7 +51,9 @@ def prepare(
         from p2pfl.app.course.building.horizontal import by_examples  # noqa: PLC0415 - loads torch
         from p2pfl.app.course.building.vertical import by_columns  # noqa: PLC0415 - loads torch
 
-        _check_groups(config, seats)
+        for group, members in config.metrics.groups.items():
+            for at in members:
+                require(at in seats, f"metrics.groups: {group} has seat {at}, which holds no examples; leave it out")
         config.shape.trains.check(seats)
         if course.party_model is not None:
             setup = by_columns(config, course, topology, seat, data)
@@ -61,9 +62,3 @@ def prepare(
     setup = setup if setup.parts else with_budgets(setup)
     setup.check()
     return setup
-
-
-def _check_groups(config: Config[Any], seats: Sequence[int]) -> None:
-    for group, members in config.metrics.groups.items():
-        for seat in members:
-            require(seat in seats, f"metrics.groups: {group} has seat {seat}, which holds no examples; leave it out")

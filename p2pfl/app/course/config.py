@@ -231,7 +231,8 @@ def with_settings(tables: Mapping[str, Any], settings: Mapping[str, Any]) -> dic
     found = dict(tables)
     for setting, value in settings.items():
         table, _, rest = setting.partition(".")
-        found[table] = with_settings(found.get(table, {}), {rest: value}) if rest else value
+        inner = found[table] if isinstance(found.get(table), Mapping) else {}
+        found[table] = with_settings(inner, {rest: value}) if rest else value
     return found
 
 
@@ -349,11 +350,10 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
     require(name != FLOWER, f"course.name is {name!r}: a Flower app has its own model and data; use p2pfl flower")
     if name not in ALGORITHMS:
         raise ConfigError(f"course.name is {name!r}, which is not an algorithm{_nearest(name, ALGORITHMS)}")
-    reader = _Reader({})
-    tables = reader.tables(_with_profile(given), _hints(Config) | {"course": ALGORITHMS[name].settings})
+    tables, mistakes = _readable_tables(_with_profile(given), _hints(Config) | {"course": ALGORITHMS[name].settings})
     has_rule = any(each.name == "robust" for each in dataclasses.fields(ALGORITHMS[name].settings))
-    if "course.robust" in reader.mistakes and entry_of(name).kind == "gossip" and not has_rule:
-        reader.mistakes["course.robust"] = (
+    if "course.robust" in mistakes and entry_of(name).kind == "gossip" and not has_rule:
+        mistakes["course.robust"] = (
             f"course.robust is given, which {name} does not support: {entry_of(name).no_rule}; leave it out, or take "
             "dpsgd, gossip-diloco, epidemic, adpsgd, gossip-learning or swift"
         )
@@ -361,20 +361,20 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
         config = Config(**{"course": ALGORITHMS[name].settings(), **tables})
         _check_nodes(config)
     except ConfigError as error:
-        raise ConfigError("\n".join((*reader.mistakes.values(), str(error)))) from error
+        raise ConfigError("\n".join((*mistakes.values(), str(error)))) from error
     clips_updates = config.privacy.mode in COORDINATED and not config.privacy.in_steps
     if clips_updates and "weights" not in course and isinstance(config.course, FedAvgSettings):
         config = dataclasses.replace(config, course=dataclasses.replace(config.course, weights="equal"))
-    found = _conflicts(config) if check or reader.mistakes else []
-    found = [each for each in found if not any(map(each.is_about, reader.mistakes))]
+    found = _conflicts(config) if check or mistakes else []
+    found = [each for each in found if not any(map(each.is_about, mistakes))]
     said = [
         *(f"course.{field}" for field in course if field != "name"),
         *(table for table in given if table != "course"),
     ]
     if not any(each.is_about(field) for each in found for field in said):
         found = []  # an algorithm that needs another table: `prepare` refuses it, unless that table comes later
-    if mistakes := [*reader.mistakes.values(), *dict.fromkeys(each.sentence for each in found)]:
-        raise ConfigError("\n".join(mistakes))
+    if sentences := [*mistakes.values(), *dict.fromkeys(each.sentence for each in found)]:
+        raise ConfigError("\n".join(sentences))
     return config
 
 
@@ -423,39 +423,26 @@ def _conflicts(config: Config[Any], *, checkpoints: bool = False) -> list[Confli
     return [each for other in others for each in conflicts(algorithm, {**tables, **of_nodes, **other})]
 
 
-@dataclass
-class _Reader:
-    """Reads the tables of a course file, and goes on after a mistake to find the others."""
-
-    mistakes: dict[str, str]
-    """By field, or by table where no field is to blame."""
-
-    def tables(self, given: Mapping[str, Any], types: Mapping[str, Any]) -> dict[str, Any]:
-        """The tables that could be read, without the fields that have mistakes."""
-        found = {}
-        for section, value in given.items():
-            if section not in types:
-                self.mistakes[section] = f"{section} is not known{_nearest(section, [*types, 'world'])}"
-                continue
-            with suppress(ConfigError):
-                found[section] = self._table(section, types[section], value)
-        return found
-
-    def _table(self, section: str, kind: Any, value: Any) -> Any:
-        """A table without the fields that have mistakes. Raises ConfigError where no field is to blame."""
-        while True:
+def _readable_tables(given: Mapping[str, Any], types: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    """The tables without the fields that have mistakes, and all mistakes: by field, or else by table."""
+    found, mistakes = dict[str, Any](), dict[str, str]()
+    for section in given:
+        if section not in types:
+            mistakes[section] = f"{section} is not known{_nearest(section, [*types, 'world'])}"
+            continue
+        value = given[section]
+        while section not in found:
             try:
-                return _section(section, kind, value)
+                found[section] = _section(section, types[section], value)
             except ConfigError as error:
-                sentence = str(error)
-                named = re.match(rf"{section}\.(\w+)", sentence)
+                named = re.match(rf"{section}\.(\w+)", sentence := str(error))
                 field = named[1] if named and isinstance(value, Mapping) and named[1] in value else ""
-                blamed = f"{section}.{field}" if field else section
-                if not any(earlier in sentence for earlier in self.mistakes):  # else it may follow from that
-                    self.mistakes[blamed] = sentence
+                if not any(earlier in sentence for earlier in mistakes):  # else it may follow from that
+                    mistakes[f"{section}.{field}" if field else section] = sentence
                 if not field:
-                    raise
+                    break
                 value = {name: each for name, each in value.items() if name != field}
+    return found, mistakes
 
 
 def _check_nodes(config: Config[Any]) -> None:
@@ -508,7 +495,9 @@ def _tables(name: str, kind: Any, value: Any) -> None:
     if not isinstance(value, Mapping):
         raise ConfigError(f"{name} is {value!r}; it must be a table, [{name}]")
     types = _hints(typing.cast("type", kind))
-    _known(f"{name}.", value, {field.name for field in dataclasses.fields(kind)})
+    known = {field.name for field in dataclasses.fields(kind)}
+    for key in (key for key in value if key not in known):
+        raise ConfigError(f"{name}.{key} is not known{_nearest(key, known)}")
     for key, inner in value.items():
         _tables(f"{name}.{key}", types[key], inner)
 
@@ -516,12 +505,6 @@ def _tables(name: str, kind: Any, value: Any) -> None:
 @lru_cache(maxsize=256)
 def _hints(kind: Any) -> dict[str, Any]:
     return typing.get_type_hints(kind)
-
-
-def _known(prefix: str, given: Iterable[str], known: Iterable[str]) -> None:
-    for key in given:
-        if key not in set(known):
-            raise ConfigError(f"{prefix}{key} is not known{_nearest(key, known)}")
 
 
 def _nearest(name: str, choices: Iterable[str]) -> str:

@@ -207,8 +207,7 @@ class Founder:
             self.seat_allocator = allocator
         else:
             self.display.line(f"note: only node {course.hub[:10]}, which began this run, can give seats to new nodes")
-        for note in topology_notes(config):
-            self.display.line(f"note: {note}")
+        self.display.lines(topology_notes(config), "note: ")
         self._tell_others(config)
         if code := common_code(config):
             words = " ".join(map(shlex.quote, code))
@@ -226,8 +225,7 @@ class Founder:
                 own = () if config.data.source in BUILT_IN_DATA else ("--data", Path(config.data.source).name)
                 named = tuple(dict.fromkeys(reach.value for reach in reaches(config) if not reach.is_source))
                 lines = directions(invitation, (*own, *(("--code", *named) if named else ())))
-        for line in lines:
-            self.display.line(line)
+        self.display.lines(lines)
 
 
 def _named_model(config: Config[Any]) -> FirstModel | None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Collection
 from pathlib import Path
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -16,6 +15,7 @@ from p2pfl.app.course.config import to_mapping
 from p2pfl.app.host.service.process import NodeProcess, run_program
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.inference.joint_model import JointModel, open_parts
+from p2pfl.app.inference.predictions import PredictedRows, predictions
 from p2pfl.app.runs.run_folder import RunMark, read_mark
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.rules import SiteFacts, breaches, refuse
@@ -25,7 +25,6 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.node.access.guard import AccessGuard
-from p2pfl.node.node import Node
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.column_noise import noisy_columns
 from p2pfl.rounds.vertical.comparison import Integers
@@ -39,22 +38,12 @@ from p2pfl.rounds.vertical.prediction import (
     walked,
 )
 
-__all__ = ["JointPrediction", "predict_jointly"]
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class JointPrediction:
-    """The predictions, for the party with the labels."""
-
-    cells: Mapping[str, Sequence[object]]
-    scores: Tensor  # as from `JointModel.scores`, for the rows in `whole`
-    classes: Sequence[str]
-    whole: npt.NDArray[np.bool_]  # the rows that all parties have
+__all__ = ["predict_jointly"]
 
 
 def predict_jointly(
     options: ProcessOptions, folder: Path, data: str, code: Collection[str]
-) -> tuple[int, JointPrediction | None]:
+) -> tuple[int, PredictedRows | None]:
     """Predict together with the other parties, which do the same. `data`: this party's table of new rows.
 
     Returns the exit code and the predictions. These are None for a party without labels, and if the user has stopped
@@ -76,7 +65,7 @@ class _Party:
 
     def __init__(self, options: ProcessOptions, mark: RunMark, model: JointModel, data: Path) -> None:
         """Raises UserError for data that do not fit, and for another identity than that of the training."""
-        self.found: JointPrediction | None = None
+        self.found: PredictedRows | None = None
         self._mark = mark
         self._model = model
         inputs, spec = model.inputs[mark.seat], model.config.data
@@ -88,19 +77,14 @@ class _Party:
         require(not spec.group or spec.group in self._rows.cells, absent)
         names = [class_name(str(cell).strip()) for cell in cells]
         self._names = [names[row] for row in self._kept]
-        twice = next((name for name in names if names.count(name) > 1), None) if len(set(names)) < len(names) else None
+        twice = next((name for name, count in Counter(names).items() if count > 1), None)
         require(twice is None, f"{data} has two rows with {spec.group} {twice!r}; remove one of them")
         self._process = NodeProcess(options, resumes=False)
-        self.sent = self._process.board.sent
+        self.node, self.sent = self._process.node, self._process.board.sent
         if self.node.id != mark.peer:
             self._process.close()
             needed = f"this node is {self.node.id[:10]}, but {mark.peer[:10]} has made the run"
             raise ConfigError(f"{needed}; give its key with --identity, or start in the same folder")
-
-    @property
-    def node(self) -> Node:
-        """The node of this party."""
-        return self._process.node
 
     async def run(self) -> None:
         """Predict together. `found` has the result."""
@@ -123,7 +107,7 @@ class _Party:
         whole = np.zeros(len(self._x), np.bool_)
         whole[self._kept[role.common]] = True
         classes = self._model.inputs[mark.seat].kind.classes
-        self.found = JointPrediction(self._rows.cells, torch.from_numpy(role.scores), classes, whole)
+        self.found = PredictedRows(self._rows.cells, predictions(torch.from_numpy(role.scores), classes), whole)
         display.line(f"{len(role.common)} of {len(whole)} rows are in all tables")
 
     def _host(self) -> PredictingPassiveParty:

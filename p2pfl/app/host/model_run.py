@@ -197,8 +197,7 @@ class ModelRun(SeatRun):
         setup = self.setup
         more |= scaling_entries(setup) | device_usage(self.compute, (time.time_ns() - self.started_ns) / 1e9)
         more |= hash_entries(setup) | data_record(setup).entries()
-        for line in device_lines(more):
-            self.display.line(line)
+        self.display.lines(device_lines(more))
         if (spent := setup.report()) is not None:
             more["privacy"] = asdict(spent)
             self.display.line(str(spent))

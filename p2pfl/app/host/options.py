@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -39,12 +39,9 @@ class HubTuning:
     """The metric that trials are compared by; empty: course.best_by, or else accuracy or loss."""
 
     def __post_init__(self) -> None:
-        for name, is_given in (
-            ("scheduler", self.scheduler != "random"),
-            ("trials", self.trials),
-            ("metric", self.metric),
-        ):
-            require(bool(self.over) or not is_given, f"--{name} is for a search; add --over, as in train.lr=0.001..1")
+        for each in fields(self) if not self.over else ():
+            sentence = f"--{each.name} is for a search; add --over, as in train.lr=0.001..1"
+            require(getattr(self, each.name) == each.default, sentence)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,11 +109,6 @@ class Hosting(StartOptions):
     config: Flat[Config[Any]]
     node: Flat[NodeOptions] = field(default_factory=NodeOptions)
     tuning: Flat[HubTuning] = field(default_factory=HubTuning)
-
-    @property
-    def code(self) -> tuple[str, ...]:
-        """The names given with --code."""
-        return self.node.code
 
 
 @dataclass(frozen=True, slots=True)

@@ -168,8 +168,7 @@ class RunOpener(Joiner):
         assert setup.budgets is not None, "the course has noise"
         budgets, seat, rounds = setup.budgets.kept(self.options.ledgers), seated.own.seat, setup.config.course.rounds
         held.callback(budgets.close)
-        for sentence in self.options.ledgers.adopt_older():
-            self.display.line(sentence)
+        self.display.lines(self.options.ledgers.adopt_older())
         account = budgets.account(seat, setup.data_of(seat), seated.course.run)
         if seated.before is None:
             refuse_spent(account, rounds)

@@ -23,11 +23,11 @@ from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.divergence import LossHistory, diverging
 from p2pfl.app.runs.method_results import print_outcome
-from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import command_line
 from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
-from p2pfl.node.events import CourseEnded, Event, RoundEnded
+from p2pfl.node.events import CourseEnded, Event, Observer, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
@@ -58,6 +58,12 @@ class RunResult:
     rounds: int = 0  # the last one that has ended on this node
     losses: LossHistory = field(default_factory=LossHistory)
     warning: str = ""  # if many rounds brought nothing from other nodes
+
+    def entries(self, mark: RunMark, found: Mapping[str, object]) -> dict[str, object]:
+        """The contents of report.json, with what the run has `found`."""
+        node = {"course": mark.course, "run": mark.run, "seat": mark.seat, "peer_id": mark.peer}
+        warning = {"warning": self.warning} if self.warning else {}
+        return {**node, "metrics": self.metrics, "seconds": self.seconds, **found, **warning, **asdict(self.statistics)}
 
 
 async def run_roles(
@@ -135,19 +141,7 @@ def report(
 
 def report_result(kept: OpenRun, display: Display, ran: RunResult, found: Mapping[str, object]) -> None:
     """Write report.json with these entries about a model, or about the result of a method on tables; see `report`."""
-    mark = kept.mark
-    results: dict[str, object] = {
-        "course": mark.course,
-        "run": mark.run,
-        "seat": mark.seat,
-        "peer_id": mark.peer,
-        "metrics": ran.metrics,
-        "seconds": ran.seconds,
-        **found,
-        **({"warning": ran.warning} if ran.warning else {}),
-        **asdict(ran.statistics),
-    }
-    kept.folder.report(results)
+    kept.folder.report(results := ran.entries(kept.mark, found))
     _tell(display, kept.folder, results)
 
 
@@ -173,7 +167,7 @@ def _tell(display: Display, folder: RunFolder, results: Mapping[str, Any]) -> No
 
 
 @dataclass(slots=True, eq=False)
-class _Recording:
+class _Recording(Observer):
     """Writes the metrics of this node to its run folder and to --json, and warns if they diverge.
 
     Only a leader ends its rounds. For the follower of an elected server, this ends each round that is committed.
@@ -222,6 +216,3 @@ class _Recording:
     def of_training(self, round: int) -> dict[str, float]:
         """Take the metrics that the site's own training has reported. Their names tell them from evaluations."""
         return {f"train_{name.removeprefix('train_')}": value for name, value in self.reported.pop(round, {}).items()}
-
-    def finish(self) -> None:
-        return None

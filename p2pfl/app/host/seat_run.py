@@ -90,10 +90,8 @@ class SeatRun:
             strangers = stranger_notes(config.course, self.options.policies) if self.seat else []
             rows = exposure_notes(terms_of(config))
             exposed = [*privacy_notes(config), *strangers, *filterfalse(self.policy.has_warned, rows)]
-        for warning in self.setup.noise_warnings:
-            self.display.line(f"WARNING: {warning}")
-        for note in (*of_code, *exposed, *attack_notes(config), *compression_notes(config), *of_data):
-            self.display.line(f"note: {note}")
+        self.display.lines(self.setup.noise_warnings, "WARNING: ")
+        self.display.lines((*of_code, *exposed, *attack_notes(config), *compression_notes(config), *of_data), "note: ")
 
     async def _report_result(self, ran: RunResult, result: bytes) -> None:
         from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - only methods on tables need it

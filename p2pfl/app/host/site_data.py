@@ -70,9 +70,7 @@ class SiteData:
         if self.own_code or config.model.name == OWN_MODEL:
             return True
         why = why_without_data(config_of(config, seat), holders_of(config), seat, chosen=self.options.without_data)
-        if not why:
-            return False
-        if _is_of_tables(config):  # its server reads no table, and needs no description of one
+        if not why or _is_of_tables(config):  # a server for tables reads none, and needs no description of one
             return False
         tested = "on the clients" if config.shape.settings.evaluate == "clients" else "nowhere"
         self.display.line(f"{why}: this node starts without data; the model is tested {tested}")

@@ -32,7 +32,6 @@ from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import CourseError, NoUpdates
 from p2pfl.journal.json_lines import object_of
-from p2pfl.node.node import Node
 
 if TYPE_CHECKING:
     from p2pfl.app.host.joining.driver import OwnCode
@@ -67,13 +66,8 @@ class TrainerNode:
         self._data = data
         source = data.source or (config.data.source if config and options.peers else "")
         self._process = process or NodeProcess(options, data=source)
-        self._display = self._process.display
+        self.node, self._display = self._process.node, self._process.display
         self._vetting = vetting or PolicyCheck(self.node, options, self._display, self._process.board.sent)
-
-    @property
-    def node(self) -> Node:
-        """The node that runs the course."""
-        return self._process.node
 
     async def preview(self) -> None:
         """Print the terms of the course, without joining it. Raises PolicyError if this site would refuse it."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.errors import JournalError
 from p2pfl.learn.arrays import ArrayLayout
-from p2pfl.node.events import Event, RoundEnded
+from p2pfl.node.events import Event, Observer, RoundEnded
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -21,7 +21,7 @@ log = logging.getLogger("p2pfl.app")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class ModelKeeper:
+class ModelKeeper(Observer):
     """Writes the model after every so many rounds. It can observe a node."""
 
     folder: RunFolder
@@ -42,6 +42,3 @@ class ModelKeeper:
     def push(self, event: Event) -> None:
         if isinstance(event, RoundEnded) and self.model is not None:
             self.keep(event.round, self.model())
-
-    def finish(self) -> None:
-        return None

@@ -170,17 +170,14 @@ def print_result(display: Display, report: Mapping[str, Any]) -> None:
     from p2pfl.app.runs.text_pictures import picture_lines  # noqa: PLC0415 - loads rich
     from p2pfl.app.terminal.console import table  # noqa: PLC0415 - the same
 
-    for line in (line for picture in importance for line in picture_lines(picture)):
-        display.line(line)
+    display.lines(line for picture in importance for line in picture_lines(picture))
     if shown is None:
         return
     display.line(shown.sentence)
-    for note in shown.notes:
-        display.line(f"note: {note}")
+    display.lines(shown.notes, "note: ")
     for each in shown.tables:
         display.table(table(each.title, each.columns, each.rows))
     for picture in shown.pictures:
-        for line in picture_lines(picture):
-            display.line(line)
+        display.lines(picture_lines(picture))
     if shown.legend:
         display.line(shown.legend)

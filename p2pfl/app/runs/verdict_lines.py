@@ -38,8 +38,7 @@ def verdict_value(report: Mapping[str, Any]) -> tuple[str, float | None]:
 def print_verdict(display: Display, report: Mapping[str, Any]) -> None:
     """Print the verdict in a report.json as one block, and a cross-validation as another."""
     folds = as_block("cross-validation", verdict_lines(report, "cross_validation"))
-    for line in (*as_block("verdict", verdict_lines(report)), *folds):
-        display.line(line)
+    display.lines((*as_block("verdict", verdict_lines(report)), *folds))
 
 
 def as_block(title: str, lines: Iterable[str]) -> list[str]:

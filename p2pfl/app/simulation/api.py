@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -16,19 +16,23 @@ from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.config import Config
 from p2pfl.app.runs.method_results import result_entries, result_of
 from p2pfl.app.simulation.arguments import AlgorithmChoice, Course, ModelChoice, changes_of, config_from
-from p2pfl.app.simulation.notebook import progress_line
+from p2pfl.app.simulation.notebook import plot_rounds, progress_line, round_rows
+from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.simulation.run import simulate as simulate_setup
-from p2pfl.app.simulation.sweep import Sweep
 from p2pfl.errors import CourseError, require
+from p2pfl.learn.columns.results import data_frame
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from pandas import DataFrame
+
     from p2pfl.app.simulation.checkpoint import Checkpoint
     from p2pfl.app.simulation.run import Outcome
     from p2pfl.compute.job import Compute
 
-__all__ = ["simulate", "sweep"]
+__all__ = ["Sweep", "simulate", "sweep"]
 
 ResultT = TypeVar("ResultT")
 
@@ -143,3 +147,27 @@ async def _on_thread(work: Callable[..., ResultT], ended: Callable[[Round], None
     except asyncio.CancelledError:
         stopped.set()
         raise
+
+
+@dataclass(frozen=True, slots=True)
+class Sweep:
+    """The outcomes of several simulations, by the label of the algorithm and then by seed."""
+
+    outcomes: Mapping[str, Mapping[int, Outcome]]
+
+    def frame(self) -> DataFrame:
+        """A pandas frame with a row for each algorithm, seed and round."""
+        runs = ((label, seed, each.rounds) for label, seeds in self.outcomes.items() for seed, each in seeds.items())
+        return data_frame(
+            {"algorithm": name, "seed": seed} | row for name, seed, run in runs for row in round_rows(run)
+        )
+
+    def plot(self, metric: str = "", axes: Axes | None = None) -> Axes:
+        """Draw each algorithm's mean by round, in a band from its lowest to its highest seed."""
+        runs = {label: [each.rounds for each in seeds.values()] for label, seeds in self.outcomes.items()}
+        return plot_rounds(runs, metric, axes)
+
+    def __await__(self) -> Generator[None, None, Sweep]:
+        """Return this result, as an `Outcome` does."""
+        yield from ()
+        return self

@@ -11,11 +11,13 @@ from p2pfl.app.course.building.notes import data_record
 from p2pfl.app.course.config import course_hash
 from p2pfl.app.runs.method_results import result_entries
 from p2pfl.app.simulation.run import Outcome
-from p2pfl.app.simulation.savings import savings
+from p2pfl.compute.inline import Inline
 from p2pfl.learn.arrays import vector_hash
 from p2pfl.sim.report import seconds_to_accuracy
 
-__all__ = ["report_entries"]
+__all__ = ["report_entries", "savings"]
+
+_FLOAT_BYTES = 4
 
 
 def report_entries(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, object]:
@@ -53,3 +55,32 @@ def _model_entries(setup: Setup) -> dict[str, object]:
     from p2pfl.app.course.building.model_notes import hash_entries, scaling_entries  # noqa: PLC0415 - loads torch
 
     return scaling_entries(setup) | hash_entries(setup)
+
+
+def savings(setup: Setup, updates: int) -> dict[str, float]:
+    """Compute the compression ratios and, with a server, the bytes saved in so many `updates`.
+
+    For each update, this counts the update itself and the model that its client received. Models sent to clients that
+    returned no update are not counted. The further savings of entropy coding are counted at all receivers, since the
+    run was started or resumed.
+    """
+    from p2pfl.rounds.gossip.strategy import Stepping  # noqa: PLC0415 - loads torch
+
+    if setup.config.compress.plain and not any(issubclass(role, Stepping) for role in setup.algorithm.roles):
+        return {}
+    from p2pfl.rounds.server.server import Server  # noqa: PLC0415 - most courses need only one engine
+    from p2pfl.rounds.streaming.streamer import Streamer  # noqa: PLC0415 - the same
+
+    tally = setup.tally
+    entropy: dict[str, float] = {}
+    if tally.came:
+        entropy = {"entropy_ratio": tally.whole / tally.came, "entropy_bytes_saved": tally.whole - tally.came}
+    role = setup.roles(0, Inline())[0]
+    if isinstance(role, Stepping | Streamer):
+        ratio = _FLOAT_BYTES * setup.at(0).model.layout.numel / role.parts.nbytes
+        return {"ratio": ratio, **entropy} if ratio > 1 else {}
+    assert isinstance(role, Server), "only these kinds of algorithms compress"
+    down, up = role.strategy.down, role.strategy.up
+    saved = sum(_FLOAT_BYTES * parts.numel - parts.nbytes for parts in (down, up))
+    down_ratio, up_ratio = (_FLOAT_BYTES * parts.numel / parts.nbytes for parts in (down, up))
+    return {"down_ratio": down_ratio, "up_ratio": up_ratio, "bytes_saved": updates * saved, **entropy}

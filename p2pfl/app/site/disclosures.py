@@ -24,12 +24,8 @@ class Disclosure:
     """`{receiver}` stands for the nodes that get its update."""
     kinds: tuple[Reveals, ...]
     """The kinds of messages that carry it and nothing else."""
-    how: Callable[[Terms], str]
-    """The form in which it leaves in a course; empty if it does not."""
-
-
-def _always(terms: Terms) -> str:
-    return "yes"
+    how: Callable[[Terms], str] = lambda terms: "yes"
+    """The form in which it leaves in a course; empty if it does not. By default it leaves in every course."""
 
 
 def _of_rows(terms: Terms) -> str:
@@ -40,20 +36,8 @@ def _of_columns(terms: Terms) -> str:
     return "yes" if terms.family == "vertical" else ""
 
 
-def _row_bins(terms: Terms) -> str:
-    return ("with noise" if terms.settings.column_epsilon else "without noise") if terms.sends_bins else ""
-
-
-def _chosen_splits(terms: Terms) -> str:
-    return "yes" if terms.sends_bins else ""
-
-
 def _describes(terms: Terms) -> str:
     return "yes" if terms.result == "relevance" else ""
-
-
-def _row_values(terms: Terms) -> str:
-    return "" if _describes(terms) else _of_columns(terms)
 
 
 def _surveyed(terms: Terms) -> str:
@@ -96,10 +80,6 @@ def _means(terms: Terms) -> str:
     return "yes" if told and terms.noise.plain and _of_rows(terms) else ""
 
 
-def _moments(terms: Terms) -> str:
-    return "once, in a sum" if terms.pools else ""
-
-
 def _metrics(terms: Terms) -> str:
     return "yes" if terms.sends_metrics and not terms.sums else ""
 
@@ -119,10 +99,6 @@ def _host_train(terms: Terms) -> str:
 def _profile(terms: Terms) -> str:
     hidden = terms.sums or not terms.noise.plain
     return "" if hidden else " and ".join(name for name in ("examples", "speed") if name in terms.settings.ask)
-
-
-def _held_out(terms: Terms) -> str:
-    return terms.pooling and f"once, at the end, in a {terms.pooling} sum, if there are min_rows such rows"
 
 
 def _digests(terms: Terms) -> str:
@@ -151,18 +127,10 @@ def _neighbours(terms: Terms) -> str:
     return "once, before round 1" if terms.partition.exchanges_sums else ""
 
 
-def _generators(terms: Terms) -> str:
-    return "in the first rounds" if terms.entry.sends == "generators" else ""
-
-
 def _plain_sums(terms: Terms) -> str:
     if (terms.family == "tables" and not terms.sums) or terms.pooling == "plain":
         return _with_noise(terms)
     return "only if fewer than three sites add" if terms.pools and not terms.sums else ""
-
-
-def _category_names(terms: Terms) -> str:
-    return "yes" if terms.family == "tables" and terms.noise.plain else ""
 
 
 def _embeddings(terms: Terms) -> str:
@@ -185,10 +153,6 @@ def _own_statistics(terms: Terms) -> str:
 
 def _own_estimates(terms: Terms) -> str:
     return "without masks" if terms.own_sums and terms.settings.by_site else ""
-
-
-def _any_sums(terms: Terms) -> str:
-    return _masked_sums(terms) or _plain_sums(terms)
 
 
 UPDATES = (
@@ -214,7 +178,7 @@ DISCLOSURES = (
         "trainer",
         "seat 0 or, with an elected server, any peer; every site gets the metrics of all together",
         (),
-        _held_out,
+        lambda terms: terms.pooling and f"once, at the end, in a {terms.pooling} sum, if there are min_rows such rows",
     ),
     Disclosure("Means of an edge's secure sums", "edge", "its server", (Reveals.UPDATE, Reveals.METRICS), _edge_means),
     Disclosure("The training settings that it has chosen for itself", "trainer", "the hub", (), _host_train),
@@ -245,7 +209,7 @@ DISCLOSURES = (
         "first",
         "the hub, which gives all nodes the pooled means, deviations and number of rows",
         (),
-        _moments,
+        lambda terms: "once, in a sum" if terms.pools else "",
     ),
     Disclosure(
         "Counts and sums over its rows, masked so that only the total of all sites can be read",
@@ -273,7 +237,7 @@ DISCLOSURES = (
         "trainer",
         "the server, and every other client",
         (),
-        _generators,
+        lambda terms: "in the first rounds" if terms.entry.sends == "generators" else "",
     ),
     Disclosure(
         "Counts and sums over its rows",
@@ -287,7 +251,7 @@ DISCLOSURES = (
         "trainer",
         "the node that adds the sums",
         (Reveals.SITE_NOTE,),
-        _category_names,
+        lambda terms: "yes" if terms.family == "tables" and terms.noise.plain else "",
     ),
     Disclosure(
         "Its own number of rows, and the means, missing cells and zeros of its columns, without small cells",
@@ -302,7 +266,7 @@ DISCLOSURES = (
         "server",
         "every site",
         (Reveals.POOLED,),
-        _any_sums,
+        lambda terms: _masked_sums(terms) or _plain_sums(terms),
     ),
     Disclosure(
         "Models that combine the updates of several sites",
@@ -325,21 +289,21 @@ DISCLOSURES = (
         "trainer",
         "the party with the labels",
         (Reveals.ROW_VALUES,),
-        _row_values,
+        lambda terms: "" if _describes(terms) else _of_columns(terms),
     ),
     Disclosure(
         "For each single cell, the number of its range, or that it is missing",
         "trainer",
         "the party with the labels",
         (Reveals.ROW_BINS,),
-        _row_bins,
+        lambda terms: ("with noise" if terms.settings.column_epsilon else "without noise") if terms.sends_bins else "",
     ),
     Disclosure(
         "Which splits in a party's columns go best with the labels",
         "trainer",
         "the party with these columns",
         (Reveals.CHOSEN_SPLITS,),
-        _chosen_splits,
+        lambda terms: "yes" if terms.sends_bins else "",
     ),
     Disclosure(
         "How each column goes with the labels",
@@ -359,20 +323,15 @@ DISCLOSURES = (
     Disclosure(
         "Whatever a Flower app puts into its messages", "node", "the other end of the app", (Reveals.APP_MESSAGE,), _app
     ),
-    Disclosure("The course, and hashes of its code", "hub", "every node", (Reveals.COURSE, Reveals.SOURCES), _always),
+    Disclosure("The course, and hashes of its code", "hub", "every node", (Reveals.COURSE, Reveals.SOURCES)),
     Disclosure(
         "The node's name, addresses, software, clock and speed, whether its disk is full, invitations and removals",
         "node",
         "every node",
         (Reveals.NODE,),
-        _always,
     ),
-    Disclosure(
-        "That a request failed, and the kind of the error", "node", "the node that asked", (Reveals.FAILURE,), _always
-    ),
-    Disclosure(
-        "The names of the rules by which it refuses a course", "trainer", "the hub", (Reveals.REFUSAL,), _always
-    ),
+    Disclosure("That a request failed, and the kind of the error", "node", "the node that asked", (Reveals.FAILURE,)),
+    Disclosure("The names of the rules by which it refuses a course", "trainer", "the hub", (Reveals.REFUSAL,)),
 )
 """Everything besides updates."""
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from p2pfl.app.course.building.derived_tables import course_table
 from p2pfl.app.course.config import Config
-from p2pfl.atomic import whole_file
+from p2pfl.app.studies.store import save
 from p2pfl.data.expression_syntax import in_sequence
 from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.names import matches
@@ -76,12 +76,7 @@ class RowRecord:
         """Save the sets of a job that this site accepts."""
         if new := sorted(job.sets.keys() - self._known):
             content = msgspec.msgpack.encode([each.to_bytes((each.bit_length() + 7) // 8) for each in new])
-            try:
-                self._path.mkdir(parents=True, exist_ok=True)
-                with whole_file(self._path / f"{hashlib.sha256(content).hexdigest()[:32]}.rows") as part:
-                    part.write_bytes(content)
-            except OSError as error:
-                raise JournalError(f"{self._path} cannot be written ({error.strerror}); check the disk") from error
+            save(self._path / f"{hashlib.sha256(content).hexdigest()[:32]}.rows", content)
             self._known.update(new)
 
 

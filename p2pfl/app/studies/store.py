@@ -78,6 +78,7 @@ class JobRecord:
 
     def __post_init__(self) -> None:
         self.id, self.job = self.stored.signed.id, self.stored.signed.read(StudyJob)
+        self.result_file = self.folder / _RESULT
         self.parties = {*self.job.sites, self.job.submitter}
         self._conclude()
 
@@ -111,11 +112,6 @@ class JobRecord:
         if self.ending is None:
             return "running" if self.is_accepted else "waiting"
         return cast("JobState", self.ending.answer)
-
-    @property
-    def result_file(self) -> Path:
-        """The file with the published result."""
-        return self.folder / _RESULT
 
     def has_said(self, site: str, *answers: str) -> bool:
         """Whether a member has given one of these answers."""

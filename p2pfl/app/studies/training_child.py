@@ -25,14 +25,14 @@ from p2pfl.app.studies.training_links import CHILD, ChildTransport, seat_address
 from p2pfl.app.terminal.exit_codes import exit_of, leaving
 from p2pfl.errors import P2pflError, PolicyError
 from p2pfl.learn.arithmetic import make_reproducible
-from p2pfl.node.events import Event
+from p2pfl.node.events import Event, Observer
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.finish.events import ModelAgreed
 
 __all__ = ["main"]
 
 
-class _Child:
+class _Child(Observer):
     """A HostProgram and Observer. Seat 0 is the hub; the others refuse any course but the signed one."""
 
     def __init__(self, folder: Path, plan: TrainingPlan, options: NodeOptions) -> None:
@@ -50,9 +50,6 @@ class _Child:
     def push(self, event: Event) -> None:
         if isinstance(event, ModelAgreed) and event.members == self._sites:
             save(self._folder / AGREED, b"")
-
-    def finish(self) -> None:
-        return None
 
     async def run(self) -> RunFolder:
         run = await self._trainer.run(self._up())

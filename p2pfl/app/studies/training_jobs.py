@@ -100,10 +100,8 @@ class TrainingJobs:
             ledger_name=local.ledgers.data,
         )
         save(folder / PLAN, plan)
-        command, log = (
-            (sys.executable, "-P", "-m", f"{__package__}.training_child", str(folder)),
-            folder / "training.log",
-        )
+        command = (sys.executable, "-P", "-m", f"{__package__}.training_child", str(folder))
+        log = folder / "training.log"
         async with self._carrier.carrying(local), interrupted_by(partial(_gossip_pause, local)):
             for _ in range(_STARTS):
                 code = await run_limited(command, log, self._limits)

@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
@@ -43,24 +43,17 @@ class Display:
     ) -> None:
         self.verbose = verbose
         self._json = as_json
-        self._human = not (as_json or quiet)
         self._console = plain_console(stderr=as_json)
-        self._live = self._console.is_terminal and self._human and bar
+        self.is_for_people = not (as_json or quiet)
+        """Whether stdout has text, and neither JSON nor nothing."""
+        self.is_terminal = self._console.is_terminal and self.is_for_people
+        """Whether people see the text on a terminal, so that nothing stores it."""
+        self._live = self.is_terminal and bar
         self._task: TaskID | None = None
         self._total = total
         self._heard = True
         self._log: Callable[[str, float], None] | None = None
         self._early: deque[tuple[str, float]] = deque(maxlen=_MAX_EARLY)
-
-    @property
-    def is_for_people(self) -> bool:
-        """Whether stdout has text, and neither JSON nor nothing."""
-        return self._human
-
-    @property
-    def is_terminal(self) -> bool:
-        """Whether people see the text on a terminal, so that nothing stores it."""
-        return self._console.is_terminal and self._human
 
     @cached_property
     def _progress(self) -> Progress:
@@ -72,9 +65,14 @@ class Display:
 
     def line(self, text: str) -> None:
         """Print one line of text for people."""
-        if self._human:
+        if self.is_for_people:
             with self._lossy():
                 self._console.print(printable(text))
+
+    def lines(self, texts: Iterable[str], prefix: str = "") -> None:
+        """Print several lines, each after the prefix."""
+        for text in texts:
+            self.line(prefix + text)
 
     def detail(self, text: str) -> None:
         """Write a line to the log of the run, and print it with -v."""
@@ -116,7 +114,7 @@ class Display:
 
     def table(self, table: Table) -> None:
         """Print a table for people."""
-        if self._human:
+        if self.is_for_people:
             with self._lossy():
                 self._console.print(table)
 

@@ -85,6 +85,8 @@ class Bracket:
     def __init__(self, rungs: Sequence[Rung], first: int = 1) -> None:
         """`first`: the number of the first trial."""
         self.trials = range(first, first + rungs[0].trials)
+        self.every = rungs[0].rounds if len(rungs) > 1 else 0
+        """The rounds between checkpoints; 0: none. Later rungs are multiples of the first, or the end."""
         self._later = deque(rungs[1:])
         self._rounds = rungs[0].rounds
         self._next = deque(self.trials)

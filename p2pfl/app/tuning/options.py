@@ -5,11 +5,12 @@ from __future__ import annotations
 import inspect
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import product
 from typing import Any
 
-from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_topology
+from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings, with_topology
 from p2pfl.app.tuning.space import Choices, Point, Range, Space
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
@@ -46,10 +47,8 @@ def read_over(text: str) -> tuple[str, Range | Choices]:
 
 def _number(text: str) -> float | None:
     for kind in (int, float):
-        try:
+        with suppress(ValueError):
             return kind(text)
-        except ValueError:
-            pass
     return None
 
 
@@ -116,15 +115,7 @@ class Variants:
     def config(self, point: Point) -> Config[Any]:
         """The configuration of a point made by `fitted`. Raises ConfigError for invalid values."""
         base = self._base(point)
-        tables = dict(base)
-        for name in point.keys() - set(_FIRST):
-            table, (*above, last) = tables, name.split(".")
-            for part in above:
-                inner = table.get(part, {})
-                table[part] = dict(inner) if isinstance(inner, Mapping) else {}
-                table = table[part]
-            table[last] = point[name]
-        config = from_mapping(tables)
+        config = from_mapping(with_settings(base, {name: point[name] for name in point if name not in _FIRST}))
         if config.topology.file != base["topology"]["file"]:
             config = replace(config, topology=replace(config.topology, text=""))
         return with_topology(config)

@@ -103,12 +103,7 @@ class TrialSearch:
         self.record.propose(trial, point)
 
     def _task(self, step: TrialStep) -> TrialJob:
-        rungs = next(
-            rungs
-            for rungs, bracket in zip(self.plan.ladders, self._brackets, strict=True)
-            if step.trial in bracket.trials
-        )
-        every = rungs[0].rounds if len(rungs) > 1 else 0  # later rungs are multiples of the first, or the end
+        every = next(bracket.every for bracket in self._brackets if step.trial in bracket.trials)
         folder = self.record.path / f"trial-{step.trial}"
         return TrialJob(to_mapping(self.config(step)), str(folder), step.rounds, every)
 

@@ -131,12 +131,12 @@ class TrialWorker:
         try:
             return msgspec.msgpack.decode(self.pipe.recv_bytes(), type=Answer)
         except (EOFError, ConnectionError):
-            self.end()
+            self.close()
             code = self._process.exitcode
             self._start()
             return TrialFailed(f"its process died with exit code {code}; check that there is enough memory")
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Kill the process."""
         self._process.kill()
         self._process.join()

@@ -2,7 +2,7 @@ import pytest
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
-from p2pfl.app.simulation.savings import savings
+from p2pfl.app.simulation.report import savings
 
 TABLES = {"course": {"name": "fedavg"}, "model": {"name": "logistic"}, "topology": {"n": 3}}
 NUMEL = 64 * 10 + 10

@@ -9,7 +9,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.studies.control import SiteClient
 from p2pfl.app.studies.table_jobs import ASK_AGAIN
-from p2pfl.app.studies.training.common_report import common_report
+from p2pfl.app.studies.training.published import common_report
 from tests.app.studies.kit import GLM, SITES, in_memory, patients
 from tests.app.studies.test_service import NOISY, states
 

@@ -44,7 +44,7 @@ def searched(folder: Path, workers: int, goal: Goal = Goal(), **model: Any) -> t
             return search, search.run(players)
         finally:
             for player in players:
-                player.end()
+                player.close()
 
 
 @pytest.mark.parametrize("workers", [1, 3])

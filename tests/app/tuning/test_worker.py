@@ -82,7 +82,7 @@ def test_a_process_tells_each_round_and_survives_what_fails(tmp_path: Path) -> N
         assert isinstance(played, TrialDone)
         assert len(played.rounds) == 5
     finally:
-        worker.end()
+        worker.close()
 
 
 def test_a_process_that_has_died_costs_its_trial_and_there_is_another(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_a_process_that_has_died_costs_its_trial_and_there_is_another(tmp_path: 
         worker.begin(TrialJob(tables(), str(tmp_path / "whole"), 5, 0))
         assert isinstance(heard(worker)[-1], TrialDone)
     finally:
-        worker.end()
+        worker.close()
 
 
 def test_a_folder_stays_locked_while_a_process_may_write_to_it(tmp_path: Path) -> None:
@@ -105,7 +105,7 @@ def test_a_folder_stays_locked_while_a_process_may_write_to_it(tmp_path: Path) -
         with pytest.raises(ConfigError, match="in use"):
             Record(tmp_path, {})
     finally:
-        worker.end()
+        worker.close()
     with Record(tmp_path, {}):
         pass
 
@@ -119,4 +119,4 @@ def test_a_process_ends_with_its_parent_though_there_are_others() -> None:
         first._process.join(30)
         assert first._process.exitcode == 0
     finally:
-        second.end()
+        second.close()

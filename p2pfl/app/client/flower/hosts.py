@@ -19,10 +19,10 @@ from p2pfl.app.course.identity import agreed_hash, differences
 from p2pfl.app.host.joining.driver import Joiner, JoiningSite
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, checked_tables, readable
 from p2pfl.app.host.joining.policy_check import PolicyCheck
-from p2pfl.app.host.joining.resume import OpenRun, begin, begun
+from p2pfl.app.host.joining.resume import begin, begun
 from p2pfl.app.host.joining.seats import SeatAllocator, hub_seat
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
-from p2pfl.app.host.running import RunResult, run_roles
+from p2pfl.app.host.running import run_roles
 from p2pfl.app.host.service.network_access import directions, offer
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
@@ -40,6 +40,7 @@ from p2pfl.wire.reveals import Reveals
 __all__ = ["AppHub", "AppSite", "Quorum"]
 
 _SENT = (Reveals.NOTHING, Reveals.NODE, Reveals.REFUSAL, Reveals.FAILURE, Reveals.COURSE, Reveals.APP_MESSAGE)
+_BARRED = frozenset({*Reveals, None} - {*_SENT})
 _TERMS = (
     "Whatever the ClientApp puts into its replies leaves this site, and the hub can read it.",
     "The policy cannot see into these messages. sent.jsonl records their times and sizes.",
@@ -83,14 +84,14 @@ class AppHub:
                 allocator.when_full = "start the hub again, which frees all seats; a higher --nodes adds more"
                 allocator.removed = lambda peer_id: node.peer(peer_id).removed
                 appoint_managers(node, node.id, course.text, run)
-                node.dispatch.barred = _barred()
-                facts = replace(_facts(self._course, 0), view="server", above=None, below=range(1, nodes + 1))
+                node.dispatch.barred = _BARRED
+                facts = replace(CourseFacts.of_client(tables, 0), view="server", above=None, below=range(1, nodes + 1))
                 self._process.board.begin(facts, kept.folder)
                 self._invite()
                 self._display.row("course", hash=course.hash, run=run, course=tables)
                 server = _Serving(self._app, self._quorum, run_id_of(run), self._project.run_config)
                 ran = await run_roles(node, kept, self._display, (CourseServer(course), allocator, server))
-            _report(kept, self._process, ran)
+            tell_result(kept.folder, self._display, ran.entries(kept.mark, {}))
         return kept.folder
 
     def _invite(self) -> None:
@@ -103,8 +104,7 @@ class AppHub:
         lines = ["others join with `p2pfl flower join` and the invitation that `p2pfl invite` prints in this folder"]
         if self._display.is_terminal:  # other output may be stored, and the invitation has the network's key
             lines = directions(invitation, needed, command="p2pfl flower join")
-        for line in lines:
-            self._display.line(line)
+        self._display.lines(lines)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +135,7 @@ class AppSite:
         self.node, self._display = self._process.node, self._process.display
         self.node.announce_pauses()  # and may hold the GIL
         self._joiner = Joiner(PolicyCheck(self.node, options, self._display, self._process.board.sent))
-        self.node.dispatch.barred = _barred()
+        self.node.dispatch.barred = _BARRED
 
     async def preview(self) -> None:
         """Print the terms of the course, without joining it. Raises UserError if this site would refuse it."""
@@ -143,8 +143,7 @@ class AppSite:
             offered = await self._offer()
         site = _FlowerSite(self._joiner, self._project, offered)
         found = site.review()
-        for line in _TERMS:
-            self._display.line(line)
+        self._display.lines(_TERMS)
         self._display.row("terms", text="\n".join(_TERMS), breaches=list(map(asdict, found)))
         await site.confirm(offered.accept(found))
         for breach in found:
@@ -168,10 +167,10 @@ class AppSite:
                 runner.identify()
                 client = AppClient(runner, thread, kept.journal)
                 self._display.line(f"seat {seat}")
-                self._process.board.begin(_facts(course, seat), kept.folder)
+                self._process.board.begin(CourseFacts.of_client(course.tables, seat), kept.folder)
                 ran = await run_roles(node, kept, self._display, (ready.courier, client))
                 _check_end(client, kept.folder)
-            _report(kept, self._process, ran)
+            tell_result(kept.folder, self._display, ran.entries(kept.mark, {}))
         return kept.folder
 
     async def _offer(self) -> Offered:
@@ -206,14 +205,6 @@ def _app_course(text: CourseText) -> AppCourse:
         return msgspec.convert(checked_tables(text)["course"], AppCourse)
 
 
-def _barred() -> set[Reveals | None]:
-    return {*Reveals, None}.difference(_SENT)
-
-
-def _facts(course: AppCourse, seat: int) -> CourseFacts:
-    return CourseFacts.of_client(course.tables, seat)
-
-
 def _check_end(client: AppClient, folder: RunFolder) -> None:
     if client.end is None:
         raise CourseError("this node stopped before the app had ended; start it again")
@@ -221,10 +212,3 @@ def _check_end(client: AppClient, folder: RunFolder) -> None:
         at_last(folder.end)
         cause = "the ServerApp failed; the hub's log has the details"
         raise CourseError(cause if client.failure is None else f"no message succeeded on this node: {client.failure}")
-
-
-def _report(kept: OpenRun, process: NodeProcess, ran: RunResult) -> None:
-    mark = kept.mark
-    results = {"course": mark.course, "run": mark.run, "seat": mark.seat, "peer_id": mark.peer}
-    measures = {"metrics": ran.metrics, "seconds": ran.seconds, **asdict(ran.statistics)}
-    tell_result(kept.folder, process.display, results | measures)

@@ -21,7 +21,7 @@ from p2pfl.compute.daemons import Daemons
 from p2pfl.learn.seeded import branching
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.memory import MemoryNetwork
-from p2pfl.node.events import Event, RoundEnded, Trouble
+from p2pfl.node.events import Event, Observer, RoundEnded, Trouble
 from p2pfl.node.node import Node
 from p2pfl.sim.register import Register
 
@@ -80,7 +80,7 @@ def tell_result(folder: RunFolder, display: Display, results: dict[str, object])
 
 
 @dataclass(slots=True, eq=False)
-class _Recording:
+class _Recording(Observer):
     """Prints the rounds of the server, and writes them to the run folder."""
 
     folder: RunFolder
@@ -98,6 +98,3 @@ class _Recording:
             self.folder.metrics(**asdict(event), time=round(time.time(), 3))
             self.display.row("round", **asdict(event))
             self.display.line(f"round {round_of(event.round, self.rounds)}  {measured(event.metrics)}".rstrip())
-
-    def finish(self) -> None:
-        return None

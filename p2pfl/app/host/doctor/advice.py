@@ -50,7 +50,9 @@ def advise(finding: Finding, here: Here) -> list[Advice]:
         ]
     said = [] if finding.trouble is None else [_about_trouble(finding, finding.trouble, here)]
     if finding.trouble is None and not finding.probed:
-        said.append(_about_silence(finding))
+        silent = f"{finding.label} answers no probes, so only the link was tested ({finding.error})"
+        mend = "add the role Probed to it, else install the same p2pfl version there"
+        said.append(Advice(f"{silent}; if it is a node of your own program, {mend}", wrong=False))
     said += [*_about_families(finding), *_about_software(finding, here), *_about_course(finding, here)]
     return [*said, *_about_clock(finding), *_about_line(finding), *_about_doors(finding)]
 
@@ -96,14 +98,6 @@ def _no_route(finding: Finding) -> str:
     if families == ["IPv6"]:
         return "this host has no IPv6 route to it; use its IPv4 address, or set up IPv6 on this host"
     return "there is no route to it from this host; check the network, or connect to its VPN"
-
-
-def _about_silence(finding: Finding) -> Advice:
-    return Advice(
-        f"{finding.label} answers no probes, so only the link was tested ({finding.error}); if it is a node of your "
-        "own program, add the role Probed to it, else install the same p2pfl version there",
-        wrong=False,
-    )
 
 
 def _about_families(finding: Finding) -> Iterator[Advice]:

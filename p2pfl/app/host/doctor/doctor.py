@@ -82,9 +82,9 @@ def doctor_command(arguments: list[str]) -> int:
 
 
 def _hash_of(file: Path, code: Sequence[str]) -> str:
-    from p2pfl.app.course.config import course_hash, load_config, with_topology  # noqa: PLC0415 - loads torch
+    from p2pfl.app.course.config import course_hash, load_config  # noqa: PLC0415 - loads torch
 
-    return course_hash(with_topology(load_config(file, code=code)))
+    return course_hash(load_config(file, code=code))
 
 
 def _as_invited(links: IdentityOptions) -> IdentityOptions:
@@ -181,29 +181,20 @@ def _row(finding: Finding) -> list[str]:
     about = finding.description
     cipher = finding.suite.partition("25519_")[2].partition("_")[0]
     link = "twin" if finding.twin else str(finding.trouble or f"direct {cipher}")
+    rtt, offset, down, up = finding.rtt_seconds, finding.clock_offset_seconds, finding.down, finding.up
     cells = [
         (finding.address, f"{short_id(finding.peer_id)} {about.name if about else ''}"),
         (link, finding.trust),
-        (
-            _shown(finding.rtt_seconds, lambda seconds: f"{seconds * 1000:.1f} ms"),
-            _shown(finding.clock_offset_seconds, lambda seconds: f"{seconds:+.3f} s"),
-        ),
-        (
-            _shown(finding.down, lambda rate: f"{megabits(rate)} down"),
-            _shown(finding.up, lambda r: f"{megabits(r)} up"),
-        ),
+        ("" if rtt is None else f"{rtt * 1000:.1f} ms", "" if offset is None else f"{offset:+.3f} s"),
+        ("" if down is None else f"{megabits(down)} down", "" if up is None else f"{megabits(up)} up"),
         (f"p2pfl {about.software.p2pfl}", f"torch {about.software.torch.partition('+')[0]}") if about else ("", ""),
         (about.course[:8], "" if about.seat is None else f"seat {about.seat}") if about else ("", ""),
     ]
     return ["\n".join(cell).strip() for cell in cells]
 
 
-def _shown(value: float | None, words: Callable[[float], str]) -> str:
-    return "" if value is None else words(value)
-
-
 def _object(finding: Finding, advice: Iterable[Advice]) -> dict[str, object]:
-    about = finding.description
+    described = finding.description and asdict(finding.description)
     return {
         "address": finding.address,
         "peer_id": finding.peer_id,
@@ -212,24 +203,11 @@ def _object(finding: Finding, advice: Iterable[Advice]) -> dict[str, object]:
         "same_as": finding.twin,
         "suite": finding.suite,
         "trust": finding.trust,
-        "rtt_ms": _times(finding.rtt_seconds, 1e3),
+        "rtt_ms": finding.rtt_seconds and finding.rtt_seconds * 1e3,
         "clock_offset_seconds": finding.clock_offset_seconds,
-        "down_mbit": _times(finding.down, 8e-6),
-        "up_mbit": _times(finding.up, 8e-6),
+        "down_mbit": finding.down and finding.down * 8e-6,
+        "up_mbit": finding.up and finding.up * 8e-6,
         "dialled_back": finding.dialled_back,
-        "described": None
-        if about is None
-        else {
-            **asdict(about.software),
-            "name": about.name,
-            "seat": about.seat,
-            "addresses": about.addresses,
-            "course": about.course,
-            "model_bytes": about.model_bytes,
-        },
+        "described": described and described.pop("software") | described,
         "advice": [{"sentence": each.sentence, "wrong": each.wrong} for each in advice],
     }
-
-
-def _times(value: float | None, factor: float) -> float | None:
-    return None if value is None else value * factor

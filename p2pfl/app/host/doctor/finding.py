@@ -93,17 +93,7 @@ def trouble_of_knocks(knocks: Sequence[Knock]) -> Problem | None:
     answers = {knock.answer for knock in knocks}
     if TcpResult.OPEN in answers:
         return None
-    for answer, trouble in _OF_ANSWERS.items():
-        if answer in answers:
-            return trouble
-    return Problem.NAME
-
-
-_OF_ANSWERS = {
-    TcpResult.REFUSED: Problem.REFUSED,
-    TcpResult.SILENT: Problem.SILENT,
-    TcpResult.NO_ROUTE: Problem.NO_ROUTE,
-}
+    return next((Problem[answer.name] for answer in TcpResult if answer in answers), Problem.NAME)
 
 
 def trouble_of_dial(error: P2pflError, expect: str | None) -> Problem:
@@ -119,13 +109,9 @@ def trouble_of_dial(error: P2pflError, expect: str | None) -> Problem:
         return Problem.OTHER
     if isinstance(cause, aiohttp.WSServerHandshakeError) and cause.status == HTTPStatus.FORBIDDEN:
         return Problem.TURNED_AWAY
-    if isinstance(cause, aiohttp.ClientError):
-        return Problem.FULL if isinstance(error, LinkRefused) else _of_stranger(error)
+    if isinstance(cause, aiohttp.ClientError) and not isinstance(error, (LinkRefused, VersionMismatch)):
+        return Problem.STRANGER
     return next((trouble for kind, trouble in _OF_ERRORS.items() if isinstance(error, kind)), Problem.LOST)
-
-
-def _of_stranger(error: P2pflError) -> Problem:
-    return Problem.VERSION if isinstance(error, VersionMismatch) else Problem.STRANGER
 
 
 _OF_ERRORS: dict[type[P2pflError], Problem] = {  # the first match counts

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import ipaddress
 import socket
 from collections.abc import Sequence
@@ -19,7 +18,7 @@ _MOST = 8  # addresses of one name that are tested
 
 
 class TcpResult(StrEnum):
-    """The result of a TCP connection attempt."""
+    """The result of a TCP connection attempt, the most informative first. A failure has the name of its Problem."""
 
     OPEN = "open"
     REFUSED = "refused"
@@ -67,14 +66,9 @@ async def _answer(host: str, port: int) -> TcpResult:
             _, writer = await asyncio.open_connection(host, port)
     except TimeoutError:
         return TcpResult.SILENT
-    except OSError as error:
-        return _MEANING.get(error.errno or 0, TcpResult.NO_ROUTE)
+    except (ConnectionRefusedError, ConnectionResetError):
+        return TcpResult.REFUSED
+    except OSError:
+        return TcpResult.NO_ROUTE
     writer.transport.abort()
     return TcpResult.OPEN
-
-
-_MEANING = {
-    errno.ECONNREFUSED: TcpResult.REFUSED,
-    errno.ECONNRESET: TcpResult.REFUSED,
-    errno.ETIMEDOUT: TcpResult.SILENT,
-}

@@ -179,10 +179,6 @@ class SeatAllocator:
             given = {str(seat): holder for seat, holder in self._holders.items()}
             await self.journal.keep(_SEATS, {**given, _LAST: self._last})
 
-    def holds(self, peer_id: str, seat: int) -> bool:
-        """Whether this peer has this seat."""
-        return self._holders.get(seat) == peer_id
-
     def seat_of(self, peer_id: str) -> int | None:
         """The seat that this peer was given, if any."""
         return next((seat for seat, holder in self._holders.items() if holder == peer_id), None)

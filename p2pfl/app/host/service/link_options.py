@@ -105,16 +105,13 @@ def own_identity(path: Path | None, owner: KeyOwner | None = None) -> tuple[Iden
     first file in .p2pfl that no other process has locked, or the one that suits `owner`. Raises IdentityError.
     """
     held = ExitStack()
-    if path is not None:
-        identity = Identity.load_or_create(path)
-        if not _holds(path, held):
-            raise IdentityError(f"--identity: {path} is in use by a running node; give this node another file")
-        return identity, held
-    for file in key_files() if owner is None else owner.candidates():
+    for file in [path] if path else owner.candidates() if owner else key_files():
         identity = Identity.load_or_create(file)
         if _holds(file, held):
             break
-    if owner is not None:
+    else:
+        raise IdentityError(f"--identity: {path} is in use by a running node; give this node another file")
+    if owner is not None and path is None:
         owner.keep(file)
     return identity, held
 

@@ -13,7 +13,7 @@ import orjson
 
 from p2pfl.app.status.progress import CourseProgress
 from p2pfl.errors import P2pflError
-from p2pfl.node.events import Event, Waiting
+from p2pfl.node.events import Event, Observer, Waiting
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
 from p2pfl.text import one_line, printable
@@ -122,7 +122,7 @@ class StderrLog:
         return self._json is not None
 
 
-class NodeLog:
+class NodeLog(Observer):
     """Logs the events of a node, and provides the fields about it for every log line. An observer."""
 
     def __init__(self, node: Node) -> None:
@@ -143,9 +143,6 @@ class NodeLog:
             self._log.log(
                 event.level, "%s", with_name(event, self._node.members), extra={"event": type(event).__name__}
             )
-
-    def finish(self) -> None:
-        """Called by the node after its last event."""
 
 
 class Patience:

@@ -38,7 +38,7 @@ _QUIET_SECONDS = 30.0
 _LINE_SECONDS = 1.0  # between the lines of two rounds in an endless course
 
 
-class Narrator:
+class Narrator(events.Observer):
     """An observer of a node. `facts` returns those of its course. `stored`: addresses that may be dead for good."""
 
     def __init__(self, node: Node, display: Display, facts: Callable[[], CourseFacts], stored: Collection[str]) -> None:
@@ -72,9 +72,6 @@ class Narrator:
         elif not (self._is_busy(event) or self._is_upkeep(event) or self._is_repeated(event)):
             self._greet()
             self._tell(event, only_counts=only_counts)
-
-    def finish(self) -> None:
-        """Called by the node after its last event."""
 
     @asynccontextmanager
     async def telling(self) -> AsyncIterator[None]:

@@ -26,9 +26,7 @@ async def open_port(node: Node, options: ProcessOptions, journal: Journal, say: 
 
     A restarted node takes its former port if that is free, so that addresses which others have stored stay valid.
     """
-    if node.addresses:
-        return
-    if options.dial_only and node.relay.doors:
+    if node.addresses or (options.dial_only and node.relay.doors):
         return
     if options.dial_only:
         say(f"note: this node does not listen, because of --dial-only; {_ONLY_DIALS}")

@@ -6,13 +6,12 @@ import os
 import signal
 import sys
 import threading
-from dataclasses import dataclass
 
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.parser import last_value
 from p2pfl.errors import CourseError, require
 
-__all__ = ["PASSED_ON", "Death", "supervise"]
+__all__ = ["PASSED_ON", "supervise"]
 
 PASSED_ON = signal.SIGUSR2 if "SIGUSR2" in signal.__dict__ else signal.SIGTERM  # Windows only loads this module
 """Stands for a SIGINT or SIGTERM that the supervisor has got. Ctrl-C reaches both processes, and must count once."""
@@ -20,22 +19,11 @@ PASSED_ON = signal.SIGUSR2 if "SIGUSR2" in signal.__dict__ else signal.SIGTERM  
 _STOPS = (signal.SIGINT, signal.SIGTERM)
 
 
-@dataclass(frozen=True, slots=True)
-class Death:
-    """The end of the node's previous process."""
-
-    cause: int  # a signal
-
-    def __str__(self) -> str:
-        hint = "; if nobody did that, it may have run out of memory" if self.cause == signal.SIGKILL else ""
-        return f"the node was ended by signal {self.cause} ({signal.strsignal(self.cause)}){hint}"
-
-
-def supervise(arguments: list[str]) -> Exit | Death | None:
+def supervise(arguments: list[str]) -> Exit | str | None:
     """Fork if the arguments have --restarts, and again whenever a signal kills the new process.
 
-    Returns in the node's process at once, with the death before it. Returns in the supervisor at the end, with the
-    node's exit code. Call it before the user's code is imported: threads and GPUs do not survive a fork.
+    Returns in the node's process at once, with a sentence on the death before it. Returns in the supervisor at the
+    end, with the node's exit code. Call it before the user's code is imported: threads and GPUs do not survive a fork.
 
     Raises CourseError if the node dies too often.
     """
@@ -53,7 +41,8 @@ def supervise(arguments: list[str]) -> Exit | Death | None:
             return death
         if (code := _wait(child)) >= 0:
             return Exit(code) if code in set(Exit) else Exit.FAILED
-        death = Death(-code)
+        hint = "; if nobody did that, it may have run out of memory" if -code == signal.SIGKILL else ""
+        death = f"the node was ended by signal {-code} ({signal.strsignal(-code)}){hint}"
     raise CourseError(f"{death}; --restarts {restarts} is used up, and the same command resumes the run")
 
 

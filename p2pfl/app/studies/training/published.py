@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -15,10 +17,11 @@ from p2pfl.app.course.run_files import MODEL, REPORT
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.offers import stored_text
 from p2pfl.app.host.joining.resume import StoredRun
+from p2pfl.app.report.results import quality_in
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.runs.summaries import Result
-from p2pfl.app.studies.training.common_report import common_report
 from p2pfl.app.studies.training.plan import AGREED, PUBLISHED, TrainingOutcome
+from p2pfl.app.verdict.findings import Verdict
 from p2pfl.atomic import sync, whole_file
 from p2pfl.errors import CourseError
 from p2pfl.node.forwarding import wrapped
@@ -27,7 +30,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["FetchPart", "FilePart", "download", "publish", "read_part"]
+__all__ = ["FetchPart", "FilePart", "common_report", "download", "publish", "read_part"]
 
 _FILES = (_COURSE := "course.json", _ROUNDS := "metrics.jsonl", INPUTS, MODEL, REPORT)
 _PART = 4 << 20  # bytes
@@ -104,3 +107,13 @@ async def download(leader: Peer, job: str, result: TrainingOutcome, folder: Path
                     file.writelines(got.data.buffers)
             if await asyncio.to_thread(_fingerprint, part) != (size, digest):
                 raise CourseError(f"{name} of {leader.label} is not the file that it has signed; ask a site for a copy")
+
+
+def common_report(run: Result, classes: Sequence[str]) -> dict[str, Any]:
+    """The published report.json. It has no metric of a single site, and none in a course with noise."""
+    shape, own = CourseShape(run.config), run.report.get("verdict", {})
+    verdict = Verdict(scope="metrics leave the sites only if metrics.pooled covers them all, in a course without noise")
+    if shape.noise_mode == "plain" and own.get("scope") == f"pooled over {shape.seats} sites":
+        cause = own["cause"] and "the sites' own verdicts name the likely cause"
+        verdict = Verdict(quality=quality_in(run), scope=own["scope"], split=own["split"], cause=cause)
+    return {"model_hash": run.report["model_hash"], "verdict": verdict.entries(classes), "fetched": True}

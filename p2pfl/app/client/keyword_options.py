@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -59,7 +60,10 @@ def as_keywords(error: P2pflError) -> P2pflError:
 
     sentence = re.sub(r"--([a-z]+(?:-[a-z]+)*)(?: (\d+)\b(?![.:]\d))?", keyword, str(error))
     advises = isinstance(error, (ConfigError, IdentityError)) or (type(error) is CourseError and sentence != str(error))
-    return type(error)(sentence) if advises else error
+    if advises:
+        error = copy.copy(error)  # with its attributes, such as the rules of a PolicyError
+        error.args = (sentence,)
+    return error
 
 
 def _typed(option: Option, value: object) -> Any:

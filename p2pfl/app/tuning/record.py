@@ -140,8 +140,8 @@ def inputs_of(setup: Setup) -> dict[str, str]:
     sources = (source_of_seat(spec, seat) for seat, spec in specs.items())
     named = (reach.value for reach in reaches(config) if isfile(reach.value))  # noqa: PTH113 - Path fails on long texts
     for name in {config.data.source, *config.data.files, *sources, *named, config.model.start} - {""}:
-        if Path(name).exists():
-            found[name] = _contents(Path(name))
+        if (path := Path(name).expanduser()).exists():
+            found[name] = _contents(path)
     for reach in (reach for reach in reaches(config) if reach.is_code):
         found[reach.value] = source_hash(reach.value.rpartition(":")[0])
         if reach.is_source:  # the function may read any file

@@ -364,9 +364,9 @@ def test_a_mean_that_overflows_is_left_out(project):
 )  # fmt: skip
 def test_a_demanded_protection_refuses_and_rules_about_data_warn(rule):
     assert app_breaches(Policy()) == []
-    refusal, warning = app_breaches(Policy(**rule, min_rows=5, columns=("a",)))
+    refusal, warning = app_breaches(Policy(**rule, min_rows=5, columns=("a",), person="id"))
     assert refusal.binding and refusal.rule.startswith(*rule)
-    assert not warning.binding and warning.rule == "min_rows, columns"
+    assert not warning.binding and warning.rule == "min_rows, columns, person"
 
 
 # -- the roles ---------------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.terminal.parser import parse
 from p2pfl.crypto.identity import Identity, NetworkKey
-from p2pfl.errors import ConfigError, CourseError, IdentityError
+from p2pfl.errors import ConfigError, CourseError, IdentityError, PolicyError
 from tests.reference.keywords import STUB, stub
 
 
@@ -55,6 +55,11 @@ def test_an_invitation_has_address_and_key(tmp_path: Path, monkeypatch: pytest.M
         assert (options.peers, options.network, options.name) == (("hub:7700",), "clinics", "north")
         assert options.network_key is not None
         assert Invitation.parse(options.network_key.read_text()) == invitation
+
+
+def test_a_refusal_keeps_its_rules() -> None:
+    error = as_keywords(PolicyError("use --min-rows 4", ("min_rows",)))
+    assert isinstance(error, PolicyError) and (error.rules, str(error)) == (("min_rows",), "use min_rows=4")
 
 
 def test_errors_name_the_keywords() -> None:

@@ -23,6 +23,7 @@ from p2pfl.app.course.config import (
     from_mapping,
     load_config,
     to_mapping,
+    with_settings,
     with_topology,
 )
 from p2pfl.errors import ConfigError
@@ -231,3 +232,8 @@ def test_the_privacy_table_of_the_manual_needs_no_other_setting() -> None:
     assert from_mapping({"course": {"name": "fedavg"}, **tables}).course.weights == "equal"
     with pytest.raises(ConfigError, match=r"course\.weights"):
         from_mapping({"course": {"name": "fedavg", "weights": "examples"}, **tables})
+
+
+def test_a_setting_below_a_number_is_named() -> None:
+    with pytest.raises(ConfigError, match="seed"):
+        from_mapping(with_settings({"course": {"name": "fedavg"}, "seed": 3}, {"seed.first": 1}))

@@ -21,10 +21,15 @@ def rows():
 
 @pytest.mark.parametrize(
     ("source", "changed", "named"),
-    [("rows.csv", "rows.csv", "rows.csv"), ("rows.csv", "mine.py", "mine.py"), ("./mine.py:rows", "rows.csv", ":rows")],
+    [
+        ("~/rows.csv", "rows.csv", "rows.csv"),
+        ("rows.csv", "mine.py", "mine.py"),
+        ("./mine.py:rows", "rows.csv", ":rows"),
+    ],
 )
 def test_a_change_is_named(source, changed, named, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(TrialSearch, "run", lambda self, workers: None)
     Path("mine.py").write_text(CODE)
     Path("rows.csv").write_text("a,label\n" + "".join(f"{row / 100},{row % 2}\n" for row in range(200)))

@@ -108,7 +108,7 @@ def run_id_of(run: str) -> int:
 def app_breaches(policy: Policy) -> list[Breach]:
     """The rules of a policy that no Flower app is known to keep. Those that demand a protection bind."""
     noise = ['require = "noise"'] * (policy.require == "noise")
-    of_data = {"min_rows": policy.min_rows, "columns": policy.columns, "values": policy.values}
+    of_data = {"min_rows": policy.min_rows, "columns": policy.columns, "values": policy.values, "person": policy.person}
     found = [
         Breach(rule, f"the policy has {rule}, but {_UNSEEN}; check the app's own protection, then remove the rule")
         for rule in (*policy.sum_rules, *noise, *policy.epsilon_rules)

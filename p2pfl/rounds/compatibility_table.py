@@ -11,7 +11,7 @@ from dataclasses import fields
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.learn.specs import BY_CLIENTS, CLIENT, UNSEEN
 from p2pfl.privacy.spec import COORDINATED
-from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, including, only
+from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, including, only, other_than
 from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG
 
 __all__ = ["CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "WITHOUT_GOAL"]
@@ -46,7 +46,6 @@ _ALIKE = {
     "compress.up.memory": only("error"),
     "compress.up.entropy": only("none"),
 }
-_NUMBERS = Values(lambda attack: attack != "nan", "another than 'nan'")
 _DEALING = {
     f"partition.{each.name}": only(each.default)
     for each in fields(PartitionSpec)
@@ -85,7 +84,7 @@ TABLE = (
     ),
     Requirement(
         _ASKS,
-        {"course.sampler": Values(lambda name: name != "uniform", "another sampler")},
+        {"course.sampler": other_than("uniform", "another sampler")},
         "the uniform sampler would not use the answers",
     ),
     Requirement({"course.ask": including("speed")}, {"train.function": UNSET}, "the speed is measured on one batch"),
@@ -103,7 +102,7 @@ TABLE = (
     Requirement(_ENDLESS, {"privacy": UNSET}, "every round spends privacy, so no budget would last"),
     Requirement(
         _ENDLESS,
-        {"course.privacy": Values(lambda mode: mode != HOOD, f"another than {HOOD!r}")},
+        {"course.privacy": other_than(HOOD)},
         "on most graphs, sums of neighbours stop for good when one node is lost",
     ),
     Requirement(
@@ -113,7 +112,7 @@ TABLE = (
     ),
     Requirement(
         _ENDLESS,
-        {"course.robust.rule": Values(lambda rule: rule != "balance", "another rule")},
+        {"course.robust.rule": other_than("balance", "another rule")},
         "its radius shrinks with the share of the rounds that are done",
     ),
     # An elected server
@@ -175,7 +174,7 @@ TABLE = (
         {
             "course.sampler": only("uniform"),
             "course.diagnose": UNSET,
-            "attack.name": _NUMBERS,
+            "attack.name": other_than("nan"),
         },
         "the server learns only sums, and nothing of a single client",
     ),
@@ -209,7 +208,7 @@ TABLE = (
             "course.missing": only("self"),
             "course.robust": UNSET,
             "privacy.mode": only("plain", "ldp"),
-            "attack.name": _NUMBERS,
+            "attack.name": other_than("nan"),
         },
         "a node learns only the sum of its neighbours' models",
     ),
@@ -320,7 +319,7 @@ TABLE = (
     Requirement(_EXAMPLE, {"algorithm.only_fits": SET}, "it reads examples in other ways than by one training a round"),
     Requirement(
         _EXAMPLE,
-        {"train.function": UNSET, "model.name": Values(lambda name: name != "own", "a model that p2pfl trains")},
+        {"train.function": UNSET, "model.name": other_than("own", "a model that p2pfl trains")},
         "your own code would train without clipping and noise",
     ),
     Requirement(
@@ -344,9 +343,9 @@ TABLE = (
         WITHOUT_GOAL,
         "a node's examples would choose its model or its last round, without noise",
         unless={
-            "partition.scheme": Values(lambda scheme: scheme != "own", "a shared data set"),
+            "partition.scheme": other_than("own", "a shared data set"),
             "course.evaluate": only("test"),
-            "course.best_by": Values(lambda name: name != "train_loss", "a metric of the test examples"),
+            "course.best_by": other_than("train_loss", "a metric of the test examples"),
         },
     ),
     Requirement(
@@ -359,20 +358,17 @@ TABLE = (
     ),
     Requirement(
         {**_EXAMPLE, "data.ranges": UNSET},
-        {"data.standardise": only("auto", False), "data.missing": Values(lambda way: way != "fill", "'drop'")},
+        {"data.standardise": only("auto", False), "data.missing": other_than("fill", "'drop'")},
         "one example would change the means by which all others are prepared, whereas data.ranges is public",
     ),
     Requirement(
         {**_EXAMPLE, "data.standardise": only(False)},
-        {"data.missing": Values(lambda way: way != "fill", "'drop'")},
+        {"data.missing": other_than("fill", "'drop'")},
         "cells would be filled by means, which one example changes for all others",
     ),
     Requirement(
         _EXAMPLE,
-        {
-            "partition.scheme": Values(lambda way: way != "bootstrap", "another than 'bootstrap'"),
-            "data.negatives": UNSET,
-        },
+        {"partition.scheme": other_than("bootstrap"), "data.negatives": UNSET},
         "one example would be in several rows, whose epsilons add up",
     ),
     Requirement(
@@ -498,7 +494,7 @@ TABLE = (
     *(
         Requirement(
             {option: SET},
-            {"partition.concepts": only(1), "attack.name": Values(lambda name: name != "label-flip", "another attack")},
+            {"partition.concepts": only(1), "attack.name": other_than("label-flip", "another attack")},
             "the labels are read anew for every batch",
         )
         for option in ("data.live", "data.collate")

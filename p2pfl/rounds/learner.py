@@ -25,7 +25,7 @@ from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.learn.training.private import PrivateSteps, check_private
 from p2pfl.learn.training.train import FitResult
 from p2pfl.privacy.account import Account
-from p2pfl.rounds.offload import offload
+from p2pfl.rounds.offload import offload, on_thread_if
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.private_training import PrivateTraining, SealedShard, refuse_read, sealed, unsealed
 from p2pfl.rounds.seeds import seed_of
@@ -170,9 +170,7 @@ class Learner:
 
     async def digest(self, vector: Tensor) -> str:
         """The hash of a model; see model_hash. Large models are hashed on another thread."""
-        if vector.numel() < LARGE:
-            return model_hash(vector)
-        return await asyncio.to_thread(model_hash, vector)
+        return await on_thread_if(vector.numel() >= LARGE, model_hash, vector)
 
     async def fit(
         self,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-__all__ = ["HUGE", "offload"]
+__all__ = ["HUGE", "offload", "on_thread_if"]
 
 HUGE = 1 << 24
 """Calculations on this many numbers take up to a tenth of a second. Smaller ones run on the event loop, without a
@@ -15,6 +15,11 @@ thread.
 
 ResultT = TypeVar("ResultT")
 Given = ParamSpec("Given")
+
+
+async def on_thread_if(is_slow: bool, call: Callable[..., ResultT], *args: object) -> ResultT:
+    """`offload` for work that is slow for fewer numbers, such as hashing."""
+    return await asyncio.to_thread(call, *args) if is_slow else call(*args)
 
 
 async def offload(numel: int, call: Callable[Given, ResultT], *args: Given.args, **kwargs: Given.kwargs) -> ResultT:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["ABOVE_ZERO", "SET", "UNSET", "Requirement", "Values", "including", "only"]
+__all__ = ["ABOVE_ZERO", "SET", "UNSET", "Requirement", "Values", "including", "only", "other_than"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,11 @@ def only(*values: object) -> Values:
     ("'server' or 'none'", False)
     """
     return Values(lambda value: value in values, " or ".join(map(repr, values)))
+
+
+def other_than(excluded: object, text: str = "") -> Values:
+    """All values but this one."""
+    return Values(lambda value: value != excluded, text or f"another than {excluded!r}")
 
 
 ABOVE_ZERO = Values(lambda value: value > 0, "a number above 0")

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError
-from p2pfl.node.events import RoundEnded, UpdateMissing
+from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState, Traits
@@ -84,13 +84,8 @@ class AdpsgdNode(AsyncGossip):
             # keep what neighbours have changed during the training
             await self._move(lambda now: now + (fitted.params - before))
         distance = await self._average(node, round)
-        if await self._repeats(node, round):
-            return
-        self._round = round + 1
-        metrics = await self._settings.measure(self._learner, self.params, round, fitted, distance)
-        final = self._round == self._settings.rounds
-        await self._durable.commit(node, self._round, self.state(), metrics, final=final)
-        node.emit(RoundEnded(round + 1, 2, metrics))
+        if not await self._repeats(node, round):
+            await self._end_round(node, round, fitted, distance, 2)
 
     def state(self) -> RoleState:
         return {**super().state(), "exchanges": self.exchanges}

@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -60,7 +61,7 @@ class D2Settings(MixingSettings):
 class Corrected(Adapt):
     """One node's side of D²."""
 
-    _remembered = ("_correction",)
+    _remembered: ClassVar[tuple[str, ...]] = ("_correction",)
     _correction: Tensor | None = None  # c; None: zero
 
     def __init__(self, parts: Payload, *, lazy: bool = True, restart_every: int = 0) -> None:

@@ -55,7 +55,7 @@ class GossipDitto(Adapt):
     """None before the first training."""
 
     def __init__(self, learner: Learner, settings: DpsgdSettings) -> None:
-        super().__init__(learner.parts, "self" if settings.missing == "self" else "renormalise")
+        super().__init__(learner.parts, settings.missing)
         self._train = replace(learner.train, proximal=settings.pull)
         if settings.personal_epochs:
             self._train = replace(self._train, epochs=settings.personal_epochs, steps=0)

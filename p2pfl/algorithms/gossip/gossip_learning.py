@@ -157,8 +157,7 @@ class Forwarder(AsyncGossip):
             self.account.spend(await self._send(node, self.account.reaction(draw, useful=useful), draw))
         if self.account.grant(draw):
             await self._send(node, 1, draw)
-        more = {"age": self.age, "tokens": self.account.tokens}
-        await self._close(node, round, fitted, self.params, heard, more)
+        await self._close(node, round, fitted, self.params, heard, age=self.age, tokens=self.account.tokens)
 
     async def _next(self, node: Node, until: float) -> tuple[int, Letter] | None:
         """The next received model, with its sender. None if there is none until `until` on the event loop's clock."""

@@ -175,21 +175,15 @@ class JwinsStrategy(Adapt):
         return self.parts.join(params=self._own * chosen, chosen=chosen, buffers=trained[self._trainable :])
 
     def take(self, params: Tensor, trained: Tensor, mixed: Tensor, heard: Mapping[int, Tensor]) -> Tensor:
-        return torch.cat(
-            (unhaar(self._whole(mixed), self._levels, self._trainable), self.parts.split(mixed)["buffers"])
-        )
+        return torch.cat((unhaar(self.shown(mixed), self._levels, self._trainable), self.parts.split(mixed)["buffers"]))
 
     def shown(self, vector: Tensor) -> Tensor:
-        """The coefficients of a model. Their distance to those of others equals the distance of the models."""
-        return self._whole(vector)
+        """The coefficients of a model, with our own for those that were not sent. They keep the models' distances."""
+        parts = self.parts.split(vector)
+        return parts["params"] + (1 - parts["chosen"]) * self._own
 
     def restart(self) -> None:
         self._change = torch.zeros_like(self._change)
-
-    def _whole(self, vector: Tensor) -> Tensor:
-        """Fill in our own coefficients for those that were not sent."""
-        parts = self.parts.split(vector)
-        return parts["params"] + (1 - parts["chosen"]) * self._own
 
 
 _TRAITS = Traits(splits=False, requires=(OWN_FORMAT,))

@@ -27,11 +27,10 @@ from torch import Tensor
 from p2pfl.algorithms.gossip.d2 import Corrected
 from p2pfl.bounds import bounded
 from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits
+from p2pfl.rounds.algorithm import SeatContext, Traits
 from p2pfl.rounds.gossip.assemble import gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import Requirement, only
 
 __all__ = ["LED", "LedSettings", "Steered"]
@@ -51,9 +50,8 @@ class LedSettings(MixingSettings):
 class Steered(Corrected):
     """One node's side of local exact diffusion. Its correction is h."""
 
-    def __init__(self, parts: Payload, *, restart_every: int = 0) -> None:
-        super().__init__(parts, restart_every=restart_every)
-        self._length = 0.0  # of the last training: the learning rate times the number of steps
+    _remembered = ("_correction", "_length")
+    _length = 0.0  # of the last training: the learning rate times the number of steps
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
         self._enter(round)
@@ -70,13 +68,6 @@ class Steered(Corrected):
             moved = (mixed - trained).div_(self._length)
             self._correction = moved if self._correction is None else moved.add_(self._correction)
         return mixed
-
-    def state(self) -> RoleState:
-        return {**super().state(), "length": self._length}
-
-    def resume(self, state: RoleState) -> None:
-        super().resume(state)
-        self._length = float(state["length"])
 
 
 def _steps(context: SeatContext) -> Steered:

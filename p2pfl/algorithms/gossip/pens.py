@@ -139,7 +139,7 @@ class PensNode(AsyncGossip):
         await self._exchange(node, round, trained, chosen)
         heard = await self._best() if selects else self._mail_of(chosen)
         self.params = await offload(len(trained), lambda: torch.stack([trained, *heard]).mean(0))
-        await self._close(node, round, fitted, trained, heard, {} if selects else {"neighbors": len(chosen)})
+        await self._close(node, round, fitted, trained, heard, **({} if selects else {"neighbors": len(chosen)}))
 
     async def _exchange(self, node: Node, round: int, trained: Tensor, seats: Collection[int]) -> None:
         """Send our model to some of these seats, and wait for the models of others."""

@@ -36,7 +36,7 @@ from p2pfl.errors import RemoteProtocolError
 from p2pfl.learn.compression.sparsify import Matrix, matrices, outside
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import is_finite
-from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor, below
 from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -147,8 +147,7 @@ class Iterated(Adapt):
         return {f"{_BASIS}{seat}": basis for seat, basis in self._learned.items()}
 
     def resume(self, state: RoleState) -> None:
-        seats = {name: int(name.removeprefix(_BASIS)) for name in state if name.startswith(_BASIS)}
-        self._learned = {seat: as_tensor(state[name]) for name, seat in seats.items()}
+        self._learned = {int(seat): as_tensor(basis) for seat, basis in below(_BASIS, state).items()}
         self._round = int(state["round"])
 
     @property

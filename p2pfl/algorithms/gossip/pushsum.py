@@ -33,7 +33,7 @@ from p2pfl.errors import CourseError, ImpossibleValue, LinkError, RemoteError, R
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
-from p2pfl.node.events import Cause, CourseEnded, RoundEnded, Trouble, UpdateMissing
+from p2pfl.node.events import Cause, CourseEnded, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits
@@ -140,14 +140,12 @@ class PushSumNode(OwnPace):
         self._outdated: set[int] = set()  # receivers with an older release, which refuse shares of repeated rounds
         self._leaving = False
         self._through = asyncio.Event()
-        self._node: Node | None = None
         if journal is not None and journal.last() is None and (kept := journal.kept(_PURSE)) is not None:
             self.resume(kept)
 
     # -- the life of a node ----------------------------------------------------------------------------------------
 
     async def run(self, node: Node) -> None:
-        self._node = node
         node.agree(self._learner.schema)
         lead = await self._begin(node)
         if lead is not None:
@@ -198,11 +196,7 @@ class PushSumNode(OwnPace):
             raise CourseError(f"round {round + 1}: {books}")
         if await self._repeats(node, round):
             return
-        self._round = round + 1
-        metrics = await self._settings.measure(self._learner, self.params, round, fitted, distance)
-        metrics |= {"mass": self.purse.weight}
-        await self._durable.commit(node, self._round, self.state(), metrics, final=self._round == self._settings.rounds)
-        node.emit(RoundEnded(round + 1, heard + 1, metrics))
+        await self._end_round(node, round, fitted, distance, heard + 1, mass=self.purse.weight)
         audible = [other for other in self._schedule.union.senders(seat) if node.hears(other)]
         if self._settings.pace == "rounds" and self._pace.is_beyond(audible, self._round):
             lead = await self._lead_of(node, audible)
@@ -419,12 +413,8 @@ class PushSumNode(OwnPace):
             self._heard[sender] = share
         if self._durable.journal is not None:  # otherwise we might forget a share that its sender has already given up
             await self._durable.keep(peer.node, _PURSE, self.state())
-        self._wake()
+        peer.node.notify_change()
         return Receipt(OfferResult.TAKEN if taken else OfferResult.AGAIN)
-
-    def _wake(self) -> None:
-        if self._node is not None:
-            self._node.notify_change()
 
 
 def _roles_of(context: SeatContext) -> tuple[object, ...]:

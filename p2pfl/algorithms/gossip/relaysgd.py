@@ -31,7 +31,7 @@ from p2pfl.errors import RemoteProtocolError
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor, below
 from p2pfl.rounds.gossip.assemble import gossip_algorithm, require_fixed
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -69,8 +69,6 @@ class Relayed(Adapt):
         self._heard: dict[int, Tensor] = {}  # by seat: the vectors received in the last round
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        if self._factor == 1:
-            return await learner.fit(params, round)
         return await learner.fit(params, round, train=replace(learner.train, lr=self._factor * learner.train.lr))
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
@@ -105,8 +103,7 @@ class Relayed(Adapt):
         return {f"{_FROM}{seat}": vector for seat, vector in self._heard.items()}
 
     def resume(self, state: RoleState) -> None:
-        seats = {name: int(name.removeprefix(_FROM)) for name in state if name.startswith(_FROM)}
-        self._heard = {seat: as_tensor(state[name]) for name, seat in seats.items()}
+        self._heard = {int(seat): as_tensor(vector) for seat, vector in below(_FROM, state).items()}
         if self._neighbors is not None and set(self._heard) != set(self._neighbors):
             # the state is from another tree, for example an earlier default; its sums would count models twice
             self.restart()
@@ -127,11 +124,11 @@ def slowness(tree: Topology) -> float:
     The delay is one round less than the number of hops. Each edge is used by all pairs with one seat on each of its
     sides.
     """
-    below, hops = [1] * tree.n, 0
+    sizes, hops = [1] * tree.n, 0  # of the subtrees
     for seat in reversed(tree.distances(0)):
         if (parent := tree.parent(seat)) is not None:
-            below[parent] += below[seat]
-            hops += 2 * below[seat] * (tree.n - below[seat])
+            sizes[parent] += sizes[seat]
+            hops += 2 * sizes[seat] * (tree.n - sizes[seat])
     return (hops + tree.n) / tree.n**2
 
 

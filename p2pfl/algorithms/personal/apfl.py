@@ -75,13 +75,11 @@ class ApflClient(Training):
             found = await batch.fit(copy, round, train=self._train, use=f"batch {number}")
             stepped = await batch.fit(mixed, round, train=self._train, use=f"personal batch {number}")
             step = mixed - stepped.params  # lr gradient(m)
+            own_after = torch.sub(own, step, alpha=alpha)
             if self._adapt is True or (self._adapt == "round" and number == 0):
                 slope = torch.dot(step[: self._size], (own - copy)[: self._size])
-                alpha_after = min(max(alpha - float(slope), 0.0), 1.0)
-            else:
-                alpha_after = alpha
-            own = torch.sub(own, step, alpha=alpha)
-            copy, alpha = found.params, alpha_after
+                alpha = min(max(alpha - float(slope), 0.0), 1.0)
+            copy, own = found.params, own_after
             losses.append(torch.tensor(found.loss))
             sizes.append(found.num_examples)
         self._own, self._alpha = own, alpha

@@ -26,7 +26,6 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import Weighting
 from p2pfl.rounds.server.strategy import PersistentOptimizerTraining, Strategy, Training
-from p2pfl.rounds.server.wrappers.optimized import optimizer_of
 
 __all__ = ["DILOCO", "DilocoSettings"]
 
@@ -56,7 +55,7 @@ class DilocoSettings(FedAvgMSettings):
 
 def _rule(learner: Learner, settings: DilocoSettings) -> Strategy:
     inner = PersistentOptimizerTraining if settings.carry and is_mindful(learner.train) else Training
-    return descending(learner, settings, optimizer_of(settings.optimizer_spec()), inner)
+    return descending(learner, settings, inner)
 
 
 _TRAITS = Traits(requires=(PARTIAL,), invariants=("I1", "I2", "I9", "I10"))

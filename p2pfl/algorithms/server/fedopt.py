@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Literal
 
 from p2pfl.bounds import bounded
@@ -31,7 +32,7 @@ from p2pfl.rounds.requirement import SET, Requirement, only
 from p2pfl.rounds.server.optimizer_settings import DEFAULTS, OptimizerSpec, RateSchedule
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, Training
-from p2pfl.rounds.server.wrappers.optimized import Optimizer, ServerDescent, optimizer_of
+from p2pfl.rounds.server.wrappers.optimized import ServerDescent, optimizer_of
 from p2pfl.rounds.server.wrappers.partial import shared
 
 __all__ = ["FEDAVGM", "FEDOPT", "PARTIAL", "FedAvgMSettings", "FedOptSettings", "descending"]
@@ -95,14 +96,8 @@ class FedOptSettings(FedAvgMSettings):
         return spec if self.tau == usual else replace(spec, server_tau=self.tau)
 
 
-def _preset(learner: Learner, settings: FedAvgMSettings) -> Strategy:
-    return descending(learner, settings, optimizer_of(settings.optimizer_spec()))
-
-
-def descending(
-    learner: Learner, settings: FedAvgMSettings, optimizer: Optimizer, local: Callable[[], Training] = Training
-) -> Strategy:
-    """A strategy whose server applies `optimizer` and whose clients use `local`.
+def descending(learner: Learner, settings: FedAvgMSettings, local: Callable[[], Training] = Training) -> Strategy:
+    """A strategy whose server applies the optimizer of the settings, and whose clients use `local`.
 
     The private part of the model stays at the clients.
     """
@@ -111,9 +106,7 @@ def descending(
     trained = {entry.name for entry in layout.entries[: layout.trainable]}
     trainable = Pieces(layout, trained - private).numel
 
-    def central() -> ServerDescent:
-        return ServerDescent(trainable, optimizer, settings.rate)
-
+    central = partial(ServerDescent, trainable, optimizer_of(settings.optimizer_spec()), settings.rate)
     if private:
         return shared(learner.model, private, local, central)
     return Strategy(learner.parts, learner.parts, central, local)
@@ -123,7 +116,7 @@ PARTIAL = Requirement(
     {"course.private": SET}, {"course.evaluate": only("clients", "none")}, "the server does not have the whole model"
 )
 _NESTEROV = Requirement({"course.server_nesterov": SET}, {"course.server_optimizer": only("sgd")}, "others have none")
-FEDOPT = server_algorithm("fedopt", FedOptSettings, _preset, traits=Traits(requires=(PARTIAL, _NESTEROV)))
+FEDOPT = server_algorithm("fedopt", FedOptSettings, descending, traits=Traits(requires=(PARTIAL, _NESTEROV)))
 """The server uses Adam, Yogi, Adagrad or SGD. Often the fastest on skewed data. https://arxiv.org/abs/2003.00295"""
-FEDAVGM = server_algorithm("fedavgm", FedAvgMSettings, _preset, traits=Traits(requires=(PARTIAL,)))
+FEDAVGM = server_algorithm("fedavgm", FedAvgMSettings, descending, traits=Traits(requires=(PARTIAL,)))
 """The server uses momentum. https://arxiv.org/abs/1909.06335"""

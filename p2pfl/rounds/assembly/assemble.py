@@ -236,9 +236,6 @@ def server_algorithm(
         keeps = (remembers(settings) if callable(remembers) else remembers) or bool(CommonSettings(settings).private)
         return () if keeps else sleepers_of(topology, settings)
 
-    def others(settings: FedAvgSettings) -> tuple[type, ...]:
-        return other_roles(settings, server)
-
     traits = replace(traits or Traits(), rounds=server is Server, stateful=remembers is True)
     server = SeatwiseServer if traits.needs_each_update else server
     fits = compresses and server is Server  # the server knows the model from which an update starts
@@ -249,7 +246,7 @@ def server_algorithm(
         traits = replace(traits, invariants=(("I1", "I2", "I10") if traits.rounds else ("I1",)) + shared)
     algorithm = Algorithm(
         name, settings, (server, Trainer), roles_of, clients_of, "star", star_needed, sleepers,
-        compresses=fits or needs_no_start, others=others, privacy=COORDINATED if fits else (),
-        traits=traits, check=check,
+        compresses=fits or needs_no_start, others=partial(other_roles, server=server),
+        privacy=COORDINATED if fits else (), traits=traits, check=check,
     )  # fmt: skip
     return algorithm

@@ -20,6 +20,7 @@ from p2pfl.errors import CourseError, LinkError, P2pflError, RemoteError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.rounds.clock import wait_while
 from p2pfl.rounds.election.consensus import SignatureCount, Voter, changed_voters, overlap, same_round
 from p2pfl.rounds.election.election import Election
 from p2pfl.rounds.election.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
@@ -98,12 +99,9 @@ class Council:
     async def obey(self, peer: Peer) -> None:
         """Wait until this peer leads. Raises RemoteProtocolError if it is no member, CourseError if another leads."""
         await self.asker(peer)
-        try:
-            async with asyncio.timeout(_OBEY_SECONDS):
-                while not self.is_leader(peer):
-                    await peer.node.change()
-        except TimeoutError as error:
-            raise CourseError(f"{peer.label} is not the server, as far as this node knows") from error
+        await wait_while(peer.node, lambda: not self.is_leader(peer), _OBEY_SECONDS)
+        if not self.is_leader(peer):
+            raise CourseError(f"{peer.label} is not the server, as far as this node knows")
 
     async def elected(self, node: Node) -> int:
         """Wait until this node coordinates, and return the term."""

@@ -9,6 +9,7 @@ from contextlib import suppress
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.rounds.clock import change_by
 from p2pfl.rounds.election.council import Council
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -54,9 +55,8 @@ async def tell_end(node: Node, council: Council, seconds: float, nbytes: int, be
         others = (peer_at(node, seat) for seat in council.voters if seat != node.seat)
         if began is None or all(away_since(peer, began) + seconds <= clock() for peer in others):
             return
-        with suppress(TimeoutError), node.waiting("peers that have missed the end of the course"):
-            async with asyncio.timeout(_RETRY_SECONDS):
-                await node.change(looked)
+        with node.waiting("peers that have missed the end of the course"):
+            await change_by(node, looked, clock() + _RETRY_SECONDS)
 
 
 def peer_at(node: Node, seat: int) -> Peer | None:

@@ -203,8 +203,8 @@ class SlicedMasks(MaskedAggregation):
         state.aggregator.adopt(total, [senders[seat] for seat in sorted(seats)])
         return state.aggregator.close_sum()
 
-    async def _add_up(self, state: SessionState[Aggregator], request: Train) -> Collected:
-        collected, aggregator = await super()._add_up(state, request), state.aggregator
+    async def _add_up(self, state: SessionState[Aggregator]) -> Collected:
+        collected, aggregator = await super()._add_up(state), state.aggregator
         masks = tuple((mask.secret, mask.added) for mask in aggregator.removed)
         self.recipe = Recipe(self._slicing.slices, state.nonce, aggregator.session.model, aggregator.roster.sid, masks)
         return collected

@@ -21,7 +21,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.errors import CourseError, ImpossibleValue, P2pflError, RemoteProtocolError
 from p2pfl.learn.params import from_buffer
 from p2pfl.node.node import Node
@@ -30,6 +29,7 @@ from p2pfl.rounds.election.council import Council
 from p2pfl.rounds.election.replica import Slice, expect, hash_of
 from p2pfl.rounds.messages import by_hash
 from p2pfl.rounds.offload import offload
+from p2pfl.rounds.server.strategy import SingleUpdate, mean_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
@@ -135,12 +135,8 @@ class Slicer:
         """The sum of masked integers, or the mean of floats with the bits that a server would get."""
         if self._dtype != "f32":
             return reduce(np.add, parts)
-        mean = WeightedMean(range(len(parts)))
-        for rank, (part, addend) in enumerate(zip(parts, addends, strict=True)):
-            mean.add(rank, from_buffer(part.data.cast("B"), len(part)), addend.weight)
-        value = mean.value()
-        assert value is not None, "a sum has an update"
-        return value.numpy()
+        vectors = (from_buffer(part.data.cast("B"), len(part)) for part in parts)
+        return mean_of(map(SingleUpdate, vectors, (each.weight for each in addends))).numpy()
 
     async def whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
         """The sum that consists of these slices, or the seats that have not delivered theirs. It is fetched once."""

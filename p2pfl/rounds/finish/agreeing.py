@@ -26,11 +26,12 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import SeatContext, as_tensor
+from p2pfl.rounds.clock import change_by, wait_while
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
 from p2pfl.rounds.finish.plausibility import Plausibility
 from p2pfl.rounds.finish.wave import MAX_COUNT, Rank, Stance, Wave, WaveTree
-from p2pfl.rounds.gossip.node import awaited_until, change_by
+from p2pfl.rounds.gossip.node import awaited_until
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.wire.message import Message, Request
@@ -123,7 +124,8 @@ class Agreeing:
         patience = self._settings.finish_seconds
         try:
             with node.waiting("the agreement on the final model"):
-                await self._find_company(node)
+                if node.members.is_open:  # which may have left this node without a neighbour
+                    await wait_while(node, lambda: not self._neighbors(), self._settings.rejoin_seconds)
                 async with asyncio.timeout(3 * patience):
                     problem = await self._negotiate(node, patience)
         except TimeoutError:
@@ -170,12 +172,6 @@ class Agreeing:
 
     def _linked(self, node: Node) -> list[Peer]:
         return [peer for seat in self._neighbors() if (peer := node.at(seat)) is not None]
-
-    async def _find_company(self, node: Node) -> None:
-        """Wait a while for a neighbour, if an open course has left this node without one."""
-        last = asyncio.get_running_loop().time() + self._settings.rejoin_seconds
-        while node.members.is_open and not self._neighbors() and asyncio.get_running_loop().time() < last:
-            await change_by(node, node.changes, last)
 
     def _look(self, node: Node) -> dict[Peer, Stance]:
         """Update the neighbours that count. Returns the stances that hold of those that are linked.

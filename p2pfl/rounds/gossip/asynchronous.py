@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import replace
 from random import Random
 from typing import NamedTuple
@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.train import FitResult
-from p2pfl.node.events import RoundEnded, UpdateMissing
+from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
@@ -43,8 +43,7 @@ class Mailbox(dict[int, Letter]):
 
     def state(self) -> RoleState:
         """The state to remember between rounds."""
-        entries = [(f"mail {seat} {name}", value) for seat in self for name, value in self[seat]._asdict().items()]
-        return dict(entries)
+        return {f"mail {seat} {name}": value for seat in self for name, value in self[seat]._asdict().items()}
 
     @classmethod
     def restored(cls, state: RoleState) -> Mailbox:
@@ -79,13 +78,7 @@ class AsyncGossip(OwnPace, ABC):
         """Run this round (from 0), and end with `_close`. A round may be repeated."""
 
     async def _close(
-        self,
-        node: Node,
-        round: int,
-        fitted: FitResult | None,
-        sent: Tensor,
-        heard: Collection[Tensor],
-        more: Mapping[str, float] | None = None,
+        self, node: Node, round: int, fitted: FitResult | None, sent: Tensor, heard: Collection[Tensor], **more: float
     ) -> None:
         """End a round: measure and save its result. `heard` are the received models, `sent` is our own.
 
@@ -96,10 +89,7 @@ class AsyncGossip(OwnPace, ABC):
         self._round = round + 1
         due = self._settings.is_due(self._learner.seat, round)
         distance = await offload(len(sent), consensus_distance, sent, heard) if due else None
-        metrics = await self._settings.measure(self._learner, self.params, round, fitted, distance)
-        metrics |= more or {}
-        await self._durable.commit(node, self._round, self.state(), metrics, final=self._round == self._settings.rounds)
-        node.emit(RoundEnded(round + 1, len(heard) + 1, metrics))
+        await self._end_round(node, round, fitted, distance, len(heard) + 1, **more)
 
     def _draw(self, what: str, round: int) -> Random:
         """The random generator for this node's choices in a round. It is the same after a restart."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
@@ -16,6 +15,7 @@ from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.gossip.equivocation import Pledge, Proof, SignedStatement, Witness, model_digest
+from p2pfl.rounds.offload import on_thread_if
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -234,6 +234,4 @@ def _signer(node: Node) -> Signer:
 async def _digest(params: Tensors) -> str:
     """The digest of a model. Large models are hashed on another thread."""
     (buffer,) = params.buffers
-    if buffer.nbytes < _LARGE:
-        return model_digest(buffer)
-    return await asyncio.to_thread(model_digest, buffer)
+    return await on_thread_if(buffer.nbytes >= _LARGE, model_digest, buffer)

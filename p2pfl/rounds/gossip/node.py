@@ -20,7 +20,7 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import CourseEnded, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.clock import RoundClock
+from p2pfl.rounds.clock import RoundClock, change_by, wait_while
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import CatchUp, Lead, NeighbourRounds, Pull, Pulled, WentOnAlone, links
 from p2pfl.rounds.gossip.settings import GossipSettings
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from p2pfl.node.overlay.overlay import Overlay
 
 __all__ = [
-    "GossipTraining", "Gossiping", "RoundsDone", "RoundsSkipped", "awaited_until", "change_by", "consensus_distance",
+    "GossipTraining", "Gossiping", "RoundsDone", "RoundsSkipped", "awaited_until", "consensus_distance",
     "finite_models", "neighborhood",
 ]  # fmt: skip
 
@@ -261,10 +261,8 @@ class Gossiping:
             self._overlay.turn()
         if waits := self._waits_alone and self._is_alone(node):
             seconds = self._settings.rejoin_seconds + 2 * self._clock.usual * (self._settings.rounds - self._round)
-            with node.waiting("a neighbour; this node runs no rounds alone"), suppress(TimeoutError):
-                async with asyncio.timeout(None if self._settings.endless else seconds):
-                    while self._is_alone(node):
-                        await node.change()
+            with node.waiting("a neighbour; this node runs no rounds alone"):
+                await wait_while(node, lambda: self._is_alone(node), None if self._settings.endless else seconds)
             if self._is_alone(node):
                 node.emit(WentOnAlone(self._round + 1, ()))
         self._waits_alone = not self._is_alone(node) and not self._ended
@@ -343,10 +341,8 @@ class Gossiping:
                 await self._outlast(node, needing)
             if self.finale is not None and self._is_last_stop:
                 await self.finale(node)
-            with node.waiting("the end of links that this node relays"), suppress(TimeoutError):
-                async with asyncio.timeout(patience):
-                    while relays():
-                        await node.change()
+            with node.waiting("the end of links that this node relays"):
+                await wait_while(node, relays, patience)
         finally:
             greeting.cancel()
 
@@ -429,10 +425,3 @@ def awaited_until(peer: Peer, rejoin_seconds: float) -> float:
     if peer.connected:
         return math.inf
     return -math.inf if peer.lost_at is None else peer.lost_at + rejoin_seconds
-
-
-async def change_by(node: Node, looked: int, last: float) -> None:
-    """Wait for a change since `looked`, but at most until `last` on the event loop's clock; see `Node.change`."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout_at(last if math.isfinite(last) else None):
-            await node.change(looked)

@@ -23,14 +23,16 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from p2pfl.errors import ImpossibleValue, LinkClosed
+from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
-from p2pfl.node.events import RoundStarted, Trouble
+from p2pfl.node.events import RoundEnded, RoundStarted, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState, as_tensor
+from p2pfl.rounds.clock import change_by
 from p2pfl.rounds.gossip.authorship import Claim, is_signed, signature_of
 from p2pfl.rounds.gossip.catch_up import links
-from p2pfl.rounds.gossip.node import Gossiping, awaited_until, change_by
+from p2pfl.rounds.gossip.node import Gossiping, awaited_until
 from p2pfl.rounds.gossip.robust import ModelScreen
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -57,10 +59,7 @@ def packed(seats: Iterable[int]) -> bytes:
 
 
 def _bits(seats: Iterable[int]) -> int:
-    bits = 0
-    for seat in seats:
-        bits |= 1 << seat
-    return bits
+    return sum(1 << seat for seat in set(seats))
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,6 +241,15 @@ class OwnPace(Gossiping):
             self._count_if_cut_off(node)
             node.emit(RoundStarted(round + 1, 1))
 
+    async def _end_round(
+        self, node: Node, round: int, fitted: FitResult | None, distance: float | None, members: int, **more: float
+    ) -> None:
+        """Measure, save and report a round (from 0) that has mixed so many models. `more`: further metrics."""
+        self._round = round + 1
+        metrics = await self._settings.measure(self._learner, self.params, round, fitted, distance) | more
+        await self._durable.commit(node, self._round, self.state(), metrics, final=self._round == self._settings.rounds)
+        node.emit(RoundEnded(round + 1, members, metrics))
+
     async def _repeats(self, node: Node, round: int) -> bool:
         """Whether to repeat this round (from 0): it is the last one, and other nodes still have rounds to run.
 
@@ -346,9 +354,8 @@ class OwnPace(Gossiping):
         if self._durable.journal is not None:
             await self._durable.journal.drop(OwnPace._kept_as)  # the last round is committed
         there = links(node, self._neighbors)
-        self._ended |= {
-            seat for seat in self._neighbors if seat in self._line and seat not in there
-        }  # it can end without us
+        gone = {seat for seat in self._neighbors if seat in self._line and seat not in there}
+        self._ended |= gone  # they can end without us
         await super()._part(node)
         self._parted = True
         node.notify_change()

@@ -13,7 +13,6 @@ rules that use distances measure from the node's own model, and leave out or cli
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Mapping
 
 import torch
@@ -31,7 +30,7 @@ from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.strategy import MixedModel
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.learner import LARGE, Learner
-from p2pfl.rounds.offload import offload
+from p2pfl.rounds.offload import offload, on_thread_if
 from p2pfl.rounds.seeds import seed_of
 
 __all__ = ["ModelScreen", "RobustMixer", "check_robust_gossip"]
@@ -50,9 +49,7 @@ class RobustMixer(Mixer):
         if not _suffice(node, spec, round, len(sound) + 1) or not sound:
             return MixedModel(shared.clone(), heard, 1)
         _, row = self._shares(round, sound)
-        if shared.numel() < LARGE:
-            return MixedModel(self._withstanding(spec, round, shared, sound, row), heard, len(sound) + 1)
-        mixed = await asyncio.to_thread(self._withstanding, spec, round, shared, sound, row)
+        mixed = await on_thread_if(shared.numel() >= LARGE, self._withstanding, spec, round, shared, sound, row)
         return MixedModel(mixed, heard, len(sound) + 1)
 
     def _withstanding(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Generic, TypeVar
@@ -24,6 +24,7 @@ from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.privacy.sum_record import SumRecord
+from p2pfl.rounds.clock import wait_while
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
@@ -218,7 +219,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         self._last_request = Train(request.round, params) if self._duties.endless else None
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
-                difference = strategy.up.vector(update.params) - self._secrecy.reference(received)
+                difference = strategy.up.vector(update.params) - strategy.reference(received)
                 found = await self._learner.digest(difference)
                 if self._repeats_earlier(session, found):
                     return Keys(b"", "")
@@ -286,10 +287,9 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     async def _listed(self, peer: Peer, session: str, members: Sequence[str]) -> PledgedUpdate[ClientT]:
         """`_asked`, after a short time for links with members that this node has not met."""
         self._asked(peer, session)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_MEETING_SECONDS):
-                while self.elected and not all(self.elected.has_met(peer.node, member) for member in members):
-                    await peer.node.change()
+        if (elected := self.elected) is not None:
+            has_met = partial(elected.has_met, peer.node)
+            await wait_while(peer.node, lambda: not all(map(has_met, members)), _MEETING_SECONDS)
         return self._asked(peer, session)
 
     def _pledged(self, session: str) -> PledgedUpdate[ClientT]:

@@ -232,10 +232,8 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 
     async def _joined(self, node: Node, request: Train, found: list[Collected]) -> Collected:
         """Apply the robust rule to the means of the groups."""
-        reducer, there = (
-            reducer_of(self._clients, range(len(found)), request),
-            [each for each in found if each.mean is not None],
-        )
+        reducer = reducer_of(self._clients, range(len(found)), request)
+        there = [each for each in found if each.mean is not None]
         reducer.refused = sum(each.refused for each in found)
         for rank, each in enumerate(found):
             if each.mean is not None:
@@ -324,16 +322,11 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 
     def _vector(self, mean: Mean, received: Tensor) -> Tensor:
         """The mean of the updates, from the mean of their differences."""
-        return torch.from_numpy(mean.vector.astype(np.float32)).add_(self._secrecy.reference(received))
+        return torch.from_numpy(mean.vector.astype(np.float32)).add_(self._secrecy.strategy.reference(received))
 
-    def _collected(
-        self, state: SessionState[AggregatorT], total: Words, hashes: Mapping[str, bytes], request: Train, members: int
-    ) -> Collected:
-        """The result of a session with `members` clients.
-
-        `hashes`: by peer id, the hashes of what each client has sent.
-        """
-        secrecy, clients = self._secrecy, state.of(hashes)
+    def _collected(self, state: SessionState[AggregatorT], total: Words, hashes: Mapping[str, bytes]) -> Collected:
+        """The result of a session. `hashes`: by peer id, the hashes of what each client has sent."""
+        secrecy, clients, members = self._secrecy, state.of(hashes), len(state.survivors)
         mean = secrecy.decode(total, members, state.aggregator.session)
         if isinstance(encoding := secrecy.terms.encoding, Encoding):
             self._cuts.rounding(state.node, state.round, encoding, members, mean.weight)
@@ -361,7 +354,7 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         if self._secrecy.terms.resilience.active:
             await self._confirm(state)
         await self._reveal(state)
-        return await self._add_up(state, request)
+        return await self._add_up(state)
 
     async def _share(self, state: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, shares: Shares, _: float) -> None:
@@ -402,7 +395,7 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         request = Reveal(state.nonce, state.survivors, dict(state.aggregator.confirmations))
         await self._ask(state, dict.fromkeys(asked, request), take)
 
-    async def _add_up(self, state: SessionState[Aggregator], request: Train) -> Collected:
+    async def _add_up(self, state: SessionState[Aggregator]) -> Collected:
         """Remove the masks from the sum, and exclude clients that broke the protocol."""
         aggregator = state.aggregator
         try:
@@ -413,4 +406,4 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         total = aggregator.unmask()
         for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):
             self._clients.welcome(state.node, peer, state.round)
-        return self._collected(state, total, aggregator.masked, request, len(aggregator.masked))
+        return self._collected(state, total, aggregator.masked)

@@ -14,7 +14,6 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-import torch
 from blake3 import blake3
 from torch import Tensor
 
@@ -32,7 +31,7 @@ from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
-from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.offload import on_thread_if
 from p2pfl.rounds.private_training import unsealed
 from p2pfl.rounds.secure_settings import ADDITIVE, THRESHOLD, SecAggSpec
 from p2pfl.rounds.server.clients import unseen_seats
@@ -160,14 +159,6 @@ class SecAggContext:
         """Read a received masked update without copying it. Raises RemoteProtocolError for an unexpected shape."""
         return words_of(tensors, self.terms.ring, self.size)
 
-    def reference(self, received: Tensor) -> Tensor:
-        """The vector from which the difference of an update is taken: the model, and zeros for all other parts."""
-        up, down = self.strategy.up, self.strategy.down
-        if self.strategy.relative or up.sizes[MODEL] != down.sizes[MODEL]:
-            return torch.zeros(up.numel)
-        model = received[: up.sizes[MODEL]]
-        return model if len(model) == up.numel else torch.cat((model, torch.zeros(up.numel - len(model))))
-
     def seed(self, signer: Signer) -> bytes:
         """A seed of 32 bytes for the rounding and the noise of one update."""
         return (self.noise or signer).draw(SEED_BYTES)
@@ -288,25 +279,19 @@ def signer_of(node: Node) -> Signer:
 async def unhurried(steps: Iterable[None]) -> None:
     """Do heavy work in short steps. The first step runs at once, all others on another thread."""
     rest = iter(steps)
-    for _ in rest:
-        break
-    else:
-        return
-    while await asyncio.to_thread(_go_on, rest):
-        pass  # cancellation takes effect between two calls
+    has_more = _go_on(rest, 1)
+    while has_more:  # cancellation takes effect between two calls
+        has_more = await asyncio.to_thread(_go_on, rest, _STEPS_AT_ONCE)
 
 
-def _go_on(steps: Iterator[None]) -> bool:
-    """Do some steps. Returns whether there may be more."""
-    return sum(1 for _ in islice(steps, _STEPS_AT_ONCE)) == _STEPS_AT_ONCE
+def _go_on(steps: Iterator[None], many: int) -> bool:
+    """Do so many steps. Returns whether there may be more."""
+    return sum(1 for _ in islice(steps, many)) == many
 
 
 async def digest(words: Words) -> bytes:
     """A hash of 32 bytes that identifies a masked update."""
-    content = words.data.cast("B")
-    if len(content) <= _HASHED_AT_ONCE:
-        return masked_hash(content)
-    return await asyncio.to_thread(masked_hash, content)
+    return await on_thread_if(words.nbytes > _HASHED_AT_ONCE, masked_hash, words.data.cast("B"))
 
 
 def masked_hash(content: memoryview) -> bytes:

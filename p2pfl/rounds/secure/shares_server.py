@@ -76,8 +76,7 @@ class ShareAggregation(SecureAggregation[Adder]):
         for peer in state.of(state.aggregator.added):
             self._clients.welcome(node, peer, request.round)
         await unhurried(state.aggregator.totalling())
-        total = state.aggregator.total()
-        return self._collected(state, total, state.aggregator.added, request, len(state.survivors))
+        return self._collected(state, state.aggregator.total(), state.aggregator.added)
 
     async def _split(self, state: SessionState[Adder]) -> None:
         async def take(peer: Peer, shares: SplitShares, _: float) -> None:

@@ -13,6 +13,7 @@ from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waiting import missing_seats
+from p2pfl.rounds.clock import change_by, meet_within
 from p2pfl.rounds.server.round_rules import RoundRules
 
 __all__ = ["Absences", "MinimumLowered", "RoundRepeated"]
@@ -83,7 +84,8 @@ class Absences:
                             await node.change()
                     outage = outage or self._outage(node)
             if outage:  # clients that have dialled in vain for a while make long pauses
-                await self._regroup(node, max(self.rules.rejoin_seconds, node.settings.backoff_most_seconds))
+                await meet_within(node, self.awake, max(self.rules.rejoin_seconds, node.settings.backoff_most_seconds))
+                self._settled = asyncio.get_running_loop().time()
         left = self._ready(node) + self.trains
         if self._lowered != left < self.rules.min_clients and self._away(node):
             self._lowered = left
@@ -91,13 +93,6 @@ class Absences:
 
     def _missing(self, node: Node, lacking: int) -> str:
         return missing_seats(node, self._away(node), lacking)
-
-    async def _regroup(self, node: Node, seconds: float) -> None:
-        """Wait for all clients, for at most so long."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await node.meet(self.awake)
-        self._settled = asyncio.get_running_loop().time()
 
     def below_minimum(self, node: Node, updates: int, returned: int = 0) -> bool:
         """Whether a round has fewer updates than `min_clients`, because too few clients have stayed linked.
@@ -111,9 +106,6 @@ class Absences:
         lost = (peer for peer, error in failed.items() if isinstance(error, LinkClosed | LinkSilent | LinkTruncated))
         returned = sum(peer.connected and peer.seat is not None for peer in lost)
         return self.below_minimum(node, updates, returned) or (not self.rules.deadline_seconds and self._outage(node))
-
-    def _available(self, node: Node) -> int:
-        return self.asleep + sum(node.at(seat) is not None for seat in self.awake)
 
     def _ready(self, node: Node) -> int:
         """The number of available clients that train."""
@@ -138,7 +130,7 @@ class Absences:
     def _outage(self, node: Node) -> bool:
         if not self.rules.rejoin_seconds or not self.awake:
             return False
-        if not (available := self._available(node)):
+        if not (available := self.asleep + sum(node.at(seat) is not None for seat in self.awake)):
             return True
         if not (losses := [at for at in self._losses(node) if at > self._settled]):
             return False
@@ -151,6 +143,4 @@ class Absences:
         loop = asyncio.get_running_loop()
         with node.waiting("clients that were cut off"):
             while (until := max(self._losses(node), default=-math.inf) + self.rules.rejoin_seconds) > loop.time():
-                with suppress(TimeoutError):
-                    async with asyncio.timeout_at(until):
-                        await node.change()
+                await change_by(node, node.changes, until)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
@@ -21,7 +20,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import LARGE, seed_of
 from p2pfl.rounds.messages import Train, Update
-from p2pfl.rounds.offload import HUGE, offload
+from p2pfl.rounds.offload import HUGE, offload, on_thread_if
 from p2pfl.rounds.server.clients import Clients, seat_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.memory import is_allocated
@@ -103,7 +102,7 @@ class UpdateCollector:
         if self._clients.certify:
             self._contributions.append(Contribution(seat, peer_id, digest, float(weight)))
         if self._diagnosis is not None:
-            await self._diagnose(self._diagnosis, vector, weight)
+            await on_thread_if(vector.numel() >= LARGE, self._diagnosis.add, vector, weight)
         elif len(vector) >= HUGE and isinstance(self.reducer, WeightedMean) and is_allocated(update.params.buffers[0]):
             self.reducer.donate(vector)  # it is a link's buffer, or decoded from one
 
@@ -113,14 +112,6 @@ class UpdateCollector:
         up = strategy.up if strategy.parts_of is None else strategy.parts_of(seat)
         vector = await offload(up.numel, up.vector, update.params)
         return vector, await self._clients.learner.digest(vector) if self._clients.certify else ""
-
-    @staticmethod
-    async def _diagnose(diagnosis: Diagnosis, vector: Tensor, weight: float) -> None:
-        """Add a vector to the diagnosis. Large vectors are handled on another thread."""
-        if vector.numel() < LARGE:
-            diagnosis.add(vector, weight)
-        else:
-            await asyncio.to_thread(diagnosis.add, vector, weight)
 
     async def settle(self) -> None:
         """Add up the updates so far, so that their memory is freed. Nothing is lost if this is cancelled."""
@@ -155,4 +146,4 @@ async def reduced(reducer: Ranked, numel: int) -> Tensor | None:
     """The result of a reducer. Robust rules can take seconds, so they run on another thread."""
     if not isinstance(reducer, Robust):
         return await offload(numel, reducer.value)
-    return reducer.value() if numel * reducer.count < LARGE else await asyncio.to_thread(reducer.value)
+    return await on_thread_if(numel * reducer.count >= LARGE, reducer.value)

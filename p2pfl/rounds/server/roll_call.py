@@ -12,6 +12,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
+from p2pfl.rounds.clock import meet_within
 from p2pfl.rounds.server.absences import Absences
 
 __all__ = ["Opening", "RollCall", "seated"]
@@ -61,9 +62,7 @@ class RollCall(Absences):
             while (lacking := least - len(self._note(node))) > 0:
                 reword(f"{self._missing(node, lacking)} (the course begins with {least + 1} nodes)")
                 await node.change()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_LINKING_SECONDS):
-                await node.meet(self._seated(node))
+        await meet_within(node, self._seated(node), _LINKING_SECONDS)
 
     def call(self, node: Node) -> tuple[int, ...]:
         """The seats of the linked clients. Forgets those that are no longer waited for."""

@@ -200,13 +200,11 @@ class Leader(ABC):
 
     async def _evaluate(self, node: Node, round: int) -> dict[str, float]:
         """The metrics of a round, if an evaluation is due."""
-        found: dict[str, float] = {}
-        where = self._settings.evaluate
         if (round + 1) % self._settings.evaluate_every and round + 1 < self._settings.rounds:
-            return found
-        found |= await self._measure(self.params, round)
-        if where in ("clients", "both"):
-            found |= await self._clients.metrics(node, round, await self._serve())
+            return {}
+        found = await self._measure(self.params, round)
+        if self._settings.evaluate in ("clients", "both"):
+            return found | await self._clients.metrics(node, round, await self._serve())
         return found
 
     async def _measure(self, params: Tensor, round: int) -> dict[str, float]:

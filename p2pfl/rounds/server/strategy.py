@@ -93,6 +93,13 @@ class Strategy:
         given = self.up.split(vector)[MODEL]
         return given if self.relative else given - self._origin(received)[: len(given)]
 
+    def reference(self, received: Tensor) -> Tensor:
+        """The vector from which the difference of an update is taken: the model, and zeros for all other parts."""
+        if self.relative or (size := self.up.sizes[MODEL]) != self.down.sizes[MODEL]:
+            return torch.zeros(self.up.numel)
+        model = received[:size]
+        return model if size == self.up.numel else torch.cat((model, torch.zeros(self.up.numel - size)))
+
     def _origin(self, received: Tensor) -> Tensor:
         model = self.decoded(received)
         return torch.cat([torch.zeros(self.subtracted), model[self.subtracted :]]) if self.subtracted else model

@@ -24,6 +24,7 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import AggregationFailed, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.rounds.clock import wait_while
 from p2pfl.rounds.gossip.authorship import Claim, is_signed, signature_of
 from p2pfl.rounds.gossip.catch_up import links
 from p2pfl.rounds.gossip.node import neighborhood
@@ -193,10 +194,7 @@ class ChangeExchange:
 
         if not self.common.rule.plain:
             return False
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_MISSING_SECONDS):
-                while is_hopeless() and len(self.heard(node)) < len(self._neighbors):
-                    await node.change()
+        await wait_while(node, lambda: is_hopeless() and len(self.heard(node)) < len(self._neighbors), _MISSING_SECONDS)
         return is_hopeless()
 
     async def _total_of(self, node: Node, news: Announcement) -> tuple[TotalSent | None, bool]:
@@ -209,8 +207,9 @@ class ChangeExchange:
             node.emit(UpdateMissing.because(self._round + 1, news.peer.name, error))
             return None, False
         claim = await offload(len(self.common.total), _claim, sent)
-        others = witnesses_of(node, claim, sent.vouchers[: self._witnesses]) - {news.peer.seat}
-        return sent, len(others) >= self._witnesses
+        vouchers = sent.vouchers[: self._witnesses]
+        signers = {each.seat for each in vouchers if is_signed(node, each.seat, claim, each.signature)}
+        return sent, len(signers - {news.peer.seat}) >= self._witnesses
 
     def _adopt(self, sent: TotalSent) -> bool:
         if sent.forgotten <= self.log.summary.mark(sent.first):
@@ -380,8 +379,3 @@ async def collect_vouchers(
             for seat in seats if needed else ():
                 group.create_task(ask(seat))
     return tuple(found)
-
-
-def witnesses_of(node: Node, claim: Claim, vouchers: Iterable[WitnessSignature]) -> set[int]:
-    """The seats that have signed the claim."""
-    return {each.seat for each in vouchers if is_signed(node, each.seat, claim, each.signature)}

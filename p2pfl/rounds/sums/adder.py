@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import cast
 
 import msgspec
@@ -24,6 +23,7 @@ import msgspec
 from p2pfl.errors import AggregationAborted, CourseError, LinkError, RemoteError, RemoteUnready, UnknownRequest, require
 from p2pfl.node.node import Node
 from p2pfl.privacy.protocols.exact import MIN_MASKED, SignedKey, SiteList, SumWords, Total, is_signed
+from p2pfl.rounds.clock import change_by
 from p2pfl.rounds.sums.contributor import SumRouter, scope_of
 from p2pfl.rounds.sums.messages import (
     AddMasked,
@@ -169,9 +169,7 @@ class SumAdder:
             reply: Message = await (SumRouter.of(node).reply(request, None) if own else self._try(site, request))
             if not isinstance(reply, NoContributor):
                 return reply
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await node.change()
+            await change_by(node, node.changes, asyncio.get_running_loop().time() + pause)
             pause = min(2 * pause, _LONGEST_PAUSE)
 
     async def _try(self, site: str, request: SumRequest) -> Message:

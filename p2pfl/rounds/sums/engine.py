@@ -32,6 +32,7 @@ from p2pfl.privacy.noise import source_of
 from p2pfl.privacy.noisy_sums import SumNoise
 from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand, Total
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
+from p2pfl.rounds.clock import change_by
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.sums.adder import SumAdder
@@ -238,9 +239,7 @@ class TableNode(SumRouter):
                     until = clock() + self._settings.rejoin_seconds
                 elif clock() >= until:
                     return
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_RETRY_SECONDS):
-                        await node.change()
+                await change_by(node, node.changes, clock() + _RETRY_SECONDS)
 
     @TakeResult.handler
     async def concluded(self, ask: TakeResult, peer: Peer) -> ResultTaken:

@@ -20,7 +20,6 @@ import asyncio
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
@@ -44,6 +43,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, as_tensor, below, prefixed
+from p2pfl.rounds.clock import meet_within
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import Finished
 from p2pfl.rounds.secure.session import signer_of
@@ -425,9 +425,7 @@ class ActiveParty(_Party, ABC):
     async def _gathered(self, node: Node) -> Sequence[int]:
         """All passive parties. After a restart, only those that return in time, because others may have finished."""
         if self.round:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._settings.rejoin_seconds):
-                    await node.meet(self.hosts)
+            await meet_within(node, self.hosts, self._settings.rejoin_seconds)
         return [seat for seat in self.hosts if not self.round or node.at(seat) is not None]
 
     def _near(self, node: Node) -> list[int]:

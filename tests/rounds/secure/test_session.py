@@ -120,7 +120,7 @@ def test_clients_and_coordinator_turn_by_what_the_session_tells_all() -> None:
     assert torch.allclose(torch.from_numpy(server.decode(total, 5, same).vector).float(), update, atol=1e-4)
     _, other = noisy(0, "another")
     assert not torch.allclose(torch.from_numpy(server.decode(total, 5, other).vector).float(), update, atol=5e-3)
-    assert not secrecy.reference(update).any()
+    assert not secrecy.strategy.reference(update).any()
     assert server.terms.digest == secrecy.terms.digest
 
 

@@ -15,7 +15,6 @@ client's share of all examples takes the place of 1/N.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
@@ -33,7 +32,7 @@ from p2pfl.learn.params import Layout, as_buffer, is_finite
 from p2pfl.rounds.algorithm import RoleState, as_tensor, below, prefixed
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import MODEL
-from p2pfl.rounds.offload import offload
+from p2pfl.rounds.offload import offload, on_thread_if
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec, schema_bytes
@@ -287,9 +286,7 @@ class _Codec:
             return vector, {}
         difference = await offload(self._numel, lambda: vector - self.reference(received))
         seed = seed_of(self._seed, "up", round, self._seat)
-        if self._numel < _LARGE:
-            return self.up.encode(difference, state, seed)
-        return await asyncio.to_thread(self.up.encode, difference, state, seed)
+        return await on_thread_if(self._numel >= _LARGE, self.up.encode, difference, state, seed)
 
 
 class _Sender(WrappedAveraging):

@@ -99,7 +99,7 @@ class _Shape:
         self.down = Payload(model, **strategy.down.sizes, **{_BOUND: 1}) if self.adaptive else strategy.down
         self.up = Payload(model, **strategy.up.sizes, within=1) if self.adaptive else strategy.up
         self.numel = strategy.up.sizes[MODEL]
-        self.relative = strategy.relative
+        self.reference = strategy.reference
         self.train = context.learner.train
         self.clients = context.topology.union.n - 1 + context.settings.server_trains
         self.expected = context.settings.rules.expected(self.clients)
@@ -113,10 +113,6 @@ class _Shape:
                 f"less than {2 * self.count_sigma:g}, and is {self.multiplier:.4g}; set privacy.quantile to 0",
             )
             self.multiplier = update_multiplier(self.multiplier, self.count_sigma)
-
-    def reference(self, received: Tensor) -> Tensor:
-        """The vector from which the difference of an update is taken."""
-        return torch.zeros(self.numel) if self.relative else received[: self.numel]
 
 
 class _Rationed(WrappedTraining):

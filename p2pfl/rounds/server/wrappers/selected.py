@@ -17,7 +17,6 @@ from torch import Tensor
 from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.learner import Learner, seed_of
-from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
@@ -45,6 +44,7 @@ class _Selection:
 
     def __init__(self, strategy: Strategy, learner: Learner, spec: UpSpec) -> None:
         self.spec, self._strategy, self._seed = spec, strategy, seed_of(learner.seed, "selection")
+        self.reference = strategy.reference
         self._coded = coded_lengths(strategy.up, learner.model)
         sizes = {name: strategy.up.sizes[name] - coded + spec.count(coded) for name, coded in self._coded.items()}
         rounds = math.ceil(1 / spec.fraction) if spec.stateful else 1  # whose updates one entry adds up
@@ -61,14 +61,6 @@ class _Selection:
         drawn = (np.random.PCG64(self._seed).random_raw(len(sizes)) >> 2).astype(np.int64)
         return torch.from_numpy(sizes.cumsum() - sizes + (drawn + round) % sizes), torch.from_numpy(sizes)
 
-    def reference(self, received: Tensor) -> Tensor:
-        """The vector from which the difference of an update is taken, in new memory."""
-        up, down = self._strategy.up, self._strategy.down
-        reference = torch.zeros(up.numel)
-        if not self._strategy.relative and (size := up.sizes[MODEL]) == down.sizes[MODEL]:
-            reference[:size] = received[:size]
-        return reference
-
 
 class _Spreading(WrappedAveraging):
     """The server's half: puts the mean into its places."""
@@ -84,7 +76,7 @@ class _Spreading(WrappedAveraging):
         return self._sent
 
     def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
-        whole, (places, sizes) = self._selection.reference(self._sent), self._selection.at(round)
+        whole, (places, sizes) = self._selection.reference(self._sent).clone(), self._selection.at(round)
         whole[places] += mean if self._selection.spec.feedback else mean * sizes
         return self._inner.absorb(params, whole, share, round)
 

@@ -54,7 +54,7 @@ from p2pfl.errors import CourseError, RemoteProtocolError
 from p2pfl.learn.columns.block_logistic import LOGISTIC, SQUARED, Block, Coefficients, Floats, momentum, sigmoid
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.node.node import Node
-from p2pfl.node.peer import Peer
+from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.column_noise import noise_sizes, noisy_columns
@@ -295,6 +295,7 @@ class LogisticPassiveParty(PassiveParty):
     @Step.handler
     async def step(self, request: Step, peer: Peer) -> Scores:
         """Make a step. If the active party did not get our answer, it asks again and gets the same answer."""
+        require_seat(peer, self.server)
         if request.round != self.round - 1 or not self.training:
             self.expect(peer, request.round)
             numbers = array_of(request.sums, np.uint8, rows=len(self._masks))

@@ -33,7 +33,7 @@ def flip_chance(epsilon: float) -> float:
     >>> round(flip_chance(1.0), 3)
     0.269
     """
-    return 1 / (1 + math.exp(epsilon))
+    return 1 / (1 + math.exp(min(epsilon, 700)))  # larger powers overflow
 
 
 def flips(signer: Signer, epsilon: float, names: Iterable[str]) -> npt.NDArray[np.bool_]:

@@ -155,6 +155,8 @@ async def test_a_round_that_the_guest_has_forgotten_is_played_again() -> None:
     content = np.frombuffer(b"".join(number.to_bytes(64, "big") for number in opened), np.uint8).reshape(-1, 64)
     step = Step(0, tensor_of(content), 0.5)
     first = await host.step(step, guest)
+    with pytest.raises(RemoteProtocolError):  # only seat 0 gets the scores again
+        await host.step(step, cast("Peer", At(2)))
     assert await host.step(step, guest) == first and array_of(first.scores, np.float64).any()
     host.begin(0)
     assert not array_of((await host.score(GiveScores(0), guest)).scores, np.float64).any()

@@ -23,6 +23,10 @@ def test_what_is_seen_is_at_most_e_to_the_epsilon_times_as_likely(epsilon: float
     assert flips(KEY, epsilon, NAMES).mean() == pytest.approx(chance, abs=0.012)
 
 
+def test_a_huge_epsilon_flips_nothing() -> None:
+    assert flip_chance(1000.0) < 2**-64
+
+
 def test_keys_of_real_nodes_flip_alike_each_time() -> None:
     first, second = (flips(IdentitySigner(Identity.from_seed(bytes(32))), 1.0, NAMES[:99]) for _ in range(2))
     assert np.array_equal(first, second)

@@ -15,13 +15,14 @@ from functools import partial
 
 from torch import Tensor
 
-from p2pfl.errors import CourseError, JournalError, P2pflError, RemoteProtocolError
+from p2pfl.errors import CourseError, JournalError, P2pflError, PeersLost, RemoteProtocolError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
+from p2pfl.rounds.clock import wait_while
 from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.council import Council, Deposed
@@ -36,6 +37,7 @@ from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.roll_call import seated
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
@@ -46,6 +48,7 @@ __all__ = ["ROLES", "Candidate"]
 _VOTE = "vote"
 _FEWEST_IN_A_SUM = 3
 _LINGER_SECONDS = 5.0
+_RESTART_SECONDS = 60.0  # for nodes that have said goodbye only to start again
 
 
 class FetchModel(Request[Fetched], reveals=Reveals.NOTHING):
@@ -194,6 +197,10 @@ class Candidate:
 
     async def _follow(self, node: Node, looked: int) -> None:
         """Wait for a change. If too few peers are there for a sum, say so, since the leader waits for them too."""
+        if self._is_left_behind(node):
+            await wait_while(node, lambda: self._is_left_behind(node), _RESTART_SECONDS + self._linger_seconds)
+            if self._is_left_behind(node):
+                raise PeersLost("the other nodes left as this one joined; if the course is not over, join again later")
         first = int(not self._settings.server_trains)
         there = {node.seat, *(each.seat for each in self.council.members())}
         lacking = _FEWEST_IN_A_SUM - len(there - set(range(first)))
@@ -201,6 +208,13 @@ class Candidate:
         is_short = self._parts.secrecy is not None and lacking > 0 and away
         with node.waiting(f"{missing_seats(node, away, lacking)}, for a sum") if is_short else nullcontext():
             await node.change(looked)
+
+    def _is_left_behind(self, node: Node) -> bool:
+        """Whether this is a newcomer without a round, and the peers that it has met have all said goodbye."""
+        if self._settings.endless or self.council.committed or not 0 < self._context.least <= self._context.seat:
+            return False
+        met = [peer for seat in seated(node) if (peer := peer_at(node, seat)) and was_linked(peer)]
+        return bool(met) and all(peer.has_left and not peer.connected for peer in met)
 
     async def _catch_up(self, node: Node, metrics: Mapping[str, float] | None = None) -> None:
         """Adopt the last committed round. If its saved state is damaged, any member gives it again."""

@@ -52,7 +52,8 @@ async def tell_end(node: Node, council: Council, seconds: float, nbytes: int, be
             async with asyncio.timeout(seconds + nbytes * len(untold) / _SLOWEST), asking as replies:
                 async for peer, _ in replies:
                     told.add(peer)
-        others = (peer_at(node, seat) for seat in council.voters if seat != node.seat)
+        voters = (peer_at(node, seat) for seat in council.voters if seat != node.seat)
+        others = (*voters, *council.members())  # a newcomer does not vote yet, and may still be starting
         if began is None or all(away_since(peer, began) + seconds <= clock() for peer in others):
             return
         with node.waiting("peers that have missed the end of the course"):

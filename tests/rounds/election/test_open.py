@@ -7,7 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfl.errors import PeersLost
 from p2pfl.node.events import RoundEnded
+from p2pfl.rounds.election.candidate import Candidate
 from p2pfl.rounds.election.consensus import changed_voters, majority, overlap
 from p2pfl.rounds.election.council import Council
 from p2pfl.rounds.election.events import VotersChanged
@@ -66,6 +68,28 @@ def test_the_course_outlives_all_peers_with_which_it_began(privacy):
     run.run(story())
     assert len({run.model(seat) for seat in range(4, 8)}) == 1
     assert run.told(RoundEnded)[-1].participants == 4 and run.told(RoundEnded)[-1].metrics["accuracy"] > 0.8
+
+
+def joins_after_the_last_round(seconds, monkeypatch):
+    monkeypatch.setattr(OpenWorld, "_through", lambda *_: asyncio.sleep(600))  # or it would stop the newcomer itself
+    run = open_peers(3, rounds=3)
+
+    async def story():
+        await rounds_pass(run, 3)
+        await asyncio.sleep(seconds)
+        await run.world.join(3)
+
+    return run.run(story())
+
+
+def test_a_newcomer_that_links_as_the_course_ends_gets_the_result(monkeypatch):
+    run = joins_after_the_last_round(0.005, monkeypatch)
+    assert run.role(3, Candidate).rounds == 3 and run.model(3) == run.model(0)
+
+
+def test_a_newcomer_that_hears_only_goodbyes_stops_waiting(monkeypatch):
+    with pytest.raises(PeersLost):
+        joins_after_the_last_round(0.03, monkeypatch)
 
 
 def test_voting_out_the_dead_lets_three_of_five_die_one_after_the_other():

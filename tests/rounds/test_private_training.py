@@ -77,11 +77,18 @@ def test_examples_act_only_through_their_clipped_gradients(name: str) -> None:
     rows = second.dataset.train_indices
     second.dataset.y[rows] = 9 - second.dataset.y[rows]
     one, other = simulate(first), simulate(second)
-    torch.testing.assert_close(one.params, other.params, atol=1e-6, rtol=0)
-    assert float((one.params - first.model.initial).std()) > 1e-3
+    model, again = (each.own[1] if name == "local" else each.params for each in (one, other))
+    torch.testing.assert_close(model, again, atol=1e-6, rtol=0)
+    assert float((model - first.model.initial).std()) > 1e-3
     skips_rounds = name in ("fedasync", "gossip-learning", "plexus", "teleportation")
     assert set(charges(first)) <= ({1, 2} if skips_rounds else {2})
     assert not any("train_loss" in done.metrics for done in one.rounds)
+
+
+@pytest.mark.parametrize("name", ["local", "fedper"])
+def test_a_client_that_was_never_drawn_ends_within_its_budget(name: str) -> None:
+    setup = setup_of(course={"name": name, "evaluate": "none", "fraction": 0.25})
+    assert len(simulate(setup).rounds) == 2 and sum(charges(setup)) == 2
 
 
 def test_a_robust_agreement_measures_no_model_on_the_examples(monkeypatch: pytest.MonkeyPatch) -> None:

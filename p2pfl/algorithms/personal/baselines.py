@@ -99,7 +99,7 @@ LOCAL = server_algorithm(
     LocalSettings,
     _local,
     remembers=True,
-    traits=Traits(only_fits=False, whole=False, comparable_updates=False, kept=everything),
+    traits=Traits(whole=False, comparable_updates=False, kept=everything),
 )
 """To compare with: each client trains alone."""
 _REQUIRES = (

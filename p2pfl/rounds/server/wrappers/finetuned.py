@@ -20,7 +20,7 @@ from dataclasses import replace
 from torch import Tensor
 
 from p2pfl.data.dataset import Shard
-from p2pfl.errors import ComputeError, ConfigError, require
+from p2pfl.errors import ComputeError, ConfigError, PrivacySpent, require
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.specs import TrainSpec
@@ -84,12 +84,12 @@ def _to_reset(learner: Learner, patterns: Sequence[str]) -> frozenset[str]:
 async def fit_newcomer(learner: Learner, start: Tensor) -> Tensor:
     """Train a model for a client that has never trained, starting from `start`.
 
-    Some clients cannot train, for example with a single example and batch normalisation. They use `start`, so that the
-    course does not fail.
+    Some clients cannot train, for example with a single example and batch normalisation, or with too few steps of
+    DP-SGD left. They use `start`, so that the course does not fail.
     """
     train = replace(learner.train, epochs=_NEWCOMER_EPOCHS, steps=0)
     try:
         return (await learner.fit(start, 0, train=train, use="newcomer")).params
-    except ComputeError as error:
+    except (ComputeError, PrivacySpent) as error:
         log.warning("seat %d uses a model that was not fine-tuned: %s", learner.seat, error)
         return start

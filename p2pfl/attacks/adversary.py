@@ -11,6 +11,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, fields, replace
+from functools import cache
 from typing import Any
 
 import torch
@@ -20,7 +21,7 @@ from p2pfl.attacks.poison import poisoned, triggered
 from p2pfl.attacks.spec import AttackSpec
 from p2pfl.attacks.updates import alie, fang_krum, fang_trim, gaussian, ipm, mimic, min_max, min_sum
 from p2pfl.compute.job import Compute
-from p2pfl.data.dataset import Batch, Dataset, Shard
+from p2pfl.data.dataset import Batch, Shard
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import TrainSpec
@@ -45,8 +46,8 @@ class Adversary:
         self.spec = spec
         self._seed = seed
         self._honest = honest
-        self._poisoned: dict[Dataset, Dataset] = {}  # one copy for all attackers that hold a part of it
-        self._triggered: dict[Dataset, Shard] = {}  # from the test parts
+        self._poison = cache(lambda dataset: poisoned(spec, dataset, seed))  # one copy for all that hold a part of it
+        self._trigger = cache(lambda dataset: triggered(dataset, spec))
         self._plans: dict[str, tuple[asyncio.Lock, list[FitResult]]] = {}  # in the order of their creation
 
     def enlist(self, learner: Learner) -> Learner:
@@ -61,16 +62,6 @@ class Adversary:
         if self.spec.name == "backdoor" and learner.test is not None:
             return BackdoorProbe(**_values(learner), triggered=self._trigger(learner.test.dataset))
         return learner
-
-    def _poison(self, dataset: Dataset) -> Dataset:
-        if dataset not in self._poisoned:
-            self._poisoned[dataset] = poisoned(self.spec, dataset, self._seed)
-        return self._poisoned[dataset]
-
-    def _trigger(self, dataset: Dataset) -> Shard:
-        if dataset not in self._triggered:
-            self._triggered[dataset] = triggered(dataset, self.spec)
-        return self._triggered[dataset]
 
     async def plan(self, attacker: Learner, params: Tensor, round: int, train: TrainSpec | None, use: str) -> FitResult:
         """The model that all attackers send if they train from this model. Computed once in each process."""
@@ -188,27 +179,20 @@ def _values(learner: Learner) -> dict[str, Any]:
 
 def _harmful(spec: AttackSpec, updates: Tensor, draw: torch.Generator) -> Tensor:
     """The harmful update (numbers,) that an attack makes from updates (clients, numbers)."""
-    match spec.name:
-        case "sign-flip" | "ipm":  # they differ only in the updates that they start from
-            return ipm(updates, spec.force)
-        case "gaussian":
-            return gaussian(updates, spec.force, draw)
-        case "nan":
-            return torch.full_like(updates[0], math.nan)
-        case "alie":
-            return alie(updates, spec.force)
-        case "min-max":
-            return min_max(updates)
-        case "min-sum":
-            return min_sum(updates)
-        case "fang-krum":
-            return fang_krum(updates, len(spec.seats))
-        case "fang-trim":
-            return fang_trim(updates, spec.force)
-        case "mimic":
-            return mimic(updates)
-        case _:  # scale; zero, with strength 0; and attacks by poisoned examples
-            return updates.mean(0) * spec.force
+    attacks: dict[str, Callable[[], Tensor]] = {
+        "sign-flip": lambda: ipm(updates, spec.force),  # it differs only in the updates that it starts from
+        "ipm": lambda: ipm(updates, spec.force),
+        "gaussian": lambda: gaussian(updates, spec.force, draw),
+        "nan": lambda: torch.full_like(updates[0], math.nan),
+        "alie": lambda: alie(updates, spec.force),
+        "min-max": lambda: min_max(updates),
+        "min-sum": lambda: min_sum(updates),
+        "fang-krum": lambda: fang_krum(updates, len(spec.seats)),
+        "fang-trim": lambda: fang_trim(updates, spec.force),
+        "mimic": lambda: mimic(updates),
+    }
+    # The others are scale; zero, with strength 0; and the attacks by poisoned examples.
+    return attacks[spec.name]() if spec.name in attacks else updates.mean(0) * spec.force
 
 
 async def _together(fits: Iterable[Coroutine[Any, Any, FitResult]]) -> list[FitResult]:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 
-from p2pfl.bounds import bounded, check_bounds, one_of
+from p2pfl.bounds import bounded, check_bounds, choose, one_of
 from p2pfl.errors import require
 
 __all__ = ["AttackSpec"]
@@ -141,8 +141,7 @@ class AttackSpec:
         require(not tame, f"attack.strength is {self.strength}; with fang-trim it must be at least 1")
 
     def _check_knowledge(self) -> None:
-        known = self.knowledge in ("own", "all")
-        require(known, f"attack.knowledge is {self.knowledge!r}; it must be one of own, all")
+        choose("attack.knowledge", self.knowledge, ("own", "all"))
         idle = self.knowledge == "all" and self.name not in _INFORMED
         require(not idle, f"attack.knowledge is 'all', but {self.name} does not use it; leave it out")
         blind = self.name in _OMNISCIENT and self.knowledge == "own"

@@ -35,12 +35,12 @@ class ExpectedSchema:
 
     @classmethod
     def of(cls, dataset: Dataset, whose: str) -> ExpectedSchema:
-        """The likeness that other data must have."""
+        """The schema that other data must have."""
         return cls(kind_of(dataset), whose)
 
     @classmethod
     def unknown(cls) -> ExpectedSchema:
-        """The likeness for the host whose own data give the outline."""
+        """The schema for the host whose own data give the outline."""
         return cls(DataSchema(), "this host", outline=True)
 
     def check(self, dataset: Dataset, whose: str) -> None:

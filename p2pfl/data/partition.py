@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import overload
 
@@ -24,20 +25,17 @@ _BOOTSTRAP = 0x626F6F74  # separates these draws from others with the same seed
 _DRAWN, _KEPT = 1 << 11, 1 << 21  # examples that a bootstrap draws at once, and examples that it caches: 16 MB
 
 
+@dataclass(eq=False, repr=False)
 class Shards(Sequence[Shard]):
     """The shards of all clients, in the order of seats.
 
     Each is created when it is asked for; until then only rows exist.
     """
 
-    def __init__(
-        self, dataset: Dataset, clients: int, rows: Callable[[int], Integers], shift: Callable[[int], Shift | None]
-    ) -> None:
-        """`rows` gives the rows of a client, and `shift` its shift."""
-        self._dataset = dataset
-        self._clients = clients
-        self._rows = rows
-        self.shift = shift
+    _dataset: Dataset
+    _clients: int
+    _rows: Callable[[int], Integers]  # of a client
+    shift: Callable[[int], Shift | None]  # of a client
 
     @overload
     def __getitem__(self, client: int) -> Shard: ...

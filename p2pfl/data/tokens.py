@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2pfl.errors import ConfigError, MissingPackage, needs_package, pip_install
 
-__all__ = ["PADDING", "Passages", "has_tokenizer", "import_transformers", "open_tokenizer", "token_rows"]
+__all__ = ["PADDING", "Passages", "has_tokenizer", "import_transformers", "open_tokenizer", "padded_rows", "token_rows"]
 
 PADDING = -100
 """Fills up short rows, in inputs and in targets. torch's cross_entropy ignores it."""
@@ -42,7 +42,7 @@ def token_rows(tokenizer: str, texts: Sequence[str], window: int) -> Tensor:
     """
     encoder = open_tokenizer(tokenizer)
     encoder.enable_truncation(window)
-    return _padded([found.ids for found in encoder.encode_batch(list(texts))], window)
+    return padded_rows([found.ids for found in encoder.encode_batch(list(texts))], window)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -68,7 +68,7 @@ class Passages:
                 late += [bool(is_late)] * len(starts)
         if not rows:
             raise ConfigError("data.source has no text with at least two tokens; name another column in data.text")
-        return cls(_padded(rows, window + 1), torch.tensor(of_text), torch.tensor(late), encoder.get_vocab_size())
+        return cls(padded_rows(rows, window + 1), torch.tensor(of_text), torch.tensor(late), encoder.get_vocab_size())
 
 
 def has_tokenizer(name: str) -> bool:
@@ -80,7 +80,8 @@ def has_tokenizer(name: str) -> bool:
     return True
 
 
-def _padded(rows: Sequence[Sequence[int]], width: int) -> Tensor:
+def padded_rows(rows: Sequence[Sequence[int]], width: int) -> Tensor:
+    """(rows, width) int32: rows of tokens, filled up with PADDING."""
     padded = torch.full((len(rows), width), PADDING, dtype=torch.int32)
     for place, row in zip(padded, rows, strict=True):
         place[: len(row)] = torch.tensor(row, dtype=torch.int32)

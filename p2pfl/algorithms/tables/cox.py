@@ -24,11 +24,12 @@ import msgspec
 import numpy as np
 
 from p2pfl.algorithms.tables.by_site import FittedBySite
-from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, check_step, check_survival
+from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, check_times, check_two_values
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
 from p2pfl.algorithms.tables.records import rounded_times
 from p2pfl.algorithms.tables.regressing import FitQuestion, FitRows, FitState, RegressionLearner, RegressionSettings
 from p2pfl.algorithms.tables.support import check_compared, compared_rows, is_dominated, weight_sums
+from p2pfl.bounds import bounded
 from p2pfl.data.changes import DataChange
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design
@@ -38,8 +39,7 @@ from p2pfl.learn.columns.persons import person_sums, persons_in
 from p2pfl.learn.columns.portable import gram, portable_log, product
 from p2pfl.learn.columns.regression.estimates import CoxResult, coefficients_of, covariance_of
 from p2pfl.learn.columns.regression.newton import Curvature, symmetric, upper_half
-from p2pfl.learn.columns.regression.partial_likelihood import PartialLikelihood
-from p2pfl.learn.columns.regression.proportional import hazards_tests, trend_sums
+from p2pfl.learn.columns.regression.partial_likelihood import PartialLikelihood, hazards_tests, trend_sums
 from p2pfl.learn.columns.regression.risk_sets import RiskRows, RiskSets, own_curvature
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, TimeIntervals, octave_counts
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
@@ -61,7 +61,7 @@ class CoxSettings(RegressionSettings):
     baseline: Literal["site", "common"] = "site"
     """`site`: each site has its own baseline hazard, and no time leaves it. `common`: all share one, and times are
     merged into intervals of at least `min_rows` events."""
-    step: float = 0.0
+    step: float = bounded(0.0, least=0, below=math.inf)
     """With a common baseline, times are first rounded up to multiples of this. 0: a round step that suits the median,
     and at least 1 for whole times. It grows for far times."""
     weight: str = ""
@@ -78,7 +78,6 @@ class CoxSettings(RegressionSettings):
 
     def __post_init__(self) -> None:
         RegressionSettings.__post_init__(self)
-        check_step(self.step)
         common = self.baseline == "common"
         require(common or not self.step, "course.step has no effect unless course.baseline is 'common'; leave it out")
         require(
@@ -133,7 +132,8 @@ class CoxLearner(RegressionLearner):
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
         """Raise ConfigError if a site's times or labels do not suit."""
-        check_survival(table, columns, "cox")
+        check_two_values(table, columns["label"], "cox", ", which says whether the event happened")
+        check_times(table, columns)
         super().check(table, columns)
         if "entry" in columns:
             entry, given = table.columns[columns["entry"]], f"course.entry is {columns['entry']!r}"

@@ -7,6 +7,7 @@ the events and censorings in each cell of the grid, for each group
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -21,13 +22,13 @@ from p2pfl.algorithms.tables.outcomes import (
     REPEATS_NOTE,
     OutcomeLearner,
     OutcomeSettings,
-    check_step,
     check_times,
     check_two_values,
 )
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
 from p2pfl.algorithms.tables.questions import MAX_GROUPS
 from p2pfl.algorithms.tables.records import counted, rounded_times, sentences
+from p2pfl.bounds import bounded
 from p2pfl.data.changes import DataChange
 from p2pfl.data.names import listed, places_of
 from p2pfl.errors import CourseError
@@ -53,13 +54,9 @@ class KaplanMeierSettings(OutcomeSettings):
     censored: str = ""
     """The label's value for a row without an event. All other values are then competing events, and each gets its
     cumulative incidence; with `event`, only that one."""
-    step: float = 0.0
+    step: float = bounded(0.0, least=0, below=math.inf)
     """Times are rounded up to multiples of this. 0: a round step that suits the median, and at least 1 for whole times.
     It grows for far times."""
-
-    def __post_init__(self) -> None:
-        OutcomeSettings.__post_init__(self)
-        check_step(self.step)
 
 
 class _CurveQuestion(Struct):

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from p2pfl.algorithms.tables.noisy.clusters import NoisyLloyd
 from p2pfl.algorithms.tables.preparing import TableLearner, Wanted, learning_algorithm
-from p2pfl.errors import CourseError, require
+from p2pfl.bounds import bounded
+from p2pfl.errors import CourseError
 from p2pfl.learn.columns.clusters import Clusters, first_centres, nearest, points_of
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.persons import persons_at
@@ -29,7 +30,6 @@ from p2pfl.rounds.sums.method import Question, TableSettings
 __all__ = ["KMEANS", "KmeansSettings", "Lloyd"]
 
 _UNIT = 2.0**-32  # sums count in these steps, so that their order does not matter
-_MAX_CLUSTERS, _MAX_STARTS = 1000, 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,15 +39,10 @@ class KmeansSettings(TableSettings):
     name: str = "kmeans"
     rounds: int = 300
     """The most steps. It ends earlier when no centre moves."""
-    clusters: int = 3
+    clusters: int = bounded(3, least=1, most=1000)
     """The number of clusters."""
-    starts: int = 5
+    starts: int = bounded(5, least=1, most=100)
     """So many sets of centres move in the same sums. The best one is kept."""
-
-    def __post_init__(self) -> None:
-        TableSettings.__post_init__(self)
-        for name, value, most in (("clusters", self.clusters, _MAX_CLUSTERS), ("starts", self.starts, _MAX_STARTS)):
-            require(1 <= value <= most, f"course.{name} is {value}; it must be from 1 to {most}")
 
 
 class _Centres(Struct):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -16,10 +15,7 @@ from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.rounds.sums.method import TableSettings
 
-__all__ = [
-    "REPEATS_NOTE", "OutcomeLearner", "OutcomeSettings", "check_step", "check_survival", "check_times",
-    "check_two_values",
-]  # fmt: skip
+__all__ = ["REPEATS_NOTE", "OutcomeLearner", "OutcomeSettings", "check_times", "check_two_values"]
 
 REPEATS_NOTE = "intervals and p-values treat the rows of one person as independent, so they may be too small"
 
@@ -36,11 +32,6 @@ class OutcomeSettings(TableSettings):
     data.label, data.time and data.use."""
 
 
-def check_step(step: float) -> None:
-    """Raise ConfigError unless this can be `course.step`."""
-    require(0 <= step < math.inf, f"course.step is {step}; it must be positive, or 0 for a step that suits the times")
-
-
 def check_two_values(table: SiteTable, label: str, needs: str, fix: str = "") -> None:
     """Raise ConfigError if a site's label has more than two values."""
     column = table.columns[label].as_categories()
@@ -49,12 +40,6 @@ def check_two_values(table: SiteTable, label: str, needs: str, fix: str = "") ->
         len(values) <= 2,
         f"data.label is {label!r}, which has {len(values)} values, but {needs} needs two; name a column with two{fix}",
     )
-
-
-def check_survival(table: SiteTable, columns: Mapping[str, str], name: str) -> None:
-    """Raise ConfigError unless a site has durations, and a label that says whether each ended with the event."""
-    check_two_values(table, columns["label"], name, ", which says whether the event happened")
-    check_times(table, columns)
 
 
 def check_times(table: SiteTable, columns: Mapping[str, str]) -> None:

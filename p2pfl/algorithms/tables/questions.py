@@ -159,14 +159,10 @@ def _frequent(column: SiteColumn, persons: Persons, least: int) -> list[str]:
 def summand_of(asked: Enquiry, table: SiteTable, by: str) -> Summand:
     """The answer of a site in one of the three sums. Raises CourseError."""
     table, groups = selected_rows(asked, table, by)
-    match asked.stage:
-        case "counts":
-            return _counts(asked, table, groups)
-        case "products":
-            return _products(asked, table, groups)
-        case "cells":
-            return _cells(asked, table, groups)
-    raise CourseError(f"the stage {asked.stage!r} of statistics is no sum")
+    sums = {"counts": _counts, "products": _products, "cells": _cells}
+    if asked.stage not in sums:
+        raise CourseError(f"the stage {asked.stage!r} of statistics is no sum")
+    return sums[asked.stage](asked, table, groups)
 
 
 def selected_rows(asked: Enquiry, table: SiteTable, by: str) -> tuple[SiteTable, Counts]:

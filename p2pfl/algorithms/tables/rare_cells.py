@@ -132,12 +132,7 @@ def check_own_cells(asked: Enquiry, table: SiteTable, time: str, interactions: I
     table = selected_rows(asked, table, "")[0]
     columns = [replace(each, usual=usual_values(table.columns[each.name].cells, None, 1)) for each in asked.columns]
     columns = [each for each in columns if each.name != time]
-    own = replace(
-        asked,
-        stage="pairs",
-        columns=columns,
-        min_rows=max(table.min_rows, asked.min_rows * bool(interactions)),
-        sites=0,
-    )
+    least = max(table.min_rows, asked.min_rows * bool(interactions))
+    own = replace(asked, stage="pairs", columns=columns, min_rows=least, sites=0)
     counts = {key: np.asarray(each) for key, each in cell_summand(own, table, interactions).counts.items()}
     check_pairs(own, counts, interactions, "at this site, whose sums are not masked", strict=table.strict)

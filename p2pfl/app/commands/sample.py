@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import gzip
+import random
 import sys
 from dataclasses import dataclass
+from importlib.resources import files
 from pathlib import Path
 
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
-from p2pfl.data.generated.sample_table import sample_table
-from p2pfl.data.published.penguins import ISLANDS, penguins
 from p2pfl.errors import ConfigError, require, unknown
 
 __all__ = ["sample_command"]
+
+ISLANDS = ("Biscoe", "Dream", "Torgersen")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,3 +51,22 @@ def sample_command(arguments: list[str]) -> int:
         raise ConfigError(f"{options.file} cannot be written ({error.strerror}); name another file") from error
     sys.stdout.write(f"{len(text.splitlines()) - 1} {what} are in {options.file}; the column to predict is {label}\n")
     return 0
+
+
+def sample_table(rows: int, seed: int | None = None) -> str:
+    """A table of made-up patients, as CSV: whether they are ill depends on the other columns, and on chance.
+
+    Without a seed, each call gives other patients.
+    """
+    rng, lines = random.Random(seed), ["age,pressure,smoker,diagnosis\n"]
+    for _ in range(rows):
+        age, pressure, smoker = rng.randint(20, 80), rng.randint(95, 175), rng.random() < 0.35
+        risk = (age - 50) / 10 + (pressure - 135) / 12 + (1.5 if smoker else -0.8) + rng.gauss(0, 1)
+        lines.append(f"{age},{pressure},{'yes' if smoker else 'no'},{'ill' if risk > 0 else 'healthy'}\n")
+    return "".join(lines)
+
+
+def penguins(island: str) -> str:
+    """The rows of one island as CSV, as published: with ids, comments and gaps. See data/PENGUINS-LICENSE."""
+    header, *rows = gzip.decompress((files("p2pfl.data") / "penguins.csv.gz").read_bytes()).decode().splitlines()
+    return "".join(f"{line}\n" for line in (header, *(row for row in rows if f",{island}," in row)))

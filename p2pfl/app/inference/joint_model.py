@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.app.course.build import Setup
@@ -20,18 +19,20 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, stored_course
 from p2pfl.app.course.model_inputs import ModelInputs
 from p2pfl.app.course.run_files import MODEL, is_of_hosts
-from p2pfl.app.inference.trained_model import TrainedModel, course_of, inputs_in, read_weights, scaled
+from p2pfl.app.inference.trained_model import TrainedModel, course_of, inputs_in, read_weights, scaled, weights_file
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.transforms import changed_columns
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.boosted_trees import TREES, Trees, trees_in_round, with_trees
 from p2pfl.learn.model import build_model
 
-__all__ = ["JointModel", "is_joint", "joint_examples", "open_parts", "own_tests"]
+__all__ = ["JointModel", "is_joint", "joint_examples", "open_joined", "open_parts", "own_tests"]
 
 _JointRows = tuple[dict[int, Tensor], NewRows]
+_LARGEST_BITS = 0x7F7FFFFF  # of the largest float32
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -109,19 +110,11 @@ def open_parts(folder: Path, code: Collection[str] = ()) -> JointModel:
     for seat, each in inputs.items():
         prefix, spec = "" if is_of_hosts(folder) else f"{seat}.", make(config.course)
         if seat and spec.name == TREES:
-            spec = with_trees(spec, _stored_trees(folder / MODEL, prefix))
+            with weights_file(folder / MODEL) as file:
+                spec = with_trees(spec, len(file.get_tensor(f"{prefix}leaf")))
         model = build_model(spec, ExpectedSchema(each.kind, str(folder)).blank(), config.seed)
         parts[seat] = TrainedModel(folder, config, each, model, read_weights(model, folder / MODEL, prefix)).module()
     return JointModel(folder, config, inputs, parts)
-
-
-def _stored_trees(path: Path, prefix: str) -> int:
-    """The number of trees in a party's file. Raises ConfigError."""
-    try:
-        with safe_open(path, "pt") as file:
-            return len(file.get_tensor(f"{prefix}leaf"))
-    except (SafetensorError, OSError, TypeError) as error:
-        raise ConfigError(f"{path} cannot be read ({error}); copy it again") from error
 
 
 def joint_examples(source: str, model: JointModel, *, labelled: bool = False) -> _JointRows:
@@ -196,3 +189,54 @@ def _by_id(path: Path, group: str, table: NewRows) -> dict[str, int]:
         require(name not in found, f"{path} has two rows with {group} {name!r}; remove one of them")
         found[name] = row
     return found
+
+
+def open_joined(folder: Path, code: Collection[str] = ()) -> TrainedModel:
+    """The trees of all parties of a simulated run as one model, which takes the joined table. Raises ConfigError.
+
+    It has no means and no deviations of columns, which can tell the value of a row that is far from the rest.
+    """
+    mend = "use p2pfl predict"
+    require(not is_of_hosts(folder), f"{folder} has the part of one party, and the others keep theirs; {mend}")
+    joint = open_parts(folder, code)
+    config, parties = joint.config, list(joint.inputs.values())
+    require(isinstance(joint.parts[0], Trees), f"{folder} has a model whose parts belong to several parties; {mend}")
+    require(not config.data.transform, f"{folder} has data.transform, which an exported model cannot apply; {mend}")
+    features = tuple(name for each in parties for name in each.kind.features)
+    require(len(set(features)) == len(features), f"several parties of {folder} have columns of one name; {mend}")
+    dates = tuple(name for each in parties for name in each.kind.dates)
+    kind = replace(parties[0].kind, features=features, shape=(len(features),), dates=dates)
+    trees, scalings = joint.trees(), [each.standardised for each in parties if each.standardised is not None]
+    if scalings:
+        _unscale(trees, scalings)
+    means = {name: mean for each in parties for name, mean in each.means.items()}
+    fills = {name: _fill(trees, place, means[name]) for place, name in enumerate(features) if name in means}
+    part = ALGORITHMS[config.course.name].party_model
+    assert part is not None, "it is a vertical course"
+    model = build_model(part(config.course), ExpectedSchema(kind, str(folder)).blank(), config.seed)
+    params = torch.cat([each.flatten() for each in model.layout.tensors(trees)])
+    return TrainedModel(folder, config, ModelInputs(kind, None, fills), model, params)
+
+
+def _unscale(trees: Trees, scalings: Sequence[Scaling]) -> None:
+    """Replace each threshold by the largest float32 that the scaling of its column does not take above it."""
+    columns = (trees.column.abs().long() - 1).clamp(min=0)
+    means = torch.tensor([mean for each in scalings for mean in each.means])[columns]
+    divisors = torch.tensor([by for each in scalings for by in each.divisors])[columns]
+    found = torch.full(columns.shape, -_LARGEST_BITS)
+    for bit in reversed(range(32)):
+        tried = (found + (1 << bit)).clamp(max=_LARGEST_BITS)
+        found = torch.where((_number(tried) - means) / divisors <= trees.threshold, tried, found)
+    trees.threshold.detach().copy_(_number(found) * (trees.column != 0))
+
+
+def _number(places: Tensor) -> Tensor:
+    """The float32 at each place in their order, with 0 at 0."""
+    return places.abs().int().view(torch.float32) * places.sign()
+
+
+def _fill(trees: Trees, place: int, mean: float) -> float:
+    """A number that every split of a column sends the way of its mean."""
+    cuts = trees.threshold.detach()[trees.column.abs() == place + 1].sort().values
+    ends = torch.cat([cuts, cuts[-1:].nextafter(torch.tensor(torch.inf)) if len(cuts) else torch.zeros(1)])
+    return float(ends[(cuts < mean).sum()])

@@ -147,12 +147,12 @@ def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tupl
     if kind.sizes:
         x, columns = _pairs(path, trained)
         require("rating" in columns, f"{path} has no column 'rating', which tells how good the predictions are")
-        return _tested(trained, x, _targets(columns["rating"])), ()
+        return _tested(trained, x, _labels(columns["rating"])), ()
     if is_table(path) and kind.features:
         with within_memory(path):
             found = read_rows(path, trained.config.data, trained.inputs, labelled=True)
         rows = torch.from_numpy(found.whole)
-        return _tested(trained, trained.prepared(found.x)[rows], _labels(found, trained)[rows]), found.notes
+        return _tested(trained, trained.prepared(found.x)[rows], _labels(found.labels, kind.classes)[rows]), found.notes
     dataset = _loaded(source, trained)
     if level_of(kind.fields):
         return _as_graph(dataset, trained).with_label_scale(kind.label_scale), ()
@@ -188,9 +188,8 @@ def unlabelled_examples(source: str, trained: TrainedModel) -> Dataset:
     other = f"{source} has the fields {', '.join(str(field_kind(*each)) for each in found.items())}, but the run has"
     other += f" {theirs}; give the same, and no others but those in data.drop"
     if not kind.fields:
-        x = found.get("0")
-        require(isinstance(x, Tensor), other)
-        assert isinstance(x, Tensor), "it was checked"
+        if not isinstance(x := found.get("0"), Tensor):
+            raise ConfigError(other)
         return Dataset(source, x if kind.codes else x.float(), rows, (), rows[:0], rows)
     require(found.keys() == {each.name for each in kind.fields}, other)
     store = Fields({each.name: _like(each, found[each.name]) for each in kind.fields})
@@ -260,16 +259,11 @@ def _tested(trained: TrainedModel, x: Tensor, y: Tensor) -> Dataset:
     return dataset.with_label_scale(kind.label_scale)
 
 
-def _labels(found: NewRows, trained: TrainedModel) -> Tensor:
-    assert found.labels is not None, "they were asked for"
-    found.labels.require()
-    if trained.kind.classes:
-        return torch.from_numpy(found.labels.codes(trained.kind.classes, "the data of the run"))
-    return _targets(found.labels)
-
-
-def _targets(column: Column) -> Tensor:
+def _labels(column: Column | None, classes: Sequence[str] = ()) -> Tensor:
+    assert column is not None, "labels were asked for"
     column.require()
+    if classes:
+        return torch.from_numpy(column.codes(classes, "the data of the run"))
     return torch.tensor(numbers_of(column), dtype=torch.float32)
 
 

@@ -21,8 +21,7 @@ from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.run_files import SEATS, is_of_hosts
 from p2pfl.app.inference.by_place import pixel_predictions, token_predictions
 from p2pfl.app.inference.export_files import network_files, table_files
-from p2pfl.app.inference.joined_trees import open_joined
-from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_parts, own_tests
+from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_joined, open_parts, own_tests
 from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_molecules, stored_examples
 from p2pfl.app.inference.offsite import put_into
 from p2pfl.app.inference.predictions import PredictedRows, named_outputs, outputs_of, predictions, tell_notes
@@ -227,7 +226,11 @@ class _NetworkPredictor(Predictor):
 
     @cached_property
     def _by_user(self) -> bool:
-        return self.seat is None and has_user_models(self.folder, self.code)
+        """Whether each client has a model for its own users only, and the folder has them all."""
+        if self.seat is not None or is_of_hosts(self.folder) or not (self.folder / SEATS).exists():
+            return False
+        config = course_of(self.folder, self.code)
+        return trains_in_part(config) and any(part.kind.sizes for part in inputs_in(self.folder, config).values())
 
     @cached_property
     def _trained(self) -> TrainedModel:
@@ -324,14 +327,6 @@ def _of_store(source: str, trained: TrainedModel) -> PredictedRows:
     sentence = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
     require(isinstance(outputs, Tensor) and len(outputs) == len(shard), f"{sentence}; use p2pfl.load_run in Python")
     return PredictedRows(cells, named_outputs(trained.in_label_units(outputs), trained), whole, notes)
-
-
-def has_user_models(folder: Path, code: Collection[str]) -> bool:
-    """Whether each client has a model for its own users only, and the folder has them all."""
-    if is_of_hosts(folder) or not (folder / SEATS).exists():
-        return False
-    config = course_of(folder, code)
-    return trains_in_part(config) and any(part.kind.sizes for part in inputs_in(folder, config).values())
 
 
 def outputs_by_user(trained: TrainedModel, x: Tensor) -> Tensor:

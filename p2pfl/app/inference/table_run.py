@@ -84,10 +84,9 @@ class TableRun:
         if frame is None:
             require(path.exists(), f"there is no file or folder {path}; the path is relative to {Path.cwd()}")
             require(is_table(path), f"{path} is no table; give one with the columns of the run, such as a .csv")
-        time = [each for role, each in design.roles.items() if role in ("time", "entry")] * labelled
-        time += [
-            Feature(name=each.name, values=[]) for role, each in design.roles.items() if is_stratum(role)
-        ] * labelled
+        roles = design.roles.items() if labelled else ()
+        time = [each for role, each in roles if role in ("time", "entry")]
+        time += [Feature(name=each.name, values=[]) for role, each in roles if is_stratum(role)]
         with within_memory(path):
             return read_features(path, self.spec, [*self.inputs, *time], design.label if labelled else None, frame)
 

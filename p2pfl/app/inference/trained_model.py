@@ -6,7 +6,8 @@ simulation of the course.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -27,7 +28,7 @@ from p2pfl.app.course.references import advice_for_programs
 from p2pfl.app.course.run_files import MODEL, SEATS
 from p2pfl.app.inference.table_run import TableModule, has_table_result, open_table_run
 from p2pfl.app.runs.agreement import Agreement
-from p2pfl.app.runs.run_folder import RunMark, read_mark
+from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.scaling import Scaling
@@ -44,8 +45,8 @@ from p2pfl.learn.start import unsettled
 from p2pfl.rounds.vertical.column_noise import noise_sizes
 
 __all__ = [
-    "TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part", "with_scaling",
-    "without_scaling",
+    "TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part", "weights_file",
+    "with_scaling", "without_scaling",
 ]  # fmt: skip
 
 _MEND = "use the file of this run, and the code that the model had then"
@@ -90,22 +91,16 @@ def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False
         return {str(seat): _party_inputs(setup, seat) for seat in setup.parts}
     varied = () if setup.variants is None else setup.variants.seats
     views = {WHOLE: setup.at(None), **{str(seat): setup.at(seat) for seat in varied}}
-    return {
-        name: replace(
-            _inputs(each.config, each.dataset, whole=whole), own=own or OwnExport(), columns=_odd(each.dataset)
-        )
-        for name, each in views.items()
-    }
+    found = {}
+    for name, view in views.items():
+        odd = tuple(each.name for each in view.dataset.columns if "=" in each.name and each.kind != "dropped")
+        found[name] = replace(_inputs(view.config, view.dataset, whole=whole), own=own or OwnExport(), columns=odd)
+    return found
 
 
 def _party_inputs(setup: Setup, seat: int) -> ModelInputs:
     table, per_score = setup.shards[seat].dataset, setup.config.shape.settings.columns_per_score
     return replace(_inputs(setup.config, table), noise=noise_sizes(table, per_score) if seat else ())
-
-
-def _odd(dataset: Dataset) -> tuple[str, ...]:
-    """The columns with an = in their names."""
-    return tuple(each.name for each in dataset.columns if "=" in each.name and each.kind != "dropped")
 
 
 def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> ModelInputs:
@@ -202,14 +197,21 @@ def trains_in_part(config: Config[Any]) -> bool:
     return traits is not None and traits.server and (private or not traits.whole)
 
 
+@contextmanager
+def weights_file(path: Path) -> Iterator[Any]:
+    """Open a file of safetensors. Raises ConfigError if it is damaged, or lacks what the block reads."""
+    try:
+        with safe_open(path, "pt") as file:
+            yield file
+    except (SafetensorError, OSError, TypeError, ValueError) as error:
+        raise ConfigError(f"{path} cannot be read ({error}); copy it again") from error
+
+
 def _seats_with_models(path: Path) -> list[int]:
     if not path.is_file():
         return []
-    try:
-        with safe_open(path, "pt") as file:
-            return sorted({int(name.partition(".")[0]) for name in file.keys()})  # noqa: SIM118 - `file` cannot be iterated
-    except (SafetensorError, OSError, ValueError) as error:
-        raise ConfigError(f"{path} cannot be read ({error}); copy it again") from error
+    with weights_file(path) as file:
+        return sorted({int(name.partition(".")[0]) for name in file.keys()})  # noqa: SIM118 - `file` cannot be iterated
 
 
 def read_weights(model: Model, path: Path, prefix: str = "") -> Tensor:
@@ -218,21 +220,18 @@ def read_weights(model: Model, path: Path, prefix: str = "") -> Tensor:
     Raises ConfigError if the file is damaged or belongs to another model.
     """
     flat, layout = model.initial.clone(), model.layout
-    try:
-        with safe_open(path, "pt") as file:
-            there = {name.removeprefix(prefix) for name in file.keys() if name.startswith(prefix)}  # noqa: SIM118 - `file` cannot be iterated
-            odd = sorted((there ^ {entry.name for entry in layout.entries}) - unsettled(model.module))
-            require(not odd, f"{path} and the model of the course differ in {', '.join(odd[:3])}; {_MEND}")
-            for entry, view in zip(layout.entries, layout.views(flat), strict=True):
-                if entry.name not in there:
-                    continue
-                found = file.get_tensor(prefix + entry.name)
-                shape = tuple(found.shape)
-                differs = f"{path}: {entry.name} has shape {shape}, but the model needs {entry.shape}"
-                require(shape in (entry.shape, entry.shape or (1,)), f"{differs}; {_MEND}")
-                view.copy_(found.reshape(entry.shape))  # older releases wrote a single number as an array of one
-    except (SafetensorError, OSError) as error:
-        raise ConfigError(f"{path} cannot be read ({error}); copy it again") from error
+    with weights_file(path) as file:
+        there = {name.removeprefix(prefix) for name in file.keys() if name.startswith(prefix)}  # noqa: SIM118 - `file` cannot be iterated
+        odd = sorted((there ^ {entry.name for entry in layout.entries}) - unsettled(model.module))
+        require(not odd, f"{path} and the model of the course differ in {', '.join(odd[:3])}; {_MEND}")
+        for entry, view in zip(layout.entries, layout.views(flat), strict=True):
+            if entry.name not in there:
+                continue
+            found = file.get_tensor(prefix + entry.name)
+            shape = tuple(found.shape)
+            differs = f"{path}: {entry.name} has shape {shape}, but the model needs {entry.shape}"
+            require(shape in (entry.shape, entry.shape or (1,)), f"{differs}; {_MEND}")
+            view.copy_(found.reshape(entry.shape))  # older releases wrote a single number as an array of one
     return flat
 
 
@@ -260,12 +259,9 @@ def prepared_again(folder: Path, config: Config[Any]) -> Setup:
         return prepare(config)
     stored = read_inputs(folder).get(WHOLE)
     own = config if stored is None else replace(config, data=SiteSpec.of(config.data, stored.own))
-    return replace(prepare(own, mark.seat, _agreed(folder, mark)), config=config)
-
-
-def _agreed(folder: Path, mark: RunMark) -> ExpectedSchema | None:
     agreement = Agreement.of(Journal(Folder(folder), mark.run))
-    return None if agreement is None or not agreement.kind.shape else ExpectedSchema(agreement.kind, "the hub")
+    agreed = None if agreement is None or not agreement.kind.shape else ExpectedSchema(agreement.kind, "the hub")
+    return replace(prepare(own, mark.seat, agreed), config=config)
 
 
 def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:

@@ -178,14 +178,11 @@ class MetricsPool:
     @TakePooled.handler
     async def take(self, request: TakePooled, peer: Peer) -> PooledTaken:
         seat = require_seat(peer, *(self._linked().values() if self._is_elected else [_HUB]))
-        if request.quality is not None and not self._is_sound(request.quality):
+        if request.quality is not None and not request.quality.is_sound(len(self._setup.dataset.classes)):
             raise RemoteProtocolError("the pooled metrics are malformed")
         self._told.setdefault(seat, request.quality)
         self._node.notify_change()
         return PooledTaken()
-
-    def _is_sound(self, quality: Quality) -> bool:
-        return quality.is_sound(len(self._setup.dataset.classes))
 
     # -- the adder ---------------------------------------------------------------------------------------------------
 
@@ -223,7 +220,7 @@ class MetricsPool:
         size = totals_size(classes, dataset.y[:1].numel())
         if len(totals) == size + self._related and 1 <= totals[0] < 2**53:
             quality = quality_from(totals[:size], classes, own, totals[size:] if self._related else None, self._least)
-            if self._is_sound(quality):
+            if quality.is_sound(classes):
                 return quality.of_merged_rows() if totals[0] % 1 else quality
         raise CourseError("the totals of the sites are malformed")
 

@@ -128,7 +128,8 @@ def class_numbers(path: Path, y: Array) -> tuple[npt.NDArray[np.int64], tuple[st
         require(y.dtype.kind != "U", f"{kind}; {mend}")
         odd = np.flatnonzero(((y != 0) & (y != 1)).any(1) | ((y != 0).sum(1) != 1))
         if len(odd):
-            raise ConfigError(f"{kind}, but row {odd[0]} is not one-hot: {_shown(y[odd[0]])}; {mend} or multilabel")
+            row = str(y[odd[0], :8].tolist()) + " and so on" * (y.shape[1] > 8)
+            raise ConfigError(f"{kind}, but row {odd[0]} is not one-hot: {row}; {mend} or multilabel")
         return y.argmax(1).astype(np.int64), tuple(str(number) for number in range(y.shape[1]))
     if y.dtype.kind == "f":
         odd = np.flatnonzero(~(np.isfinite(y) & (y == np.rint(y)) & (np.abs(y) < 2**53)))
@@ -141,7 +142,3 @@ def class_numbers(path: Path, y: Array) -> tuple[npt.NDArray[np.int64], tuple[st
     alike = np.array([class_name(name.strip()) for name in names.tolist()])
     names, places = np.unique(alike, return_inverse=True)
     return places[numbers], tuple(names.tolist())
-
-
-def _shown(row: Array) -> str:
-    return str(row[:8].tolist()) + (" and so on" if len(row) > 8 else "")

@@ -52,22 +52,17 @@ def of_arrays(
         raise ConfigError(f"{path} has no array {missing[0]!r}; {save}; now it has {', '.join(members) or 'none'}")
     if ("x_test" in members) != ("y_test" in members):
         raise ConfigError(f"{path} has only one of x_test and y_test; give both or neither")
-    parts = [(members["x"], members["y"])]
-    if "x_test" in members:
-        parts.append((members["x_test"], members["y_test"]))
-    types = {str(part.dtype) for part, _ in parts}
-    mixed = "uint8" in types and len(types) > 1 and any(x.ndim == 3 or x.max(initial=0) > 1 for x, _ in parts[1:])
+    inputs, targets = ([members[name] for name in (role, f"{role}_test") if name in members] for role in "xy")
+    types = {str(part.dtype) for part in inputs}
+    mixed = "uint8" in types and len(types) > 1 and any(x.ndim == 3 or x.max(initial=0) > 1 for x in inputs[1:])
     require(
         not mixed, f"{path}: x and x_test are {' and '.join(sorted(types))}; make both alike, because uint8 is scaled"
     )
-    shapes = {part.shape[1:] for part, _ in parts}
-    if len(shapes) > 1:
-        raise ConfigError(f"{path}: x and x_test have examples of different shapes, {shapes}; make both alike")
-    inputs = [part for part, _ in parts]
+    shapes = {part.shape[1:] for part in inputs}
+    require(len(shapes) == 1, f"{path}: x and x_test have examples of different shapes, {shapes}; make both alike")
     x = torch.from_numpy(np.concatenate(inputs)).long() if codes else _inputs(path, inputs, spec)
-    labels = joined_labels(path, [label for _, label in parts])
     size = len(members["x"])
-    dataset = labelled(path, x, labels, size, spec, classes)
+    dataset = labelled(path, x, joined_labels(path, targets), size, spec, classes)
     if not codes:
         last = ["x has its channels last"] if has_channels_last(members["x"]) else []
         dataset = replace(dataset, notes=(*last, *array_notes(members["x"], dataset.row_classes), *dataset.notes))

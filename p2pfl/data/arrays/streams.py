@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,20 +16,29 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
+from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset, default_collate
 from torch.utils.data import Dataset as TorchDataset
 
 from p2pfl.data.arrays.arrays import array_notes, has_channels_last
 from p2pfl.data.arrays.field_rows import FieldRows, is_uneven, padded_labels
 from p2pfl.data.arrays.from_arrays import features_of, labelled
 from p2pfl.data.arrays.items import as_array, holds_codes, split_item
-from p2pfl.data.arrays.repeats import refuse_repeats, watched_loader
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.on_disk import DiskRows
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["ExamplesApart", "Given", "as_array", "class_names", "holds_codes", "is_stream", "items_of", "read_streams"]
+__all__ = [
+    "ExamplesApart",
+    "Given",
+    "as_array",
+    "class_names",
+    "holds_codes",
+    "is_stream",
+    "items_of",
+    "read_streams",
+    "refuse_repeats",
+]
 
 log = logging.getLogger("p2pfl.data")
 
@@ -95,8 +106,8 @@ def read_streams(given: Given, parts: Sequence[Any], spec: DataSpec) -> Dataset:
     if reader.rows.bytes >= _NOTED:
         size = f"{reader.rows.bytes / 1e9:.1f} GB"
         notes += (f"x is in a temporary file of {size} in {reader.rows.folder}; TMPDIR names another folder",)
-    few = next(iter(array_notes(np.empty((len(labels), 0)), dataset.row_classes)), "")
-    return replace(dataset, on_disk=store is None, store=store, notes=(*notes, *([few] if few else [])))
+    notes += tuple(array_notes(np.empty((len(labels), 0)), dataset.row_classes))
+    return replace(dataset, on_disk=store is None, store=store, notes=notes)
 
 
 @dataclass(slots=True, eq=False)
@@ -154,29 +165,48 @@ class _Reader:
 
 
 def _batches(given: Given, part: Any, spec: DataSpec) -> Iterator[tuple[Any, Any]]:
-    """The batches of a source. Single examples of equal shapes are put together to batches."""
-    if isinstance(part, ExamplesApart):
-        yield from _of_columns(given.name, part)
-        return
+    """The batches of a source. Single examples wait until they are enough for one, or the next has another length."""
+    name, waiting, known = given.name, list[tuple[Any, Any]](), dict[str | None, tuple[int, ...]]()
+    items = _of_columns(name, part) if isinstance(part, ExamplesApart) else _of_items(given, part, spec)
+    for number, (x, y, is_batch) in enumerate(items):
+        if is_batch:
+            yield x, y
+            continue
+        fields = x if isinstance(x, Mapping) else {"x": x}
+        shapes = {key: as_array(name, key or "y", value).shape for key, value in {**fields, None: y}.items()}
+        shape, before = shapes.get("x", ()), known.get("x")
+        if fields is not x and before not in (None, shape) and not is_uneven(shape, before or ()):
+            sentence = f"{name}: example {number} has shape {shape}, but those before have {before}"
+            raise ConfigError(f"{sentence}; give all the same shape")
+        if waiting and (shapes != known or len(waiting) == _TOGETHER):
+            yield _batch_of(waiting)
+            waiting = []
+        waiting.append((x, y))
+        known = shapes
+    if waiting:
+        yield _batch_of(waiting)
+
+
+def _batch_of(examples: Sequence[tuple[Any, Any]]) -> tuple[Any, Any]:
+    return _stacked([x for x, _ in examples]), np.stack([np.asarray(y) for _, y in examples])
+
+
+def _of_items(given: Given, part: Any, spec: DataSpec) -> Iterator[tuple[Any, Any, bool]]:
+    """The inputs and the labels of each item, and whether it is a batch."""
     single = isinstance(part, TorchDataset) and not isinstance(part, IterableDataset)
-    waiting = _Waiting(given.name)
     for number, item in enumerate(items_of(given, part)):
         if isinstance(part, DataLoader) and isinstance(item, list) and item and isinstance(item[0], list):
             item[0] = tuple(item[0])  # it has made a list of the tuple of inputs
         x, y = split_item(given.name, number, item, spec)
         single = single or (number == 0 and not isinstance(part, DataLoader) and _is_example(x, y, spec.task))
-        if not single and np.ndim(y):
-            yield x, y
-        else:
-            yield from waiting.add(x, y)
-    yield from waiting.rest()
+        yield x, y, not single and np.ndim(y) > 0
 
 
 def _batches_apart(given: Given, part: Any, spec: DataSpec) -> Iterator[tuple[Any, Any]]:
-    """The batches of a source for DP-SGD. Raises ConfigError if it repeats examples."""
+    """The batches of a source for DP-SGD, which reads each example once and alone. Raises ConfigError for repeats."""
     if isinstance(part, DataLoader):
         drawn: list[Any] = []
-        yield from _batches(given, watched_loader(part, drawn), spec)
+        yield from _batches(given, _watched_loader(part, drawn), spec)
         refuse_repeats(given.name, part.dataset, drawn)
     else:
         refuse_repeats(given.name, part, range(len(part)) if isinstance(part, Subset | ConcatDataset | list) else ())
@@ -195,49 +225,17 @@ def _is_example(x: Any, y: Any, task: str) -> bool:
     return tokens or (len(fields[0]) == 3 and fields[0][0] != labels[0])
 
 
-def _of_columns(name: str, columns: ExamplesApart) -> Iterator[tuple[Any, Any]]:
+def _of_columns(name: str, columns: ExamplesApart) -> Iterator[tuple[Any, Any, bool]]:
     x, y = columns.x, columns.y
     fields = x if isinstance(x, Mapping) else {"x": x}
     for key, value in {**fields, "y": y}.items():
         require(_has_places(value) and getattr(value, "ndim", 1) > 0, f"{name}: {key} needs a value for each example")
         require(len(value) == len(y), f"{name} has {len(value)} rows of {key} but {len(y)} of y; give each as many")
     if all(hasattr(each, "shape") for each in (*fields.values(), y)):
-        yield x, y
+        yield x, y, True
         return
-    waiting = _Waiting(name)
     for *values, label in zip(*fields.values(), y, strict=True):
-        yield from waiting.add(dict(zip(fields, values, strict=True)) if fields is x else values[0], label)
-    yield from waiting.rest()
-
-
-class _Waiting:
-    """Single examples, until there are enough for a batch, or the next has another length."""
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._examples: list[tuple[Any, Any]] = []
-        self._shapes: dict[str | None, tuple[int, ...]] = {}
-        self._number = 0
-
-    def add(self, x: Any, y: Any) -> Iterator[tuple[Any, Any]]:
-        """Take an example, and give the batch before it if that is complete."""
-        fields = x if isinstance(x, Mapping) else {"x": x}
-        shapes = {key: as_array(self._name, key or "y", value).shape for key, value in {**fields, None: y}.items()}
-        shape, before = shapes.get("x", ()), self._shapes.get("x")
-        if fields is not x and before not in (None, shape) and not is_uneven(shape, before or ()):
-            sentence = f"{self._name}: example {self._number} has shape {shape}, but those before have {before}"
-            raise ConfigError(f"{sentence}; give all the same shape")
-        if shapes != self._shapes or len(self._examples) == _TOGETHER:
-            yield from self.rest()
-        self._examples.append((x, y))
-        self._shapes, self._number = shapes, self._number + 1
-
-    def rest(self) -> Iterator[tuple[Any, Any]]:
-        """The batch of the examples that wait, if there are any."""
-        if self._examples:
-            inputs, labels = zip(*self._examples, strict=True)
-            self._examples = []
-            yield _stacked(inputs), np.stack([np.asarray(label) for label in labels])
+        yield dict(zip(fields, values, strict=True)) if fields is x else values[0], label, False
 
 
 def items_of(given: Given, part: Any) -> Iterator[Any]:
@@ -262,3 +260,40 @@ def class_names(part: Any, labels: npt.NDArray[Any]) -> tuple[str, ...]:
     names = getattr(part, "classes", None)
     named = isinstance(names, list | tuple) and all(isinstance(name, str) for name in names)
     return tuple(names) if named and names and len(set(names)) == len(names) and labels.dtype.kind in "iu" else ()
+
+
+def _watched_loader(loader: DataLoader[Any], drawn: list[Any]) -> DataLoader[Any]:
+    """A copy of a loader for one pass, which adds the places that it reads to `drawn`.
+
+    A collate function of the user gets single examples, since it might mix them.
+    """
+    batched, placed = loader.batch_sampler is not None, not isinstance(loader.dataset, IterableDataset)
+
+    def noted(sampler: Iterable[Any]) -> Iterator[Any]:
+        for places in sampler:
+            drawn.extend(np.ravel(places).tolist() if placed else ())
+            yield from ([at] for at in places) if batched and loader.collate_fn is not default_collate else [places]
+
+    watched, name = copy.copy(loader), "batch_sampler" if batched else "sampler"
+    workers = loader.num_workers if placed else 0  # each worker would go through all of an IterableDataset
+    vars(watched).update({name: noted(getattr(loader, name))}, num_workers=workers, persistent_workers=False)
+    return watched
+
+
+def refuse_repeats(name: str, examples: Any, places: Sequence[Any]) -> None:
+    """Raise ConfigError if two places of a data set are the same example."""
+    copies = len(places) - len({_identity(examples, place) for place in places})
+    require(
+        not copies,
+        f"privacy.unit is 'example', but {name} repeats examples ({copies} copies), by a sampler, a Subset or a "
+        "ConcatDataset, and epsilon would not hold for them; give each once, and use class weights in model.loss",
+    )
+
+
+def _identity(examples: Any, place: Any) -> object:
+    if isinstance(examples, Subset):
+        return _identity(examples.dataset, int(examples.indices[place]))
+    if isinstance(examples, ConcatDataset):
+        part = bisect_right(examples.cumulative_sizes, place)
+        return _identity(examples.datasets[part], place - (examples.cumulative_sizes[part - 1] if part else 0))
+    return id(examples[place]) if isinstance(examples, list) else (id(examples), place)

@@ -100,12 +100,26 @@ def _elsewhere(edges: Tensor, holders: Tensor) -> Tensor:
 def holders_of_nodes(
     dataset: Dataset, spec: PartitionSpec, clients: int, seed: int, places: Sequence[npt.NDArray[np.int64]] | None
 ) -> Tensor:
-    """(rows,) each node's client. Each client gets a training node. Raises ConfigError if that is not possible."""
+    """(rows,) each node's client. Each client gets a training node. Raises ConfigError if that is not possible.
+
+    The scheme assigns training nodes; the others follow by the same share of each class, or of all if they have none.
+    """
     assert dataset.edges is not None, "it is a graph"
     spec = replace(spec, min_examples=max(1, spec.min_examples))
     if spec.scheme == "community":
         return community_holders(len(dataset.x), dataset.edges, dataset.train_indices, spec, clients, seed)
-    return _dealt(dataset, spec, clients, seed, places)
+    others = torch.ones(len(dataset.x), dtype=torch.bool)
+    others[dataset.train_indices] = False
+    trained = partition(dataset, spec, clients, seed, places)
+    rest = partition_test(replace(dataset, test_indices=others.nonzero().flatten()), spec, trained, seed)
+    holders = torch.full((len(dataset.x),), -1)  # nodes of a class that nobody trains on belong to no client
+    for client, shards in enumerate(zip(trained, rest, strict=True)):
+        for shard in shards:
+            holders[shard.indices] = client
+    if dataset.classes and len(blank := ((holders < 0) & (dataset.y.reshape(len(holders), -1)[:, 0] < 0)).nonzero()):
+        like = np.random.default_rng([seed, _UNLABELLED]).choice(dataset.train_indices.numpy(), len(blank))
+        holders[blank[:, 0]] = holders[like]
+    return holders
 
 
 def community_holders(n: int, edges: Tensor, train: Tensor, spec: PartitionSpec, clients: int, seed: int) -> Tensor:
@@ -124,27 +138,6 @@ def community_holders(n: int, edges: Tensor, train: Tensor, spec: PartitionSpec,
     fewest = int(torch.bincount(holders[train], minlength=clients).min())
     sentence = f"partition.min_examples is {spec.min_examples}, but scheme community leaves a client with {fewest}"
     require(fewest >= spec.min_examples, f"{sentence}; use fewer clients, or another scheme")
-    return holders
-
-
-def _dealt(
-    dataset: Dataset, spec: PartitionSpec, clients: int, seed: int, places: Sequence[npt.NDArray[np.int64]] | None
-) -> Tensor:
-    """(rows,) each node's client.
-
-    The scheme assigns training nodes; the others follow by the same share of each class, or of all if they have none.
-    """
-    others = torch.ones(len(dataset.x), dtype=torch.bool)
-    others[dataset.train_indices] = False
-    trained = partition(dataset, spec, clients, seed, places)
-    rest = partition_test(replace(dataset, test_indices=others.nonzero().flatten()), spec, trained, seed)
-    holders = torch.full((len(dataset.x),), -1)  # nodes of a class that nobody trains on belong to no client
-    for client, shards in enumerate(zip(trained, rest, strict=True)):
-        for shard in shards:
-            holders[shard.indices] = client
-    if dataset.classes and len(blank := ((holders < 0) & (dataset.y.reshape(len(holders), -1)[:, 0] < 0)).nonzero()):
-        like = np.random.default_rng([seed, _UNLABELLED]).choice(dataset.train_indices.numpy(), len(blank))
-        holders[blank[:, 0]] = holders[like]
     return holders
 
 

@@ -104,7 +104,7 @@ def _read(data: bytes) -> Any:
     for opcode, value, _ in pickletools.genops(data):
         name = opcode.name
         if name in _VALUES or name == "GLOBAL":  # the name of a function or class stays a string
-            stack.append(_as_text(value))
+            stack.append(value.decode("latin-1") if isinstance(value, bytes | bytearray) else value)
         elif name in _NEW:
             stack.append(_NEW[name]())
         elif name == "MARK":
@@ -123,10 +123,6 @@ def _read(data: bytes) -> Any:
         elif name not in ("PROTO", "FRAME", "STOP"):
             raise ValueError(f"its operation {name} is unknown, or not needed for data")
     return stack.pop()
-
-
-def _as_text(value: object) -> object:
-    return value.decode("latin-1") if isinstance(value, bytes | bytearray) else value
 
 
 def _join(name: str, stack: list[Any], taken: list[Any]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import colorsys
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from html import escape
 from pathlib import Path
@@ -103,16 +103,15 @@ class PartitionReport:
             f"examples</text>",
         ]
 
-    def _bars(self, bar: float) -> list[str]:
+    def _bars(self, bar: float) -> Iterator[str]:
         scale = _WIDTH / max(int(self.counts.max()), 1)
         every = math.ceil(14 / bar)  # closer labels would overlap
         colours = _colours(len(self.classes))
-        drawn: list[str] = []
         for seat, row in enumerate(self.histogram):
             y = _TOP + seat * bar
             if seat % every == 0:
                 middle = y + bar / 2 + 4
-                drawn.append(f'<text x="{_LEFT - 8}" y="{middle:.1f}" text-anchor="end" fill="#555">{seat}</text>')
+                yield f'<text x="{_LEFT - 8}" y="{middle:.1f}" text-anchor="end" fill="#555">{seat}</text>'
             ends = np.cumsum(row) * scale
             for place in np.flatnonzero(row):
                 width = row[place] * scale
@@ -120,8 +119,7 @@ class PartitionReport:
                     f'x="{_LEFT + ends[place] - width:.2f}" y="{y:.2f}" width="{width:.2f}" height="{bar * 0.86:.2f}"'
                 )
                 tip = f"client {seat}, {escape(self.classes[place])}: {row[place]}"
-                drawn.append(f'<rect {shape} fill="{colours[place]}"><title>{tip}</title></rect>')
-        return drawn
+                yield f'<rect {shape} fill="{colours[place]}"><title>{tip}</title></rect>'
 
     def _legend(self) -> list[str]:
         x, shown = _LEFT + _WIDTH + 18, self.classes[:30]
@@ -152,8 +150,5 @@ class PartitionReport:
 
 def _colours(number: int) -> list[str]:
     """Evenly spaced hues in three alternating lightnesses, so that neighbours also differ without colour vision."""
-    colours: list[str] = []
-    for place in range(number):
-        red, green, blue = colorsys.hls_to_rgb(place / number, (0.42, 0.58, 0.72)[place % 3], 0.6)
-        colours.append(f"#{round(255 * red):02x}{round(255 * green):02x}{round(255 * blue):02x}")
-    return colours
+    colours = (colorsys.hls_to_rgb(place / number, (0.42, 0.58, 0.72)[place % 3], 0.6) for place in range(number))
+    return ["#" + bytes(round(255 * part) for part in colour).hex() for colour in colours]

@@ -31,7 +31,7 @@ from p2pfl.data.names import is_number, matches, name_key
 from p2pfl.data.specs import is_json
 from p2pfl.data.tables.labelled import parser_of, read_labelled
 from p2pfl.data.tables.sheets import unmerged, with_numbers
-from p2pfl.data.tables.trial_read import Format, read_on_trial, unreadable
+from p2pfl.data.tables.trial_read import read_on_trial, unreadable
 from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import decode_text
@@ -116,9 +116,11 @@ def read_grid(path: Path, wanted: Collection[str] = (), names: Sequence[str] = (
     if content.startswith(_EXCEL):
         return _of_excel(path, content, wanted, names)
     if content.startswith(_PARQUET):
-        return _typed(path, content, "parquet", wanted)
+        read_on_trial(path, "parquet")
+        return grid_of(read_parquet(content), wanted)
     if is_json(path):
-        return _typed(path, content, "jsonl", wanted)
+        read_on_trial(path, "jsonl")
+        return grid_of(read_json_lines(json_lines(path, content)), wanted)
     return _of_text(path, content, wanted, names)
 
 
@@ -138,11 +140,6 @@ def column_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
         content = content[: content.rfind(b"\n") + 1] or content
     content, _ = _as_utf8(path, content)
     return tuple(_sniff(path, content, wanted, ()).names) if content.strip() else ()
-
-
-def _typed(path: Path, content: bytes, kind: Format, wanted: Collection[str]) -> Grid:
-    read_on_trial(path, kind)
-    return grid_of(read_parquet(content) if kind == "parquet" else read_json_lines(json_lines(path, content)), wanted)
 
 
 def grid_of(frame: pl.DataFrame, wanted: Collection[str] = ()) -> Grid:
@@ -236,10 +233,10 @@ def _as_utf8(path: Path, content: bytes) -> tuple[bytes, tuple[str, ...]]:
     return content, notes
 
 
-def _rows(text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
-    """The rows of a text, each with the number of its last line. Empty lines are skipped."""
+def _first_rows(text: str, separator: str) -> list[tuple[int, list[str]]]:
+    """The first rows of a text, each with the number of its last line. Empty lines are skipped."""
     reader = _reader(io.StringIO(text, newline=""), separator, padded=_is_padded(text.encode(), separator))
-    return ((reader.line_num, row) for row in reader if row)
+    return [(reader.line_num, row) for row in islice(filter(None, reader), _FIRST)]
 
 
 def _reader(lines: Iterable[str], separator: str, *, padded: bool, strict: bool = False) -> Reader:
@@ -263,7 +260,7 @@ def _sniff(path: Path, content: bytes, wanted: Collection[str], names: Sequence[
     found = []
     for separator in (said[1],) if said else _SEPARATORS:
         try:
-            rows = list(islice(_rows(text, separator), _FIRST))
+            rows = _first_rows(text, separator)
         except csv.Error:
             continue
         rows = rows if names else _with_row_names(rows)
@@ -276,16 +273,16 @@ def _sniff(path: Path, content: bytes, wanted: Collection[str], names: Sequence[
         else:
             at = None
         found.append(((at is not None, widths[width] / len(rows), width), separator, rows, width))
-    if not found and (spaced := _spaced(text)) is not None:
-        return _layout_of_spaced(path, spaced, wanted, names)
-    if not found:  # a single column
-        found = [((False, 0.0, 1), ",", list(islice(_rows(text, ","), _FIRST)), 1)]
-    _, separator, rows, width = max(found, key=lambda each: each[0])
+    if found:
+        _, separator, rows, width = max(found, key=lambda each: each[0])
+    elif rows := _spaced(text):
+        separator, width = _SPACES, len(rows[-1][1])
+    else:  # a single column
+        separator, rows, width = ",", _first_rows(text, ","), 1
     layout = _layout(path, rows, width, wanted, names)
-    notes = layout.notes
-    if separator != ",":
-        notes = (f"it has {_SEPARATORS.get(separator, repr(separator))} between its cells", *notes)
-    return replace(layout, separator=separator, notes=notes)
+    marks = (_SEPARATORS | {_SPACES: "spaces"}).get(separator, repr(separator))
+    notes = () if separator == "," else (f"it has {marks} between its cells",)
+    return replace(layout, separator=separator, notes=(*notes, *layout.notes))
 
 
 def _with_row_names(rows: list[tuple[int, list[str]]]) -> list[tuple[int, list[str]]]:
@@ -296,26 +293,19 @@ def _with_row_names(rows: list[tuple[int, list[str]]]) -> list[tuple[int, list[s
     return [(line, ["", *header]), *rows[1:]] if named and not _is_data(header) else rows
 
 
-def _spaced(text: str) -> list[tuple[int, list[str]]] | None:
-    """The rows of a text with spaces between its cells, as R writes them; None for any other text."""
+def _spaced(text: str) -> list[tuple[int, list[str]]]:
+    """The rows of a text with spaces between its cells, as R writes them; none for any other text."""
     try:
-        rows = list(islice(_rows(text, _SPACES), _FIRST))
+        rows = _first_rows(text, _SPACES)
     except csv.Error:
-        return None
+        return []
     rows = [(line, row[:-1] if row[-1] == "" else row) for line, row in rows]  # a space ends the line
     widths = {len(row) for _, row in rows[1:]}
-    alike = len(widths) == 1 and min(widths) > 1 and len(rows[0][1]) in (*widths, min(widths) - 1)
-    return rows if alike else None
-
-
-def _layout_of_spaced(
-    path: Path, rows: list[tuple[int, list[str]]], wanted: Collection[str], names: Sequence[str]
-) -> _Layout:
-    width = len(rows[-1][1])
-    if len(rows[0][1]) < width:  # R writes no header for the column of row names
-        rows = [(rows[0][0], ["", *rows[0][1]]), *rows[1:]]
-    layout = _layout(path, rows, width, wanted, names)
-    return replace(layout, separator=_SPACES, notes=("it has spaces between its cells", *layout.notes))
+    if len(widths) != 1 or (width := widths.pop()) < 2:
+        return []
+    if len(header := rows[0][1]) == width - 1:  # R writes no header for the column of row names
+        header.insert(0, "")
+    return rows if len(header) == width else []
 
 
 def _header_of(rows: Sequence[tuple[int, list[str]]], wanted: Collection[str]) -> int | None:

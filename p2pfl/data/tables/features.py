@@ -202,7 +202,8 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     """
     grid, spec = _open(path, spec, grid)
     columns, record, notes = _recorded(path, grid, spec)
-    told = {name: ColumnRead(name, "dropped") for name in (*grid.columns, *_dropped(grid))}
+    gone = [each.column for each in grid.changes if each.kind == "column_dropped" and each.column is not None]
+    told = {name: ColumnRead(name, "dropped") for name in (*grid.columns, *gone)}
     every = grid.all_lines
     del grid  # frees the memory of each column once it is encoded
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
@@ -241,10 +242,6 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     gaps = {start: each.gaps for start, each in zip(starts, encoded, strict=False) if each.gaps is not None}
     table = Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons)
     return replace(table, all_lines=every, timeline=timeline, record=record)
-
-
-def _dropped(grid: Grid) -> list[str]:
-    return [each.column for each in grid.changes if each.kind == "column_dropped" and each.column is not None]
 
 
 def persons_of(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.int64] | None:
@@ -363,7 +360,7 @@ def _with_last_label(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, Data
     if not grid.nameless or spec.names or not usual or not grid.columns:
         return grid, spec
     last = list(grid.columns)[-1]
-    if _numerals(grid.columns[last], spec) is not None:
+    if numerals_of(grid.columns[last], gaps=not spec.missing_values) is not None:
         raise ConfigError(
             f"{path} does not name its columns; set data.label to the number of the column to predict, 1 to {last}, or "
             "data.names to the names of all columns"
@@ -440,7 +437,7 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
     cells = _cells(raw, spec, known)
     if is_text or known:
         return Column(path, name, cells, grid.lines, None, raw)
-    if (numerals := _numerals(cells, spec)) is not None:
+    if (numerals := numerals_of(cells, gaps=not spec.missing_values)) is not None:
         numerals = numerals.with_stored(stored)
     dated = free and numerals is None and spec.dates != "categories"
     if dated and (dates := dates_of(cells, spec.dates, gaps=not spec.missing_values)) is not None:
@@ -456,10 +453,6 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
 def _is_categorical(name: str, spec: DataSpec) -> bool | None:
     """Whether the course has categories in a column, and not numbers; None if only this table can tell."""
     return spec.categorical.get(name) if isinstance(spec, SiteSpec) else None
-
-
-def _numerals(cells: pl.Series, spec: DataSpec) -> Numerals | None:
-    return numerals_of(cells, gaps=not spec.missing_values)
 
 
 def _cells(raw: pl.Series, spec: DataSpec, known: Collection[str]) -> pl.Series:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from string import ascii_uppercase
 from typing import Any
 
@@ -114,10 +115,8 @@ def _with_choices(choices: Any, answer: Any, where: str) -> tuple[str, Any]:
 def _parsed(value: Any) -> Any:
     """A list or an object; tables of text have these as JSON."""
     if isinstance(value, str) and value.lstrip()[:1] in ("[", "{"):
-        try:
+        with suppress(orjson.JSONDecodeError):
             return orjson.loads(value)
-        except orjson.JSONDecodeError:
-            return value
     return value
 
 

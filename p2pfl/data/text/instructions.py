@@ -19,8 +19,8 @@ from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.text.conversations import Columns, Conversation
-from p2pfl.data.text.records import Record, Split, read_records, records_in_memory
-from p2pfl.data.tokens import PADDING, import_transformers, open_tokenizer
+from p2pfl.data.text.records import Split, read_records, records_in_memory
+from p2pfl.data.tokens import PADDING, import_transformers, open_tokenizer, padded_rows
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["read_instructions"]
@@ -60,19 +60,16 @@ def read_instructions(spec: DataSpec, given: Given | None = None) -> Dataset:
     texts = _ChatTemplate(spec.tokenizer).texts(source, chats)
     encoder = open_tokenizer(spec.tokenizer)
     found = encoder.encode_batch([text for text, _ in texts], add_special_tokens=False)
-    examples, long, lost = [], 0, 0
+    examples = []
     for encoded, (_, spans), label in zip(found, texts, labels, strict=True):
         answer = [any(begin < end <= stop for begin, stop in spans) for _, end in encoded.offsets]
-        long += len(encoded.ids) > spec.window + 1
         if any(answer[1 : spec.window + 1]):
             kept = slice(spec.window + 1)
             examples.append(_Example(encoded.ids[kept], answer[kept], *label))
-        else:
-            lost += 1
     sentence = f"{source}: all answers begin after the first {spec.window} tokens; raise data.window"
     require(bool(examples), sentence)
-    notes = []
-    if long:
+    notes, lost = [], len(found) - len(examples)
+    if long := sum(len(encoded.ids) > spec.window + 1 for encoded in found):
         cut = f"{long} of {len(found)} examples are longer than data.window ({spec.window} tokens) and are cut off"
         notes.append(f"{cut}{f'; {lost} of them lose their whole answer and are left out' * (lost > 0)}")
     origin = Origin(torch.tensor([each.place for each in examples]), sum(map(len, parts)), len(parts[0]))
@@ -110,17 +107,11 @@ def _conversations(source: str, parts: Split, spec: DataSpec) -> tuple[list[Conv
                 sentence = f"{source}, example {number} has no prompt or no answer; complete it"
                 require(spec.missing == "drop", f"{sentence}, or set data.missing to 'drop'")
                 continue
+            if (group := record.get(spec.group) if spec.group else "") is None:
+                raise ConfigError(f"{source}, example {number} has no {spec.group}, which data.group names; fill it in")
             chats.append(chat)
-            labels.append((_group(source, record, number, spec), bool(for_test), for_test * len(parts[0]) + number - 1))
+            labels.append((str(group), bool(for_test), for_test * len(parts[0]) + number - 1))
     return chats, labels
-
-
-def _group(source: str, record: Record, number: int, spec: DataSpec) -> str:
-    if not spec.group:
-        return ""
-    value = record.get(spec.group)
-    require(value is not None, f"{source}, example {number} has no {spec.group}, which data.group names; fill it in")
-    return str(value)
 
 
 class _ChatTemplate:
@@ -199,9 +190,7 @@ def _packed(name: str, examples: Sequence[_Example], spec: DataSpec, vocabulary:
         last[key] = len(rows)
         rows.append(([*seen], targets))
         of_row.append(key)
-    x, y = (torch.full((len(rows), spec.window), PADDING, dtype=torch.int32) for _ in range(2))
-    for at, (seen, targets) in enumerate(rows):
-        x[at, : len(seen)], y[at, : len(seen)] = torch.tensor(seen), torch.tensor(targets)
+    x, y = (padded_rows(side, spec.window) for side in zip(*rows, strict=True))
     for_test = torch.tensor([late for _, late in of_row])
     places = torch.arange(len(rows))
     told = f"{len(examples)} examples fill {len(rows)} rows of {spec.window} tokens"

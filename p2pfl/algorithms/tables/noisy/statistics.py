@@ -13,7 +13,7 @@ import numpy as np
 from p2pfl.algorithms.tables.noisy.public import ListedMethod, PublicColumns, PublicRows, RowQuestion
 from p2pfl.algorithms.tables.noisy.survey import CLEAR, CountColumns, CountRows, Histogram, NoisySurvey, surveyed
 from p2pfl.data.names import matches
-from p2pfl.learn.columns.description import QUANTILES, ColumnPart, ColumnStatistics, Statistics
+from p2pfl.learn.columns.description import QUANTILES, REST, ColumnPart, ColumnStatistics, Statistics
 from p2pfl.learn.columns.design import Feature
 from p2pfl.learn.columns.regression.tails import NORMAL_95
 from p2pfl.learn.columns.site_table import Numbers
@@ -25,7 +25,6 @@ __all__ = ["NoisyStatistics"]
 
 _SURVEY = 0.6  # of the budget
 _BINS = 5
-_REST = "other or missing"
 
 
 class SumMoments(RowQuestion):
@@ -60,7 +59,7 @@ class NoisyStatistics(ListedMethod):
         sizes = [] if by is None else survey.sums[by.name].diagonal().tolist()
         if by is not None:
             sizes[-1] += float(survey.sums[by.name][-1, -1])  # missing values
-        named = list(zip([*(by.values or ()), _REST], sizes, strict=True)) if by is not None else []
+        named = list(zip([*(by.values or ()), REST], sizes, strict=True)) if by is not None else []
         kept = [at for at, (_, size) in enumerate(named) if size > max(1.0, CLEAR * survey.deviation)]
         rows = [design.rows, *(round(sizes[at]) for at in kept)]
         columns = [self._column(each, survey, kept, rows) for each in design.features]

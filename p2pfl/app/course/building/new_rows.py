@@ -20,9 +20,8 @@ from p2pfl.data.expression_syntax import in_sequence, parse
 from p2pfl.data.names import columns_of, listed, matches, name_key
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, as_polars, column_names, grid_of, read_grid
-from p2pfl.data.tables.derived import with_derived, with_own_columns
 from p2pfl.data.tables.features import Column, read_columns, site_columns
-from p2pfl.data.tables.matching import renamed
+from p2pfl.data.tables.matching import renamed, with_derived, with_own_columns
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.design import Feature

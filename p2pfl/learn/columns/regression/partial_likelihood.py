@@ -1,22 +1,28 @@
 """Cox's partial likelihood within one site, with weights, strata and late entry. Ties follow Efron's rule.
 
 D. Y. Lin, L. J. Wei: "The robust inference for the Cox proportional hazards model", 1989.
+P. M. Grambsch, T. M. Therneau: "Proportional hazards tests and diagnostics based on weighted residuals", 1994.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 import numpy as np
 
 from p2pfl.learn.columns.follow_up import FollowUp
-from p2pfl.learn.columns.portable import combined, gram, portable_exp, portable_log
-from p2pfl.learn.columns.regression.newton import Curvature
+from p2pfl.learn.columns.portable import combined, gram, portable_exp, portable_log, product, swept
+from p2pfl.learn.columns.regression.estimates import HazardsTest
+from p2pfl.learn.columns.regression.newton import Curvature, symmetric, upper_half
+from p2pfl.learn.columns.regression.tails import chi_squared_tail
 from p2pfl.learn.columns.site_table import Numbers
+from p2pfl.privacy.protocols.exact import Total
 
-__all__ = ["PartialLikelihood"]
+__all__ = ["PartialLikelihood", "hazards_tests", "trend_sums"]
 
 _MAX_LOG = 300.0  # of a relative risk
+_COLLINEAR = 1e-11
 
 
 class PartialLikelihood:
@@ -61,3 +67,26 @@ class PartialLikelihood:
             column[:] += self._expected(means)
             column[events] += self._rows.weights[events] * (own[events] - self._tied(means) / self._ties)
         return found
+
+
+def trend_sums(fit: PartialLikelihood, times: Numbers) -> dict[str, Numbers]:
+    """The reals that a site adds. `times`: the function of time at each event."""
+    once, twice = fit.curvature(times), fit.curvature(times * times)
+    return {"trend": once.gradient, "mixed": upper_half(once.information), "squared": upper_half(twice.information)}
+
+
+def hazards_tests(total: Total, inverse: Numbers, columns: Sequence[str]) -> list[HazardsTest]:
+    """The score tests of proportional hazards: whether products of terms with a function of time improve the model.
+
+    One for each column, and then one for all. `columns`: that of each term. `inverse`: of the information.
+    """
+    score = np.array(total.reals["trend"], np.float64)
+    mixed, squared = (symmetric(np.array(total.reals[name], np.float64)) for name in ("mixed", "squared"))
+    variance, found = squared - product(mixed, product(inverse, mixed)), []
+    for name in (*dict.fromkeys(columns), None):
+        own = np.array([name in (each, None) for each in columns])
+        solved, kept = swept(variance[np.ix_(own, own)], _COLLINEAR * squared.diagonal()[own])
+        statistic, freedom = math.fsum(score[own] * kept * combined(solved, score[own] * kept)), int(kept.sum())
+        p = chi_squared_tail(statistic, freedom) if freedom else None
+        found.append(HazardsTest(name or "(all)", statistic, freedom, p))
+    return found

@@ -374,8 +374,8 @@ def _per_class(dataset: Dataset, count: int, seed: int) -> Dataset:
     sentence = f"data.train_per_class is {count}, but {dataset.name} does not have one class for each example"
     require(bool(dataset.classes) and dataset.y.dim() == 1, f"{sentence}; leave it out")
     rows = torch.cat([dataset.train_indices, dataset.test_indices]).numpy()
-    if dataset.edges is not None:  # also the nodes that the source has in neither part
-        rows = np.arange(len(dataset.y))
+    if dataset.edges is not None:  # also the labelled nodes that the source has in neither part
+        rows = np.flatnonzero(dataset.y.numpy() >= 0)
     order = np.random.default_rng([seed, _SPLIT]).permutation(rows)
     labels = dataset.y.numpy()[order]
     train = np.sort(np.concatenate([order[labels == label][:count] for label in np.unique(labels)]))

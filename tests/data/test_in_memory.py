@@ -202,3 +202,10 @@ def test_mistakes(value: Any, words: str) -> None:
     with pytest.raises(ConfigError, match=words) as raised:
         load(value)
     assert "\n" not in str(raised.value)
+
+
+def test_a_draw_of_each_class_takes_no_node_without_a_label() -> None:
+    y = np.where(np.arange(50) < 30, Y, -1)
+    dataset = load({"x": X, "y": y, "edges": np.arange(50).reshape(2, 25)}, train_per_class=2)
+    assert sorted(dataset.train.labels.tolist()) == [0, 0, 1, 1, 2, 2]
+    assert sorted([*dataset.train_indices.tolist(), *dataset.test_indices.tolist()]) == [*range(30)]

@@ -6,7 +6,7 @@ different rows in any order; the column `data.group` identifies the rows that be
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -22,7 +22,7 @@ from p2pfl.data.specs import DataSpec, is_table
 from p2pfl.data.transforms import changed_columns, fitted_changes
 from p2pfl.errors import require
 
-__all__ = ["deal_columns", "read_party", "transformed", "with_gaps"]
+__all__ = ["check_all_made", "deal_columns", "read_party", "transformed", "with_gaps"]
 
 
 def deal_columns(dataset: Dataset, wanted: Mapping[str, Sequence[str]], parties: int) -> list[Dataset]:
@@ -86,6 +86,14 @@ def _with_own_expressions(spec: DataSpec, names: set[str], seat: int) -> DataSpe
     return replace(spec, derive=derive, use=use, where="" if seat else spec.where)
 
 
+def check_all_made(tables: Iterable[Dataset], spec: DataSpec) -> None:
+    """Raise ConfigError if data.derive or data.use has a column that none of all parties' tables has."""
+    there = {column.name for table in tables for column in table.columns}
+    for name in (*spec.derive, *spec.use) if there else ():
+        unmade = f"data.{'derive' if name in spec.derive else 'use'} has {name!r}, but no party has the columns for it"
+        require(bool(matches([name], there)), f"{unmade}; correct it")
+
+
 def transformed(tables: Mapping[int, Dataset], spec: DataSpec, *, complete: bool) -> dict[int, Dataset]:
     """Apply data.transform and then data.standardise to each party's table. `complete`: these are all parties.
 
@@ -97,10 +105,6 @@ def transformed(tables: Mapping[int, Dataset], spec: DataSpec, *, complete: bool
         changes = fitted_changes(spec.transform, table.features, x, table.train_indices.numpy())
         own = replace(table, x=torch.from_numpy(changed_columns(changes, table.features, x)), changes=changes)
         found[seat] = standardised(own) if spec.standardise is True else own
-    there = [column.name for table in tables.values() for column in table.columns]
-    for name in (*spec.derive, *spec.use) if complete and there else ():
-        unmade = f"data.{'derive' if name in spec.derive else 'use'} has {name!r}, but no party has the columns for it"
-        require(bool(matches([name], {*there})), f"{unmade}; correct it")
     for pattern in spec.transform if complete else ():
         used = any(fnmatchcase(name, pattern) for table in found.values() for name in table.changes)
         require(used, f"data.transform: {pattern!r} matches no column of numbers; correct it, or leave it out")

@@ -27,7 +27,7 @@ from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.terminal.console import Display
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, SiteSpec
-from p2pfl.data.tables.vertical import read_party, transformed
+from p2pfl.data.tables.vertical import read_party
 from p2pfl.errors import ConfigError
 from tests.algorithms.tables.noisy import kit
 
@@ -121,9 +121,14 @@ def test_each_party_derives_from_its_own_columns(raw):
     first, second = (read_party(spec, seat, 0) for seat in (0, 1))
     assert first.features + second.features == load_dataset(DataSpec("edited.csv", label="y")).features
     assert (len(first.y), len(second.y)) == ((raw.age >= 30).sum(), 400)
-    assert transformed({0: first, 1: second}, spec, complete=True)
-    with pytest.raises(ConfigError, match=r"^data\.use"):
-        transformed({0: first, 1: second}, replace(spec, use=("nothing",)), complete=True)
+    data, tables = (
+        DATA | {"source": "{seat}.csv", "group": "name"},
+        {"topology": {"n": 2}, "partition": {"scheme": "columns"}},
+    )
+    assert prepare(course("vertical-logistic", data, **tables)).shards[1].dataset.features == second.features
+    for setting, value in (("use", [*DATA["use"], "nothing"]), ("derive", DATA["derive"] | {"odd": "2 * nothing"})):
+        with pytest.raises(ConfigError, match=rf"^data\.{setting}"):
+            prepare(course("vertical-logistic", data | {setting: value}, **tables))
 
 
 @pytest.mark.parametrize("name", ["fedavg", "glm"])

@@ -9,7 +9,7 @@ from p2pfl.app.course.building.own_data import load_examples
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config
-from p2pfl.data.tables.vertical import deal_columns, read_party, transformed, with_gaps
+from p2pfl.data.tables.vertical import check_all_made, deal_columns, read_party, transformed, with_gaps
 from p2pfl.errors import require
 from p2pfl.learn.columns.boosted_trees import TREES, trees_in_round, with_trees
 from p2pfl.learn.evaluation.metrics import check_metrics
@@ -40,6 +40,8 @@ def by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat:
         apart = seat is not None or "{seat}" in config.data.source
         require(apart, "data.group is set, so every party has a file; write {seat} in data.source for its number")
         tables = {each: read_party(spec, each, config.seed) for each in seats}
+        if seat is None:
+            check_all_made(tables.values(), spec)
     else:
         whole = load_examples(spec, config.seed, data)
         every = deal_columns(whole, config.partition.columns, topology.n)

@@ -102,7 +102,9 @@ class Reading(Generic[PartT]):
         while self._taken not in self._parts:
             if self._end is not None:
                 self._check_end(self._end)
-            await self._tell_taken()
+            if self._taken > self._told:
+                await self._tell_taken()
+                continue  # the part or the end may have arrived meanwhile
             self._more = asyncio.get_running_loop().create_future()
             with self._peer.waiting(f"the next part of {self._body.tag} from {self._peer.name}"):
                 await patiently(self._more)
@@ -126,7 +128,7 @@ class Reading(Generic[PartT]):
         raise StopAsyncIteration
 
     async def _tell_taken(self) -> None:
-        if self._open is not None and self._taken > self._told:
+        if self._open is not None:
             self._granted = taken = self._taken
             with suppress(LinkError):  # the request fails then, which ends the stream
                 await self._peer.tell_encoded(encode(Taken(self._open[2], taken)))

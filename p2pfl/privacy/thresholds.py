@@ -51,7 +51,7 @@ def plan(n: int, resilience: Resilience) -> ThresholdPlan:
     """The plan for `n` clients, at least 2. Raises ConfigError if no plan is both private and likely to succeed.
 
     >>> plan(10, Resilience(0.05, 0.1, active=True))
-    Plan(degree=9, threshold=7)
+    ThresholdPlan(degree=9, threshold=7)
     """
     require(n >= 2, f"a secure aggregation of {n} clients hides nothing; more must take part")
     if n > _MAX_COMPLETE:

@@ -192,7 +192,7 @@ def _from_csv(line: str, columns: Sequence[str]) -> _Row:
     if any(cells[len(columns) :]):
         raise ValueError(f"it has {len(cells)} cells")
     values = {name: cell for name, cell in zip(columns, cells, strict=False) if name in _COLUMNS}
-    values["seconds"] = values["seconds"].replace(",", ".")  # with semicolons between cells, 30,5 is a number
+    values["seconds"] = values.get("seconds", "").replace(",", ".")  # with semicolons between cells, 30,5 is a number
     return msgspec.convert(values, _Row, strict=False)
 
 

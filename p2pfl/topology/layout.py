@@ -22,7 +22,7 @@ def layout(topology: Topology) -> Points:
     all others, distances in the picture approximate the number of hops.
     """
     if topology.is_tree:
-        return _fit(_line(topology.n) if max(map(len, topology.adjacency)) <= 2 else _radial(topology))
+        return _fit(_line(topology) if max(map(len, topology.adjacency)) <= 2 else _radial(topology))
     if topology.n <= 8 or _turns(topology):
         return _circle(topology.n)
     for columns in (c for c in range(2, topology.n // 2 + 1) if topology.n % c == 0):
@@ -38,8 +38,9 @@ def _fit(points: Points) -> Points:
     return centred / (radius or 1.0)
 
 
-def _line(n: int) -> Points:
-    return np.array([(seat, 0.0) for seat in range(n)])
+def _line(path: Topology) -> Points:
+    hops = path.distances(min(range(path.n), key=path.degree))  # from one end
+    return np.array([(hops[seat], 0.0) for seat in range(path.n)])
 
 
 def _circle(n: int) -> Points:

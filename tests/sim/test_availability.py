@@ -117,6 +117,7 @@ def test_who_is_not_in_the_trace_comes_and_goes_at_random(tmp_path):
 @pytest.mark.parametrize(
     ("text", "what"),
     [
+        ("1\n", "line 1 of .* is '1'"),
         ("1,2\n", "line 1 of .* is '1,2'; it must have the values seat, seconds, online"),
         ("seat,seconds,online\none,2,1\n", "line 2 of .* must have the values"),
         ("1,2,perhaps\n", "line 1 .* must have the values"),

@@ -45,3 +45,7 @@ def test_odd_cases() -> None:
     assert layout(Topology.from_edges(1, [])).tolist() == [[0.0, 0.0]]
     parts = layout(Topology.from_edges(12, [(i, i + 1) for i in range(11) if i != 5]))
     assert np.isfinite(parts).all()
+
+
+def test_the_server_of_two_clients_is_between_them() -> None:
+    assert layout(build("star", 3).union)[:, 0].tolist() == [0, -1, 1]

@@ -103,6 +103,24 @@ async def test_parts_come_in_order() -> None:
             assert [row async for row in rows] == []
 
 
+async def test_a_reader_gets_what_arrives_while_it_waits_to_confirm(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Slow:
+        @Everything.handler
+        async def rows(self, ask: Everything, peer: Peer) -> AsyncIterator[Row]:
+            for n in range(2):
+                yield Row(n)
+                await asyncio.sleep(0.1)
+
+    async def congested(link: object, *, bulk: bool = True) -> None:
+        await asyncio.sleep(1 if link is own else 0)
+
+    async with linked(far=(Slow(),)) as (a, _):
+        own = a.peer("b").connection().link
+        monkeypatch.setattr(type(own), "drain", congested)
+        async with asyncio.timeout(60), a.peer("b").stream(Everything()) as rows:
+            assert [row async for row in rows] == [Row(0), Row(1)]
+
+
 class Printer:
     @Copies.handler
     async def copies(self, ask: Copies, peer: Peer) -> AsyncIterator[Page]:

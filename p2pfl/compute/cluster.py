@@ -49,8 +49,7 @@ class Ray(WorkerPool["_Remote"]):
 
         Raises MissingPackage without Ray, and ConfigError if no cluster answers at the address, or it has no GPU.
         """
-        if workers < 0:
-            raise ConfigError(f"--compute.workers is {workers}; it must not be negative")
+        require(workers >= 0, f"--compute.workers is {workers}; it must not be negative")
         require(
             device == "auto" or parse_device(device).index is None,
             f"--compute.device is {device}, but Ray chooses the GPU of each worker; leave the number out",

@@ -22,17 +22,22 @@ import msgspec
 import torch
 from torch import Tensor
 
-from p2pfl.compute.cohort import CohortCompute
+from p2pfl.compute.cohort import outcomes
 from p2pfl.compute.daemons import allow_children
 from p2pfl.compute.fork_safety import limit_openmp, unused
 from p2pfl.compute.job import FitJob, Job
 from p2pfl.compute.remote import JobOrders, orders_of
 from p2pfl.compute.shared_memory import SharedMemoryPool
-from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, SentFeatures, WorkerLost
+from p2pfl.compute.worker_pool import (
+    Outcome,
+    Portable,
+    SentOutcome,
+    WorkerLost,
+    received,
+    sendable,
+)
 from p2pfl.data.dataset import Dataset
 from p2pfl.learn.arithmetic import make_reproducible
-from p2pfl.learn.evaluation.evaluate import Evaluation
-from p2pfl.learn.evaluation.outputs import Outputs
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.optimizers import memory_numel
@@ -143,8 +148,10 @@ class Forked:
 
     def listen(self) -> None:
         """Receive answers on the current event loop. The process may still work on jobs from an earlier loop."""
-        if self._pipe is not None:
-            self._watch(self._pipe)
+        if self._pipe is not None and (loop := asyncio.get_running_loop()) is not self._loop:
+            self._unwatch(self._pipe)
+            loop.add_reader(self._pipe.fileno(), self._receive)
+            self._loop = loop
 
     def end(self) -> int | None:
         """End the process, if there is one, and return its exit code. A busy process is killed."""
@@ -174,7 +181,7 @@ class Forked:
                 self.end()
                 parcel.future.set_exception(WorkerLost.refused(error))
             else:
-                self._watch(pipe)
+                self.listen()
                 self._parcel = parcel
 
     def _ready_for(self, parcel: JobBatch) -> Connection[Any, Any]:
@@ -204,14 +211,6 @@ class Forked:
             parcel.future.set_result([_opened(*one) for one in zip(answers, parcel.jobs, parcel.results, strict=True)])
         self._go_on()
 
-    def _watch(self, pipe: Connection[Any, Any]) -> None:
-        """Watch the pipe on the current event loop, which may be another one than before."""
-        loop = asyncio.get_running_loop()
-        if loop is not self._loop:
-            self._unwatch(pipe)
-            loop.add_reader(pipe.fileno(), self._receive)
-            self._loop = loop
-
     def _unwatch(self, pipe: Connection[Any, Any]) -> None:
         if self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(pipe.fileno())
@@ -238,7 +237,7 @@ class _Trained(msgspec.Struct, array_like=True, tag=True):
     remembers: bool  # whether there was a step, so that there is a memory
 
 
-_Answer = _Trained | Evaluation | SentFeatures | JobFailure
+_Answer = _Trained | SentOutcome
 
 
 def _order(parcel: JobBatch, numbers: Mapping[Thing, int], arena: SharedMemoryPool) -> _Order:
@@ -262,12 +261,8 @@ def _order(parcel: JobBatch, numbers: Mapping[Thing, int], arena: SharedMemoryPo
 
 
 def _opened(answer: _Answer, job: Portable, result: _Result | None) -> Outcome:
-    if isinstance(answer, JobFailure):
-        return answer.error
-    if isinstance(answer, SentFeatures):
-        return answer.outputs
-    if isinstance(answer, Evaluation):
-        return answer
+    if not isinstance(answer, _Trained):
+        return received(answer)
     assert result is not None, "only trainings give this answer"
     if answer.sound:
         job.model.found_sound(result.params)
@@ -301,7 +296,7 @@ def _serve(
     limit_openmp()
     settle()
     orders = msgspec.msgpack.Decoder(_Order)
-    with asyncio.Runner() as runner, suppress(EOFError, ConnectionError):
+    with suppress(EOFError, ConnectionError):
         while body := pipe.recv_bytes():
             order = orders.decode(body)
             rows, *others = order.vectors
@@ -310,18 +305,14 @@ def _serve(
             for place in places:
                 if place is not None:
                     arena.prepare(place)
-            found: list[Any] = runner.run(CohortCompute().run_all(order.jobs.jobs(things, vectors, places)))
+            found = outcomes(order.jobs.jobs(things, vectors, places))
             answers = [_sealed(*pair, arena) for pair in zip(found, order.results, strict=True)]
             pipe.send_bytes(msgspec.msgpack.encode(answers))
 
 
 def _sealed(found: Outcome, result: tuple[_Span, int | None] | None, arena: SharedMemoryPool) -> _Answer:
-    if isinstance(found, Exception):
-        return JobFailure.of(found)
-    if isinstance(found, Outputs):
-        return SentFeatures.of(found)
-    if isinstance(found, Evaluation):
-        return found
+    if not isinstance(found, FitResult):
+        return sendable(found)
     assert result is not None, "only trainings give this result"
     place, memory = arena.view(*result[0]), result[1]
     if found.params.data_ptr() != place.data_ptr():

@@ -39,12 +39,15 @@ class Inline(ListCompute):
         self._closed = False
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
-        if self._closed:
-            raise RuntimeError("this compute has been closed")
+        self._refuse_if_closed()
         return [outcome(job) for job in jobs]
 
     async def close(self) -> None:
         self._closed = True
+
+    def _refuse_if_closed(self) -> None:
+        if self._closed:
+            raise RuntimeError("this compute has been closed")
 
     def __repr__(self) -> str:
         return "<Inline>"

@@ -56,21 +56,15 @@ class FlopMeter:
             return
         if job.model not in self._per_example:
             async with self._looking:
-                await self._look_at(job, sketch=_has_used_a_device(self._behind or compute))
+                if job.model not in self._per_example:  # another task may have measured it while this one waited
+                    count = partial(_count, job, _has_used_a_device(self._behind or compute))
+                    small = max(job.model.layout.numel, job.spec.batch_size * job.shard.dataset.x[:1].numel()) < _LARGE
+                    self._per_example[job.model] = count() if small else await asyncio.to_thread(count)
         counted = self._per_example[job.model]
         if counted is None or self.flops is None:
             self.flops = None
         else:
             self.flops += job.examples * counted
-
-    async def _look_at(self, job: FitJob, *, sketch: bool) -> None:
-        if job.model not in self._per_example:  # another task may have measured it while this one waited
-            x = job.shard.dataset.x
-            batch = job.spec.batch_size * x[:1].numel()
-            small = max(job.model.layout.numel, batch) < _LARGE
-            self._per_example[job.model] = (
-                _count(job, sketch) if small else await asyncio.to_thread(_count, job, sketch)
-            )
 
     def __repr__(self) -> str:
         return f"<FlopMeter {self.flops}>"

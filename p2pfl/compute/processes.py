@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from torch import Tensor
 
@@ -20,7 +20,7 @@ from p2pfl.compute.shared_memory import SharedMemoryPool
 from p2pfl.compute.spawned import DeviceProcesses, Unsendable
 from p2pfl.compute.worker_pool import Portable, WorkerPool, shared_vectors
 from p2pfl.data.dataset import Dataset
-from p2pfl.errors import ConfigError
+from p2pfl.errors import require
 from p2pfl.learn.model import Model
 
 __all__ = ["Processes", "available_cpus"]
@@ -39,8 +39,7 @@ class Processes(ListCompute):
 
     def __init__(self, workers: int = 0) -> None:
         """`workers`: 0 means one per available CPU."""
-        if workers < 0:
-            raise ConfigError(f"--compute.workers is {workers}; it must not be negative")
+        require(workers >= 0, f"--compute.workers is {workers}; it must not be negative")
         self.parallel = workers or available_cpus()
         self._forks = _Forks(self.parallel) if can_fork() else None
         self._fresh: DeviceProcesses | None = None
@@ -90,7 +89,7 @@ class _Forks(WorkerPool[Forked]):
         known = self._known = Known()
         queue: deque[JobBatch] = deque()
         super().__init__([Forked(known, arena, queue) for _ in range(workers)], self._end)
-        self._copies: dict[int, _Copy] = {}  # by identity: the shared vectors of the last call
+        self._copies: dict[tuple[Tensor, int], Tensor] = {}  # of the last call, by vector and its version
 
     def start(self, things: Iterable[Model | Dataset]) -> None:
         self._known.keep(things)
@@ -111,29 +110,15 @@ class _Forks(WorkerPool[Forked]):
             worker.end()
 
     def _shared(self, jobs: Sequence[Job[Any]]) -> list[Job[Any]]:
-        """The jobs, with their common vectors in shared memory, each only once."""
-        vectors = {id(vector): vector for vector in shared_vectors(jobs)}
-        self._copies = {key: copy for key, copy in self._copies.items() if key in vectors and copy.holds()}
-        for key in vectors.keys() - self._copies.keys():
-            self._copies[key] = _Copy(vectors[key], vectors[key]._version, self._arena.copy(vectors[key]))
+        """The jobs, with their common vectors in shared memory. Calls with the same model share its copy."""
+        wanted = {(vector, vector._version) for vector in shared_vectors(jobs)}  # a tensor's hash is its identity
+        self._copies = {key: copy for key, copy in self._copies.items() if key in wanted}
+        self._copies |= {key: self._arena.copy(key[0]) for key in wanted - self._copies.keys()}
+        copies = {vector: copy for (vector, _), copy in self._copies.items()}
         return [
-            replace(job, params=self._copies[id(job.params)].copy)
-            if isinstance(job, Portable) and id(job.params) in vectors
-            else job
+            replace(job, params=copies[job.params]) if isinstance(job, Portable) and job.params in copies else job
             for job in jobs
         ]
-
-
-class _Copy(NamedTuple):
-    """A copy in shared memory. A round's model is often passed in several calls, which share it."""
-
-    vector: Tensor
-    version: int
-    copy: Tensor
-
-    def holds(self) -> bool:
-        """Whether the vector was not changed since the copy."""
-        return self.vector._version == self.version
 
 
 def available_cpus() -> int:

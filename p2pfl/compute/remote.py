@@ -20,22 +20,19 @@ from torch import Tensor
 from torch.utils.dlpack import from_dlpack
 
 from p2pfl.compute.accelerated import assigned
-from p2pfl.compute.inline import outcome
+from p2pfl.compute.cohort import outcomes
 from p2pfl.compute.job import EvaluateJob, FeaturesJob, FitJob, Job
-from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, SentFeatures
+from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, SentOutcome, received, sendable
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.shift import Shift
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arithmetic import make_reproducible
-from p2pfl.learn.evaluation.evaluate import Evaluation
-from p2pfl.learn.evaluation.outputs import Outputs
 from p2pfl.learn.gradients import put_hooks, take_hooks
 from p2pfl.learn.model import Model, trial_batches
 from p2pfl.learn.params import attach
 from p2pfl.learn.prototypes import PulledTask, SentPull
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.accelerator import Accelerator, DeviceUsage, devices_of
-from p2pfl.learn.training.backends import fit_all
 from p2pfl.learn.training.private import PrivateSteps
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import FitResult
@@ -47,7 +44,7 @@ __all__ = [
 
 Array = npt.NDArray[Any]
 _Trained = tuple[Array, int, float, int, Array | None]  # parameters, examples, loss, steps and memory
-Answer = _Trained | Evaluation | SentFeatures | JobFailure
+Answer = _Trained | SentOutcome
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,12 +174,8 @@ def orders_of(
 
 def opened(answer: Answer) -> Outcome:
     """The outcome of a job, from the answer of a worker."""
-    if isinstance(answer, JobFailure):
-        return answer.error
-    if isinstance(answer, SentFeatures):
-        return answer.outputs
-    if isinstance(answer, Evaluation):
-        return answer
+    if not isinstance(answer, tuple):
+        return received(answer)
     params, num_examples, loss, steps, memory = answer
     # Copied, because the object store is read-only, and must not keep data for as long as it is used here.
     remembered = None if memory is None else torch.from_numpy(memory.copy())
@@ -230,18 +223,13 @@ class RemoteWorker:
         jobs: Sequence[Job[Any]] = orders.jobs(self._known, [_tensor(vector) for vector in vectors])
         if accelerator is not None:
             jobs = assigned(jobs, accelerator, self._share.least, together=True)
-        trained = iter(fit_all([job for job in jobs if isinstance(job, FitJob)]))
-        answers = [_sealed(next(trained) if isinstance(job, FitJob) else outcome(job)) for job in jobs]
+        answers = [_sealed(found) for found in outcomes(jobs)]
         return answers, None if accelerator is None else accelerator.usage
 
 
 def _sealed(found: Outcome) -> Answer:
-    if isinstance(found, Exception):
-        return JobFailure.of(found)
-    if isinstance(found, Outputs):
-        return SentFeatures.of(found)
-    if isinstance(found, Evaluation):
-        return found
+    if not isinstance(found, FitResult):
+        return sendable(found)
     memory = None if found.memory is None else found.memory.numpy()
     return found.params.numpy(), found.num_examples, found.loss, found.steps, memory
 

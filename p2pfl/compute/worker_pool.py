@@ -25,8 +25,8 @@ from p2pfl.learn.prototypes import PulledTask
 from p2pfl.learn.training.train import FitResult
 
 __all__ = [
-    "JobFailure", "Outcome", "Portable", "SentFeatures", "Worker", "WorkerLost", "WorkerPool", "WorkersBroken",
-    "shared_vectors",
+    "JobFailure", "Outcome", "Portable", "SentOutcome", "Worker", "WorkerLost", "WorkerPool", "WorkersBroken",
+    "received", "sendable", "shared_vectors",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -100,16 +100,23 @@ class SentFeatures(msgspec.Struct, array_like=True, tag=True):
 
     tensors: bytes
 
-    @classmethod
-    def of(cls, found: Outputs) -> SentFeatures:
-        """Convert a result for sending."""
-        assert found.features is not None, "the job asks for them"
-        return cls(save({"targets": found.targets, "features": found.features}))
 
-    @property
-    def outputs(self) -> Outputs:
-        """The result."""
-        return Outputs(None, **load(self.tensors))
+SentOutcome = Evaluation | SentFeatures | JobFailure
+
+
+def sendable(found: Evaluation | Outputs | Exception) -> SentOutcome:
+    """Convert an outcome for sending. Each kind of worker sends a trained model in its own way."""
+    if isinstance(found, Outputs):
+        assert found.features is not None, "the job asks for them"
+        return SentFeatures(save({"targets": found.targets, "features": found.features}))
+    return JobFailure.of(found) if isinstance(found, Exception) else found
+
+
+def received(sent: SentOutcome) -> Outcome:
+    """The inverse of `sendable`."""
+    if isinstance(sent, SentFeatures):
+        return Outputs(None, **load(sent.tensors))
+    return sent.error if isinstance(sent, JobFailure) else sent
 
 
 class Worker(Protocol):

@@ -26,7 +26,7 @@ from torch.nn.parameter import is_lazy
 from p2pfl.errors import ConfigError
 from p2pfl.learn.module_state import ModuleState, Writes, memory_of
 
-__all__ = ["Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "tensors_of", "watched"]
+__all__ = ["Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "is_same", "tensors_of", "watched"]
 
 Kind = Literal["trained", "averaged", "local", "constant"]
 
@@ -147,7 +147,7 @@ def watched(module: nn.Module, *, noised: bool = False) -> Iterator[ModuleState]
         kind, before = found.get(each.name, each.kind), memory[each.name]
         if each.name in found or kind == "averaged":  # then it stays so, whatever its values become
             vars(each.layer).setdefault(_DECIDED, {})[each.key] = kind
-        if each.name in first and not _same(before, first[each.name]):
+        if each.name in first and not is_same(before, first[each.name]):
             before.copy_(first[each.name])
         if each.name in first or kind == "averaged":
             each.tensor.data = before
@@ -162,7 +162,7 @@ def _observed(each: ModelTensor, memory: Tensor, first: Tensor | None, writes: W
         return each.kind if memory.is_floating_point() else "local"
     # Batch normalisation does not declare that it writes, so values are compared too.
     written = memory_of(present) != memory_of(memory) or writes.wrote(memory)
-    changed = written or (first is not None and not _same(present, first))
+    changed = written or (first is not None and not is_same(present, first))
     return "averaged" if changed and _fits(memory if first is None else first) else "constant"
 
 
@@ -208,7 +208,7 @@ class Constants:
             sample = _sample(present)
             if sample.dtype != first.dtype:  # the module was converted, which may round
                 self._first[at] = each, shape, sample
-            elif not _same(sample, first.to(sample.device)):
+            elif not is_same(sample, first.to(sample.device)):
                 raise ConfigError(
                     f"model tensor {each.name!r} has changed, but the course takes it for a constant and does not "
                     f"send it; {_cure(each, first)}"
@@ -229,7 +229,7 @@ def _sample(tensor: Tensor) -> Tensor:
     return tensor.detach().reshape(-1)[::step].clone(memory_format=torch.contiguous_format)
 
 
-def _same(one: Tensor, other: Tensor) -> bool:
+def is_same(one: Tensor, other: Tensor) -> bool:
     """Whether two tensors have the same elements. NaN equals NaN."""
     if one.shape != other.shape or one.dtype != other.dtype:
         return False

@@ -168,20 +168,15 @@ class Membership:
         for member in members:
             if member.version > latest:
                 continue
-            if member.id == self._own_id:
-                if member.version < self.own.version or member == self.own:
-                    continue
+            is_own = member.id == self._own_id
+            if is_own and (member.version < self.own.version or member == self.own):
+                continue
+            if is_own or self._is_news(member, source):
                 if not self._is_genuine(member):
                     forged.append(member)
                     continue
-                self._enter(self._signed(replace(self.own, version=member.version + 1)))
-                new.append(self.own)
-            elif self._is_news(member, source):
-                if not self._is_genuine(member):
-                    forged.append(member)
-                    continue
-                self._enter(member)
-                new.append(member)
+                new.append(self._signed(replace(self.own, version=member.version + 1)) if is_own else member)
+                self._enter(new[-1])
             if member.id == source and self._table.get(source) == member:
                 self._believe(member)
         if new:

@@ -38,8 +38,8 @@ class Peer:
     """Another node, linked or not. It stays the same object for the lifetime of this node."""
 
     __slots__ = (
-        "_connections", "_gone", "_ignored", "_leaving", "_left", "_loss", "_past", "_quota", "_strikes",
-        "active", "id", "lost_at", "node",
+        "_gone", "_ignored", "_leaving", "_left", "_loss", "_past", "_quota", "_strikes",
+        "active", "connections", "id", "lost_at", "node",
     )  # fmt: skip
 
     def __init__(self, node: Node, peer_id: str) -> None:
@@ -53,7 +53,7 @@ class Peer:
         """The local node."""
         self.active: Connection | None = None
         """The connection used for sending, if there is a link."""
-        self._connections: tuple[Connection, ...] = ()  # all open ones: the active one and retired ones
+        self.connections: tuple[Connection, ...] = ()  # all open ones: the active one and retired ones
         self._leaving: tuple[Connection, ...] = ()  # those of them on which the peer has said that it stops
         self._left = False  # whether it has ever said goodbye
         self._loss = ""  # the reason why there is no active connection any more
@@ -89,7 +89,7 @@ class Peer:
     @property
     def audible(self) -> bool:
         """Whether messages may still arrive: a link is open, even if the peer has said goodbye on it."""
-        return bool(self._connections)
+        return bool(self.connections)
 
     @property
     def has_left(self) -> bool:
@@ -220,14 +220,9 @@ class Peer:
         """Whether the peer can be forgotten: it has no link and no recent violations."""
         return not self.audible and (self._strikes is None or self._strikes.spotless(asyncio.get_running_loop().time()))
 
-    @property
-    def connections(self) -> tuple[Connection, ...]:
-        """All open connections."""
-        return self._connections
-
     def counts(self) -> LinkStatistics:
         """The counts of all links so far."""
-        return summed((*self._past, *(connection.link.statistics for connection in self._connections)))
+        return summed((*self._past, *(connection.link.statistics for connection in self.connections)))
 
     def attach(self, link: Link) -> None:
         """Add a new link. If both ends dialled at once, both keep the link that the smaller id dialled.
@@ -239,10 +234,10 @@ class Peer:
         """
         self.check_quarantine()
         new, old = Connection(self, link, self.node.settings, self.node.home), self.active
-        if len(self._connections) == _MAX_CONNECTIONS:
-            spare = next(connection for connection in self._connections if connection is not old)
+        if len(self.connections) == _MAX_CONNECTIONS:
+            spare = next(connection for connection in self.connections if connection is not old)
             spare.link.abort(LinkRefused("too many links of one peer"))
-        self._connections += (new,)
+        self.connections += (new,)
         self._choose(new if old is None or _outdoes(link, old.link) else old)
         new.start()
         if self.node.pauses:
@@ -263,7 +258,7 @@ class Peer:
         If one end dialled two links, they may arrive in different orders at the two ends, and each end may retire the
         link that the other has chosen. Then both choose the link with the smaller channel id.
         """
-        rivals = [rival for rival in self._connections if rival.link.initiator == connection.link.initiator]
+        rivals = [rival for rival in self.connections if rival.link.initiator == connection.link.initiator]
         if connection is self.active and len(rivals) > 1:
             self._choose(min(rivals, key=lambda rival: rival.link.channel_id))
 
@@ -278,7 +273,7 @@ class Peer:
     def detached(self, connection: Connection, error: LinkError) -> None:
         """Remove a connection that has ended."""
         self._past = (summed((*self._past, connection.link.statistics)),)
-        self._connections = tuple(other for other in self._connections if other is not connection)
+        self.connections = tuple(other for other in self.connections if other is not connection)
         self._leaving = tuple(other for other in self._leaving if other is not connection)
         self.node.adopt(connection.handlers)
         if connection is self.active:
@@ -290,7 +285,7 @@ class Peer:
             elif connection.link.statistics.packets_received or not refused:
                 self.lost_at = asyncio.get_running_loop().time()
             self._fall_back(str(error))
-        if not isinstance(error, LinkClosed) or not self._connections:
+        if not isinstance(error, LinkClosed) or not self.connections:
             self.dispatch.streams.lost(self, error)
         self.node.notify_change()  # wakes those that wait for a message of the peer
 
@@ -322,7 +317,7 @@ class Peer:
 
     def shut_out(self, notice: Body, reason: str) -> None:
         """Send a last message, and close all links. From now on the peer is neither heard nor waited for."""
-        self._leaving = self._connections
+        self._leaving = self.connections
         self.lost_at = None
         for connection in self.connections:
             connection.close_with(notice)
@@ -358,7 +353,7 @@ class Peer:
 
     def _fall_back(self, reason: str) -> None:
         """Replace the active connection, which has ended, by a duplicate that is still open."""
-        staying = [connection for connection in self._connections if connection not in self._leaving]
+        staying = [connection for connection in self.connections if connection not in self._leaving]
         self._loss = reason
         self._choose(staying[-1] if staying else None)
 
@@ -367,7 +362,7 @@ class Peer:
         self.node.relations += before is not chosen
         if chosen is not None:
             chosen.resume()
-        for connection in self._connections:
+        for connection in self.connections:
             if connection is not chosen and connection not in self._leaving:
                 connection.retire()
         if chosen is None:
@@ -431,12 +426,9 @@ def require_seat(peer: Peer, *seats: int) -> int:
     """
     seat = peer.seat
     if seat is None or seat not in seats:
-        raise RemoteProtocolError(f"{peer.label} in seat {seat} may not send this; only {_listed(seats)} may")
+        allowed = f"seat {seats[0]}" if len(seats) == 1 else "neighbours"
+        raise RemoteProtocolError(f"{peer.label} in seat {seat} may not send this; only {allowed} may")
     return seat
-
-
-def _listed(seats: tuple[int, ...]) -> str:
-    return f"seat {seats[0]}" if len(seats) == 1 else "neighbours"
 
 
 class Quarantine:

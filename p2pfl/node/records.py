@@ -100,17 +100,13 @@ class Roster(Message, reveals=Reveals.NODE):
 
 
 def _check(member: Member) -> None:
-    signed = (member.signature,) if member.grant is None else (member.signature, *_texts(member.grant))
-    where = (member.id, member.run, *signed, *member.addresses)
+    grant = member.grant or Grant("", 0)
+    where = (member.id, member.run, member.signature, grant.registrar, grant.signature, *member.addresses)
     if len(member.addresses) > MAX_ADDRESSES or any(len(text) > MAX_CHARACTERS for text in (member.name, *where)):
         raise ImpossibleValue("a member's id, name, run, addresses or signatures are too long")
     if not (member.name.isprintable() and all(text.isprintable() and text.isascii() for text in where)):
         raise ImpossibleValue(
             "a member's id, name, run, addresses or signatures have unprintable or non-ASCII characters"
         )
-    if not (0 <= member.version < _MAX_VERSION and 0 <= (member.grant.number if member.grant else 0) < _MAX_VERSION):
+    if not (0 <= member.version < _MAX_VERSION and 0 <= grant.number < _MAX_VERSION):
         raise ImpossibleValue("a member's version or grant number is out of range")
-
-
-def _texts(grant: Grant) -> tuple[str, str]:
-    return grant.registrar, grant.signature

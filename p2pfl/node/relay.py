@@ -337,7 +337,6 @@ class Relay:
     async def close(self) -> None:
         """Accept no new tunnels, and say goodbye on relayed links while the relays are still linked. See Listener."""
         self._closed = True
-        settings = self._node.settings
         connections = [
             connection for peer in self._node.peers for connection in peer.connections if connection.link.relay
         ]
@@ -346,7 +345,7 @@ class Relay:
         for connection in connections:
             connection.say_goodbye("the node stops")
         with suppress(TimeoutError):
-            async with asyncio.timeout(settings.drain_seconds):
+            async with asyncio.timeout(self._node.settings.drain_seconds):
                 while handlers := [task for connection in connections for task in connection.handlers]:
                     await asyncio.wait(handlers)
         async with asyncio.TaskGroup() as group:

@@ -83,11 +83,9 @@ class PrivacySpec:
             return
         either = (self.noise_multiplier > 0) != (self.epsilon > 0)
         require(either, f"privacy.mode is {self.mode!r}; set either privacy.noise_multiplier or privacy.epsilon")
-        for name, value, mode in (("mechanism", "tree", "cdp"), ("quantile", self.quantile, "cdp")):
-            wrong = getattr(self, name) == value and value and self.mode != mode
-            require(
-                not wrong, f"privacy.{name} is {value!r}, which works only with privacy.mode = {mode!r}; leave it out"
-            )
+        for name, is_set in (("mechanism", self.mechanism == "tree"), ("quantile", self.quantile > 0)):
+            only = f"privacy.{name} is {getattr(self, name)!r}, which works only with privacy.mode = 'cdp'"
+            require(not is_set or self.mode == "cdp", f"{only}; leave it out")
         both = self.mechanism == "tree" and self.quantile
         require(not both, "privacy.quantile does not work with privacy.mechanism = 'tree'; set it to 0")
         if self.per_example:

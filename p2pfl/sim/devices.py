@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
 from p2pfl.sim.backlog import Backlog
 from p2pfl.sim.draws import lognormal, uniform
@@ -23,33 +24,31 @@ ResultT = TypeVar("ResultT")
 class DeviceSpec:
     """The table [devices] of a course file, used only in simulation."""
 
-    examples_per_second: float = 5000.0
+    examples_per_second: float = bounded(5000.0, above=0, below=math.inf)
     """Training examples per second on the median device."""
-    spread: float = 0.0
+    spread: float = bounded(0.0, least=0, below=math.inf)
     """Standard deviation of the logarithm of the devices' speeds; 0: all devices are equally fast."""
     measured: tuple[float, ...] = ()
     """Measured speeds of real devices, in examples per second. Each simulated device gets a random one of these. They
     replace `examples_per_second` and `spread`."""
-    stragglers: float = 0.0
+    stragglers: float = bounded(0.0, least=0, most=1)
     """Share of devices that are slower by `straggler_factor`."""
-    straggler_factor: float = 10.0
+    straggler_factor: float = bounded(10.0, above=0, below=math.inf)
     """The factor by which the stragglers are slower."""
-    coordinator_examples_per_second: float = 5000.0
+    coordinator_examples_per_second: float = bounded(5000.0, above=0, below=math.inf)
     """Examples per second on nodes without training data, such as a server that evaluates. They are never
     stragglers."""
 
     def __post_init__(self) -> None:
-        for name in ("examples_per_second", "straggler_factor", "coordinator_examples_per_second"):
-            value = getattr(self, name)
-            require(0 < value < math.inf, f"devices.{name} is {value}; it must be a number above 0")
+        check_bounds(self, "devices")
         sound = all(0 < speed < math.inf for speed in self.measured)
         require(sound, f"devices.measured is {self.measured}; all speeds must be above 0")
-        require(0 <= self.spread < math.inf, f"devices.spread is {self.spread}; it must not be negative")
-        require(0 <= self.stragglers <= 1, f"devices.stragglers is {self.stragglers}; it must be between 0 and 1")
 
 
 class Device:
     """The compute backend of one simulated node. `backlog` does the work; `spec` gives its virtual duration."""
+
+    parallel = 1
 
     def __init__(self, spec: DeviceSpec, seed: int, seat: int, backlog: Backlog, *, coordinates: bool = False) -> None:
         if coordinates:
@@ -61,10 +60,6 @@ class Device:
         self._backlog = backlog
         self.busy = 0  # unfinished jobs
         self._closed = False
-
-    @property
-    def parallel(self) -> int:
-        return 1
 
     async def run(self, job: Job[ResultT]) -> ResultT:
         """Run a job. Its result arrives after the time that this device needs."""

@@ -19,13 +19,14 @@ from bisect import insort
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from random import Random
+from weakref import ref
 
 from p2pfl.errors import require
-from p2pfl.link.memory import RECORD_OVERHEAD
+from p2pfl.link.memory import RECORD_OVERHEAD, MemoryLink
 from p2pfl.sim.draws import lognormal, uniform
 from p2pfl.wire.frame import MAX_RECORD
 
-__all__ = ["Network", "NetworkSpec"]
+__all__ = ["Losses", "Network", "NetworkSpec"]
 
 _RECORD = MAX_RECORD + RECORD_OVERHEAD  # bytes of the largest record
 _TOUCH = 1e-9  # seconds: busy periods that are this close are merged
@@ -209,3 +210,25 @@ class _LinkDelay:
         if down.busy:
             down.push(receiving, now)
         return (left if left > taken else taken) + latency - now
+
+
+class Losses:
+    """Called for each new link. Cuts the link after an exponentially distributed time."""
+
+    def __init__(self, mean_seconds: float, seed: int) -> None:
+        self._rate = 1 / mean_seconds
+        self._seed = seed
+        self._rng: Random | None = None  # made with the first link
+
+    def __call__(self, link: MemoryLink) -> None:
+        """Schedule the cut of a new link. Call this on the running loop."""
+        loop = asyncio.get_running_loop()
+        if self._rng is None:
+            self._rng = Random(f"{self._seed}/loss/{loop.time()}")  # other draws after each checkpoint
+        # A weak reference, so that a hundred thousand links can be freed before their timers end.
+        loop.call_later(self._rng.expovariate(self._rate), _cut, ref(link))
+
+
+def _cut(link: ref[MemoryLink]) -> None:
+    if (there := link()) is not None:
+        there.cut("a random loss")

@@ -33,7 +33,7 @@ class Presence:
         if self._availability.moves(seat):
             now = asyncio.get_running_loop().time()
             passed, spell = next(found for found in enumerate(self._availability.spells(seat), 1) if found[1][1] > now)
-            self._turn(peer_id, spell, self._later(seat, passed))
+            self._turn(peer_id, self._later(seat, passed), spell)
 
     def end(self, peer_id: str) -> None:
         """Stop switching this node, and bring it online."""
@@ -50,15 +50,12 @@ class Presence:
         """The remaining spells of a seat. Their random generator takes 2.5 KB, so it is made when the first is due."""
         yield from islice(self._availability.spells(seat), passed, None)
 
-    def _turn(self, peer_id: str, spell: Spell, spells: Iterator[Spell]) -> None:
-        online, until = spell
+    def _turn(self, peer_id: str, spells: Iterator[Spell], first: Spell | None = None) -> None:
+        online, until = first or next(spells)
         if online:
             self._memory.bring_online(peer_id)
         else:
             self._memory.take_offline(peer_id)
             self._wire.forget(peer_id)
         if until < math.inf:
-            self._timers[peer_id] = asyncio.get_running_loop().call_at(until, self._turn_again, peer_id, spells)
-
-    def _turn_again(self, peer_id: str, spells: Iterator[Spell]) -> None:
-        self._turn(peer_id, next(spells), spells)
+            self._timers[peer_id] = asyncio.get_running_loop().call_at(until, self._turn, peer_id, spells)

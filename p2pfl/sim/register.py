@@ -57,10 +57,6 @@ class Register:
         """The record of a peer id; None if there is no such node."""
         return self._ids.get(peer_id) or self.member(seat_of(peer_id))
 
-    def seat_of(self, peer_id: str) -> int:
-        """See the function of this name."""
-        return seat_of(peer_id)
-
     def drop(self, seat: int) -> None:
         """Forget the record of a seat, to free memory. It is made again when needed."""
         if (member := self._made.pop(seat, None)) is not None:

@@ -26,8 +26,7 @@ from p2pfl.sim.devices import Device, DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.draws import uniform
 from p2pfl.sim.loop import Stalled
-from p2pfl.sim.losses import Losses
-from p2pfl.sim.network import Network, NetworkSpec
+from p2pfl.sim.network import Losses, Network, NetworkSpec
 from p2pfl.sim.presence import Presence
 from p2pfl.sim.process import Process, note_tasks
 from p2pfl.sim.register import Register, id_of, name_of, seat_of

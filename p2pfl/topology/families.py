@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, get_type_hints
 
-from p2pfl.errors import ConfigError, unknown
+from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.topology import fixed, random_graphs, varying
 from p2pfl.topology.checks import refuse_unknown, typed
 from p2pfl.topology.graph import Topology
@@ -94,6 +94,5 @@ def build(family: str, n: int, **given: object) -> AnySchedule:
             raise ConfigError(f"{where} needs {name}; set it besides n")
     kinds = get_type_hints(FAMILIES[family])
     values = {name: typed(where, name, value, kinds[name]) for name, value in given.items()}
-    if typed(where, "n", n, int) < 1:
-        raise ConfigError(f"{where}: n is {n}; it must be at least 1")
+    require(typed(where, "n", n, int) >= 1, f"{where}: n is {n}; it must be at least 1")
     return FAMILIES[family](n, **values)

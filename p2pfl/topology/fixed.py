@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from itertools import combinations, pairwise
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 from p2pfl.topology.graph import Edge, Topology
 
 __all__ = [
@@ -75,15 +75,13 @@ def torus(n: int, rows: int | None = None) -> Topology:
 def hypercube(n: int) -> Topology:
     """Links seats whose numbers differ in one bit: degree log2 n. `n` must be a power of two."""
     bits = n.bit_length() - 1
-    if n != 1 << bits:
-        raise ConfigError(f"n is {n}; for a hypercube, it must be a power of two, such as {1 << bits} or {2 << bits}")
+    require(n == 1 << bits, f"n is {n}; for a hypercube, it must be a power of two, such as {1 << bits} or {2 << bits}")
     return Topology.from_edges(n, ((i, i ^ (1 << bit)) for i in range(n) for bit in range(bits)), family="hypercube")
 
 
 def tree(n: int, arity: int = 2) -> Topology:
     """A tree with `arity` children per seat, filled level by level from the root at seat 0."""
-    if arity < 1:
-        raise ConfigError(f"arity is {arity}; it must be at least 1")
+    require(arity >= 1, f"arity is {arity}; it must be at least 1")
     return Topology.from_edges(n, (((i - 1) // arity, i) for i in range(1, n)), family="tree")
 
 
@@ -123,8 +121,7 @@ def clustered(n: int, size: int = 4) -> Topology:
 
     Also known as a "connected caveman" graph.
     """
-    if not 2 <= size <= n:
-        raise ConfigError(f"size is {size}; for n = {n}, it must be between 2 and n")
+    require(2 <= size <= n, f"size is {size}; for n = {n}, it must be between 2 and n")
     count = n // size
     # if `size` does not divide n, the cliques' sizes differ by at most one
     cuts = [n * c // count for c in range(count + 1)]
@@ -205,8 +202,7 @@ def latency(n: int, latency_ms: list[list[float]], nearest: int = 3) -> Topology
         raise ConfigError(f"latency_ms must have {n} rows of {n} numbers, because n is {n}")
     if not all(0 <= delay < math.inf for row in latency_ms for delay in row):
         raise ConfigError("latency_ms must have only finite numbers of milliseconds, none of them negative")
-    if not 0 <= nearest < n:
-        raise ConfigError(f"nearest is {nearest}; for n = {n}, it must be between 0 and n - 1")
+    require(0 <= nearest < n, f"nearest is {nearest}; for n = {n}, it must be between 0 and n - 1")
     import networkx as nx  # noqa: PLC0415 - slow to import, and nodes do not need it
 
     delay = [[max(latency_ms[i][j], latency_ms[j][i]) for j in range(n)] for i in range(n)]

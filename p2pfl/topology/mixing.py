@@ -71,10 +71,6 @@ def _constant(topology: Topology, weight: float) -> Matrix:
     return _matrix(_two_way(topology), lambda seat: dict.fromkeys(topology.neighbors(seat), weight))
 
 
-def _max_degree(topology: Topology) -> Matrix:
-    return _constant(topology, 1 / (1 + max(map(len, topology.adjacency))))
-
-
 def _uniform(topology: Topology) -> Matrix:
     if len({len(topology.senders(seat)) for seat in range(topology.n)}) > 1:
         warnings.warn(
@@ -96,15 +92,11 @@ def _received(topology: Topology) -> Matrix:
     return _matrix(topology, lambda seat: topology_weights(topology, seat))
 
 
-def _default(topology: Topology) -> Matrix:
-    return _received(topology) if topology.is_symmetric else _push_sum(topology)
-
-
 _RULES: dict[str, Callable[[Topology], Matrix]] = {
-    "default": _default,
+    "default": lambda topology: _received(topology) if topology.is_symmetric else _push_sum(topology),
     "metropolis": _metropolis,
     "lazy": lambda topology: _metropolis(topology, lazy=True),
-    "max-degree": _max_degree,
+    "max-degree": lambda topology: _constant(topology, 1 / (1 + max(map(len, topology.adjacency)))),
     "best-constant": lambda topology: _constant(topology, best_constant(topology)),
     "uniform": _uniform,
     "push-sum": _push_sum,

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 from p2pfl.topology.graph import Topology
 
 __all__ = ["barabasi_albert", "erdos_renyi", "regular", "watts_strogatz"]
@@ -45,8 +45,7 @@ def erdos_renyi(n: int, probability: float | None = None, seed: int = 0) -> Topo
     """
     threshold = math.log(n) / n
     probability = min(1.0, 2 * threshold) if probability is None else probability
-    if not 0 < probability <= 1:
-        raise ConfigError(f"probability is {probability}; it must be above 0 and at most 1")
+    require(0 < probability <= 1, f"probability is {probability}; it must be above 0 and at most 1")
     mend = f"raise probability = {probability:g} above ln(n) / n = {threshold:.3f}"
     return _connected("erdos-renyi", lambda nx, rng: nx.gnp_random_graph(n, probability, rng), seed, mend)
 
@@ -58,8 +57,7 @@ def watts_strogatz(n: int, degree: int = 4, rewire: float = 0.3, seed: int = 0) 
     """
     if degree % 2 or not 2 <= degree < n:
         raise ConfigError(f"degree is {degree}; for n = {n}, it must be even, and between 2 and n - 1")
-    if not 0 <= rewire <= 1:
-        raise ConfigError(f"rewire is {rewire}; it must be between 0 and 1")
+    require(0 <= rewire <= 1, f"rewire is {rewire}; it must be between 0 and 1")
     mend = "raise degree or lower rewire"
     return _connected("watts-strogatz", lambda nx, rng: nx.watts_strogatz_graph(n, degree, rewire, rng), seed, mend)
 
@@ -69,6 +67,5 @@ def barabasi_albert(n: int, attach: int = 2, seed: int = 0) -> Topology:
 
     A.-L. Barabási, R. Albert: "Emergence of Scaling in Random Networks", Science 286 (1999).
     """
-    if not 1 <= attach < n:
-        raise ConfigError(f"attach is {attach}; for n = {n}, it must be between 1 and n - 1")
+    require(1 <= attach < n, f"attach is {attach}; for n = {n}, it must be between 1 and n - 1")
     return _connected("barabasi-albert", lambda nx, rng: nx.barabasi_albert_graph(n, attach, rng), seed, "raise attach")

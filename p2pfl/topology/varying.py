@@ -7,7 +7,7 @@ from itertools import combinations, product
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 from p2pfl.topology.fixed import full
 from p2pfl.topology.graph import Edge, Topology
 from p2pfl.topology.schedule import Cycle, Drawn
@@ -48,8 +48,7 @@ def moshpit(n: int, dims: int = 2, side: int | None = None) -> Cycle:
     Deviation: seats keep their places. In the paper, a peer's number in its last group becomes its next coordinate.
     With a tenth of 8 x 8 seats absent in each round, the variance shrinks equally fast.
     """
-    if dims < 1:
-        raise ConfigError(f"dims is {dims}; it must be at least 1")
+    require(dims >= 1, f"dims is {dims}; it must be at least 1")
     side = next(s for s in range(1, n + 1) if s**dims >= n) if side is None else side
     if side**dims < n:
         raise ConfigError(
@@ -78,8 +77,7 @@ def base_graph(n: int, k: int = 1) -> Cycle:
     to the mean of all. Finally, cliques agree inside the blocks again; the large blocks do this while the small ones
     still wait for their turn.
     """
-    if k < 1:
-        raise ConfigError(f"k is {k}; it must be at least 1")
+    require(k >= 1, f"k is {k}; it must be at least 1")
     if _factors(n, k + 1) is not None:
         return _prescribed(n, _hyper_hypercube(list(range(n)), k + 1))
     groups = _blocks(n, k + 1)  # each group is a list of blocks of equal size
@@ -192,8 +190,7 @@ def epidemic_oracle(n: int, degree: int = 4, seed: int = 0) -> Drawn:
 
 def epidemic_local(n: int, fanout: int = 4, seed: int = 0) -> Drawn:
     """Directed: in every round, each seat sends to `fanout` random others of its own choice (EL-Local, same paper)."""
-    if not 1 <= fanout < n:
-        raise ConfigError(f"fanout is {fanout}; for n = {n}, it must be between 1 and n - 1")
+    require(1 <= fanout < n, f"fanout is {fanout}; for n = {n}, it must be between 1 and n - 1")
 
     def draw(rng: Random) -> list[Edge]:
         return [(i, (i + 1 + hop) % n) for i in range(n) for hop in rng.sample(range(n - 1), fanout)]
@@ -236,8 +233,7 @@ def activation(topology: Topology, budget: float = 0.5, steps: int = 300) -> tup
     J. Wang, A. K. Sahu, Z. Yang, G. Joshi, S. Kar: "MATCHA: Speeding Up Decentralized SGD via Matching Decomposition
     Sampling", 2019, https://arxiv.org/abs/1905.09435.
     """
-    if not 0 < budget <= 1:
-        raise ConfigError(f"budget is {budget}; it must be above 0 and at most 1")
+    require(0 < budget <= 1, f"budget is {budget}; it must be above 0 and at most 1")
     import numpy as np  # noqa: PLC0415 - nodes on fixed graphs do not need it
 
     parts = [np.array(part).T for part in matchings(topology)]
@@ -308,8 +304,7 @@ def matcha(topology: Topology, budget: float = 0.5, seed: int = 0, weights: str 
     On average, `budget` is the share of links in use. `weights`: "best", a single weight for all links, from
     `link_weight`; or "metropolis", which needs 1.3 to 1.7 times as many rounds.
     """
-    if weights not in ("best", "metropolis"):
-        raise ConfigError(f"weights is {weights!r}; it must be 'best' or 'metropolis'")
+    require(weights in ("best", "metropolis"), f"weights is {weights!r}; it must be 'best' or 'metropolis'")
     parts = matchings(topology)
     chances = activation(topology, budget)
 

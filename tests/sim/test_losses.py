@@ -9,7 +9,7 @@ from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerLost
 from p2pfl.node.node import Node
 from p2pfl.sim.loop import run_virtual
-from p2pfl.sim.losses import Losses
+from p2pfl.sim.network import Losses
 
 
 class Ends:

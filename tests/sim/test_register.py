@@ -1,4 +1,4 @@
-from p2pfl.sim.register import Register
+from p2pfl.sim.register import Register, seat_of
 
 
 async def test_records_are_made_when_they_are_asked_for_and_stay_the_same_object():
@@ -8,14 +8,14 @@ async def test_records_are_made_when_they_are_asked_for_and_stay_the_same_object
     assert member is views[1].own is views[0].get(member.id)
     assert (member.seat, member.name) == (999_999, "seat 999999")
     assert member.addresses == (f"memory:{member.id}",)
-    assert register.seat_of(member.id) == 999_999
+    assert seat_of(member.id) == 999_999
     assert len(register._made) == 2
 
 
 def test_there_is_nobody_beyond_the_seats():
     register = Register(3)
     assert register.member(3) is register.member(-1) is None
-    assert register.seat_of("somebody") == -1
+    assert seat_of("somebody") == -1
     assert register.membership(0).get("somebody") is None
 
 

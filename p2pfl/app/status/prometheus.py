@@ -58,7 +58,6 @@ class NodeMetrics:
         self._happened: Counter[type[Event]] = Counter()
         self._missing: Counter[Cause] = Counter(dict.fromkeys(get_args(Cause), 0))
         self._suspects: set[str] = set()  # ids of peers that may be in quarantine
-        self._peers: dict[str, None] = {}
         self._metric_names: dict[str, None] = {}
         self._waits: dict[str, None] = {}
         ProcessCollector(registry=self.registry)
@@ -127,7 +126,7 @@ class NodeMetrics:
         rtt = Gauge("p2pfl_peer_rtt_seconds", "Round trip of the last ping.", labels=["peer"])
         named = Gauge("p2pfl_peer_info", "A linked peer's name.", labels=["peer", "name"])
         for peer in self._node.peers:
-            if peer.seat is None or not _admitted(self._peers, peer.id, MAX_PEERS):
+            if peer.seat is None or (peer.id not in self._names and len(self._names) >= MAX_PEERS):
                 continue
             counts = peer.statistics()
             seat.add_metric([peer.id], peer.seat)

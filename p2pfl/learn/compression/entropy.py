@@ -14,14 +14,13 @@ import math
 import zlib
 from bisect import bisect_left
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol, get_args
+from typing import Any, Literal, Protocol
 
 from p2pfl.errors import ConfigError, pip_install
 
-__all__ = ["ENTROPY", "ByteCount", "Codec", "Entropy", "EntropyCoder", "codec"]
+__all__ = ["ByteCount", "Codec", "Entropy", "EntropyCoder", "codec"]
 
 Entropy = Literal["none", "zlib", "zstandard"]
-ENTROPY = get_args(Entropy)
 _STEPS = 128  # number of agreed lengths: padding adds at most a hundredth of the original size
 _WINDOW = 1 << 23  # bytes of memory that expanding zstandard may use: as much as its usual levels need
 
@@ -87,7 +86,7 @@ def _just(found: bytes, size: int, *, ended: bool) -> bytes:
 
 
 def codec(name: str) -> Codec | None:
-    """The codec with one of the names in ENTROPY; None for "none". Raises ConfigError if its package is missing."""
+    """The codec with one of the names in Entropy; None for "none". Raises ConfigError if its package is missing."""
     return {"none": lambda: None, "zlib": _Zlib, "zstandard": _Zstandard}[name]()
 
 

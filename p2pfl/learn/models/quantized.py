@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pfl.errors import MissingPackage, pip_install
+from p2pfl.errors import needs_package
 from p2pfl.learn.models.adapters import linear_layers
 from p2pfl.learn.models.hub_code import without_hub_code
 
@@ -33,11 +33,9 @@ def quantize(module: nn.Module, form: str) -> None:
 
 
 def _functions() -> Any:
-    try:
-        with nullcontext() if "bitsandbytes" in sys.modules else without_hub_code():
-            return import_module("bitsandbytes").functional
-    except ImportError as error:
-        raise MissingPackage("model.parameters.base in 8 or 4 bits", pip_install("bitsandbytes>=0.49")) from error
+    guarded = nullcontext() if "bitsandbytes" in sys.modules else without_hub_code()
+    with needs_package("model.parameters.base in 8 or 4 bits", "bitsandbytes>=0.49"), guarded:
+        return import_module("bitsandbytes").functional
 
 
 class _QuantizedLinear(nn.Module):

@@ -81,8 +81,10 @@ def fit_fused(work: Fit) -> FitResult:
             for x, y in islice(steps, done.steps, None):
                 batch = Batch(x, y, len(y))
                 loss = task.loss(task.outputs(work.model.module, batch), batch)
-                with _noting(layers, loss):
-                    gradients = gradients_of(loss, weights)
+                uses = uses_of(loss)
+                for layer in layers:  # the factors are the whole gradient only if the weight is used once
+                    layer.noting = uses[id(layer.weight)] == 1
+                gradients = gradients_of(loss, weights)
                 work.model.gather()
                 for part, gradient in zip(parts, gradients, strict=True):
                     if gradient is not None:
@@ -114,6 +116,7 @@ class _Layer:
         return outputs
 
     def update(self) -> None:
+        self.noting = False
         if self.factors is not None:
             d, x = self.factors
             self.descent.by_product(self.part, d.t().unsqueeze(0), x.unsqueeze(0))
@@ -165,16 +168,3 @@ class _Linear(torch.autograd.Function):
         elif of_weight:
             gradient = rows.t() @ x
         return below, gradient, rows.sum(0) if of_bias else None, None
-
-
-@contextlib.contextmanager
-def _noting(layers: Sequence[_Layer], loss: Tensor) -> Iterator[None]:
-    """Let layers record their factors if this loss depends on their weight in only one way."""
-    uses = uses_of(loss)
-    for layer in layers:
-        layer.noting = uses[id(layer.weight)] == 1
-    try:
-        yield
-    finally:
-        for layer in layers:
-            layer.noting = False

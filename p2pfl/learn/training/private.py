@@ -38,6 +38,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import own_buffers
 from p2pfl.learn.tasks.task import LOSSES, Task, WrappedTask
+from p2pfl.learn.tensor_kinds import is_same
 from p2pfl.learn.training.accelerator import Cause
 from p2pfl.learn.training.ghost import Formed, Shares, is_row_by_row, known_layers, only, shares_of, unit_by_unit
 from p2pfl.privacy.clipping import add_noise
@@ -208,7 +209,7 @@ class Clipper:
             yield
         self._model.gather()
         now = self._guarded[:1] + (own_buffers(module) if len(before) > 1 else [])
-        if len(now) != len(before) or not all(map(_is_same, now, before)):
+        if len(now) != len(before) or not all(map(is_same, now, before)):
             raise _writes()
         self._state.restore()
         for weight, was in zip(self._weights, free, strict=True):
@@ -316,10 +317,6 @@ def _own_tasks(task: Task) -> Iterator[object]:
     while isinstance(task, WrappedTask):
         yield getattr(task, "own", None)
         task = task.inner
-
-
-def _is_same(now: Tensor, before: Tensor) -> bool:
-    return torch.equal(now, before) or (now.shape == before.shape and now.allclose(before, 0, 0, equal_nan=True))
 
 
 def weighted_loss(loss_of: Callable[..., Tensor], *given: Any) -> tuple[Tensor, Tensor]:

@@ -18,7 +18,7 @@ reveals either of them well. Noise protects against that.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import combinations
 
@@ -105,7 +105,8 @@ def audit(plan: Sequence[Weights], colluding: int, rounds: int = 1) -> Exposure 
     """
     span = min(rounds, len(plan))
     for size in range(1, colluding + 1):
-        for start, window in _windows(plan, span):
+        for start in range(len(plan) - span + 1):
+            window = plan[start : start + span]
             for still_or_mixed in (window, mixed(window))[:span]:  # in a single round, both are the same
                 for coalition in combinations(range(len(plan[0])), size):
                     found = view(sums(still_or_mixed, coalition), coalition).exposed
@@ -141,8 +142,3 @@ def refuse_exposure(plan: Sequence[Weights], colluding: int, rounds: int = 1) ->
         f"{found}; choose a topology with more links or other links, such as 'full' or 'regular', "
         "or lower course.secagg.colluders or course.secagg.window",
     )
-
-
-def _windows(plan: Sequence[Weights], span: int) -> Iterator[tuple[int, Sequence[Weights]]]:
-    """All runs of `span` consecutive rounds, each with the number of its first round."""
-    return ((start, plan[start : start + span]) for start in range(len(plan) - span + 1))

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.learn.params import model_hash
 from p2pfl.node.access.guard import AccessNews, SiteRemoved
@@ -478,8 +478,7 @@ CHECKERS: Mapping[str, Checker] = {
 def check(evidence: Evidence, names: tuple[str, ...]) -> list[Violation]:
     """Find all violations of these invariants. Raises ConfigError for an unknown name."""
     for name in names:
-        if name not in CHECKERS:
-            raise ConfigError(f"invariants: {name!r} is not known; choose from {', '.join(CHECKERS)}")
+        require(name in CHECKERS, f"invariants: {name!r} is not known; choose from {', '.join(CHECKERS)}")
     return [violation for name in names for violation in CHECKERS[name](evidence)]
 
 

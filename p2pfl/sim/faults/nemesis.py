@@ -10,13 +10,13 @@ All faults end at some time. A course that does not reach its end after that has
 from __future__ import annotations
 
 import asyncio
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from random import Random
+from typing import ClassVar
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import require
 from p2pfl.sim.world import World
 
 __all__ = [
@@ -29,19 +29,18 @@ _SHORTEST, _LONGEST = 0.05, 12.0  # duration of a fault in seconds: shorter than
 
 
 @dataclass(frozen=True, slots=True)
-class Fault(ABC):
+class Fault:
     """A fault that lasts from `at` to `until`, in seconds of virtual time."""
 
     at: float
     until: float
+    words: ClassVar[str]  # for `what`, with the names of fields in braces
 
     async def begin(self, world: World) -> None:
         """Start the fault. Faults that only have consequences do nothing here."""
-        return
 
     async def end(self, world: World) -> None:
         """End the fault. Faults that end by themselves do nothing here."""
-        return
 
     async def consequences(self, world: World) -> Sequence[Fault]:
         """Wait for the faults that this one causes once it has begun. Most cause none."""
@@ -51,9 +50,9 @@ class Fault(ABC):
         return f"{self.at:7.3f} s to {self.until:7.3f} s: {self.what}"
 
     @property
-    @abstractmethod
     def what(self) -> str:
         """A description of the fault."""
+        return self.words.format_map(asdict(self))
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,9 +87,7 @@ class Cut(Fault):
     a: int
     b: int
 
-    @property
-    def what(self) -> str:
-        return f"the links between seats {self.a} and {self.b} break"
+    words = "the links between seats {a} and {b} break"
 
     async def begin(self, world: World) -> None:
         world.memory.cut(world.peer_id(self.a), world.peer_id(self.b))
@@ -123,9 +120,7 @@ class Partition(Fault):
 class Clog(Partition):
     """A partition of a single seat, as one step of swizzle-clogging."""
 
-    @property
-    def what(self) -> str:
-        return f"swizzle: seat {self.side[0]} is clogged"
+    words = "swizzle: seat {side[0]} is clogged"
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,9 +138,7 @@ class _OneWay(Fault):
 class Mute(_OneWay):
     """A one-way partition: packets from `source` to `destination` are held back, the other direction works."""
 
-    @property
-    def what(self) -> str:
-        return f"nothing passes from seat {self.source} to seat {self.destination}"
+    words = "nothing passes from seat {source} to seat {destination}"
 
     async def begin(self, world: World) -> None:
         world.memory.mute(*self._ends(world))
@@ -160,9 +153,7 @@ class Lag(_OneWay):
 
     seconds: float
 
-    @property
-    def what(self) -> str:
-        return f"packets from seat {self.source} to seat {self.destination} are late by {self.seconds:.3f} s"
+    words = "packets from seat {source} to seat {destination} are late by {seconds:.3f} s"
 
     async def begin(self, world: World) -> None:
         world.memory.lag(*self._ends(world), self.seconds)
@@ -175,9 +166,7 @@ class Lag(_OneWay):
 class Corrupt(_OneWay):
     """The next packet from one seat to another arrives with a flipped bit."""
 
-    @property
-    def what(self) -> str:
-        return f"a bit of a packet from seat {self.source} to seat {self.destination} flips"
+    words = "a bit of a packet from seat {source} to seat {destination} flips"
 
     async def begin(self, world: World) -> None:
         world.memory.corrupt(*self._ends(world))
@@ -190,9 +179,7 @@ class Repeat(_OneWay):
     The receiver accepts the first one. The second one ends the link, so the sender repeats the message over a new link.
     """
 
-    @property
-    def what(self) -> str:
-        return f"a packet from seat {self.source} to seat {self.destination} arrives twice"
+    words = "a packet from seat {source} to seat {destination} arrives twice"
 
     async def begin(self, world: World) -> None:
         world.memory.corrupt(*self._ends(world), "repeated")
@@ -205,9 +192,7 @@ class SlowDisk(Fault):
     seat: int
     seconds: float
 
-    @property
-    def what(self) -> str:
-        return f"the disk of seat {self.seat} takes {self.seconds:.3f} s more to sync"
+    words = "the disk of seat {seat} takes {seconds:.3f} s more to sync"
 
     async def begin(self, world: World) -> None:
         if self.seat in world.disks:
@@ -224,9 +209,7 @@ class FullDisk(Fault):
 
     seat: int
 
-    @property
-    def what(self) -> str:
-        return f"the disk of seat {self.seat} is full"
+    words = "the disk of seat {seat} is full"
 
     async def begin(self, world: World) -> None:
         if self.seat in world.disks:
@@ -244,9 +227,7 @@ class Rot(Fault):
     seat: int
     which: float  # the file, as a share of the list of names
 
-    @property
-    def what(self) -> str:
-        return f"a bit flips in a file of seat {self.seat}"
+    words = "a bit flips in a file of seat {seat}"
 
     async def begin(self, world: World) -> None:
         disk = world.disks.get(self.seat)
@@ -261,9 +242,7 @@ class ClockJump(Fault):
     seat: int
     seconds: float
 
-    @property
-    def what(self) -> str:
-        return f"the wall clock of seat {self.seat} jumps by {self.seconds:+.0f} s"
+    words = "the wall clock of seat {seat} jumps by {seconds:+.0f} s"
 
     async def begin(self, world: World) -> None:
         process = world.seats[self.seat].process
@@ -369,8 +348,7 @@ def schedule(seed: int, ground: Ground, kinds: Collection[str] = tuple(FAULTS)) 
     """
     known = {**FAULTS, **ground.more}
     for kind in kinds:
-        if kind not in known:
-            raise ConfigError(f"faults: {kind!r} is not known; choose from {', '.join(known)}")
+        require(kind in known, f"faults: {kind!r} is not known; choose from {', '.join(known)}")
     rng = Random(f"{seed}/nemesis")
     names = [kind for kind in known if kind in kinds]
     drawn = rng.choices(names, [known[kind][0] for kind in names], k=rng.randint(1, _MAX_FAULTS)) if names else []

@@ -42,9 +42,7 @@ class Arrival(Fault):
 
     seat: int
 
-    @property
-    def what(self) -> str:
-        return f"seat {self.seat} joins"
+    words = "seat {seat} joins"
 
     async def begin(self, world: World) -> None:
         if self.seat not in world.seats:
@@ -77,9 +75,7 @@ class Expulsion(Fault):
 
     seat: int
 
-    @property
-    def what(self) -> str:
-        return f"seat 0 removes seat {self.seat}"
+    words = "seat 0 removes seat {seat}"
 
     async def begin(self, world: World) -> None:
         author = world.seats[0]

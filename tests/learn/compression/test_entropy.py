@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import ConfigError
-from p2pfl.learn.compression.entropy import ENTROPY, EntropyCoder, codec
+from p2pfl.learn.compression.entropy import EntropyCoder, codec
 
 INSTALLED = importlib.util.find_spec("zstandard") is not None
 NAMES = [
@@ -27,7 +27,7 @@ def bomb(name, size):
 
 
 def test_nothing_is_coded_unless_asked_for():
-    assert codec(ENTROPY[0]) is None
+    assert codec("none") is None
 
 
 @pytest.mark.parametrize("name", NAMES)

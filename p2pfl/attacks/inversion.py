@@ -15,8 +15,9 @@ __all__ = ["Search", "deep_leakage", "invert", "variation"]
 
 
 def deep_leakage(
-    model: Model, params: Tensor, seen: Gradients, shape: Sequence[int], classes: int
-) -> tuple[Tensor, Tensor]:
+    model: Model, params: Tensor, seen: Gradients, shape: Sequence[int], classes: int, *, iterations: int = 200,
+    seed: int = 0,
+) -> tuple[Tensor, Tensor]:  # fmt: skip
     """Find the batch, and the probabilities of its classes, whose gradient is closest to the gradient `seen`.
 
     L. Zhu, Z. Liu, S. Han: "Deep Leakage from Gradients", NeurIPS 2019, https://arxiv.org/abs/1906.08935. L-BFGS on the
@@ -25,11 +26,16 @@ def deep_leakage(
     `shape`: of the batch, (examples, ...). Returns x of that shape and y (examples, classes). The order within a batch
     cannot be recovered. The model should be smooth: with ReLUs, the search often ends early.
     """
-    random = torch.Generator().manual_seed(0)
+    random = torch.Generator().manual_seed(seed)
     x = torch.randn(*shape, generator=random).requires_grad_()
     logits = torch.randn(shape[0], classes, generator=random).requires_grad_()
     search = torch.optim.LBFGS(
-        [x, logits], max_iter=200, tolerance_grad=0, tolerance_change=0, line_search_fn="strong_wolfe"
+        [x, logits],
+        max_iter=iterations,
+        tolerance_grad=0,
+        tolerance_change=0,
+        history_size=100,
+        line_search_fn="strong_wolfe",
     )
     with guessing(model, params) as gradient:
 
@@ -88,7 +94,8 @@ def invert(
 
 
 def _cosine_distance(mine: Gradients, seen: Gradients) -> Tensor:
-    one, other = (torch.cat([part.reshape(-1) for part in each]) for each in (mine, seen))
+    one = torch.cat([part.reshape(-1) for part in mine])
+    other = torch.cat([part.reshape(-1) for part in seen])
     return 1 - torch.cosine_similarity(one, other, dim=0)
 
 

@@ -27,7 +27,8 @@ from p2pfl.data.arrays.from_arrays import features_of, labelled
 from p2pfl.data.arrays.items import as_array, split_item
 from p2pfl.data.arrays.labels import WHITE
 from p2pfl.data.arrays.redraws import draws_anew, indexed, parts_of
-from p2pfl.data.arrays.streams import Given, class_names, refuse_repeats
+from p2pfl.data.arrays.repeats import refuse_repeats
+from p2pfl.data.arrays.streams import Given, class_names
 from p2pfl.data.dataset import Batch, Dataset, Shard, widened
 from p2pfl.data.names import places_of
 from p2pfl.data.schema import FieldKind

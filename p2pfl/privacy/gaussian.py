@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-__all__ = ["delta_of", "epsilon_of", "mu_for", "smallest"]
+__all__ = ["delta_of", "epsilon_of", "mu_for", "noise_multiplier", "smallest"]
 
 _FAR = -30.0  # below this, the tail of the normal distribution is computed from its expansion
 _STEPS = 200  # of a bisection: more than a float has bits
@@ -48,6 +48,15 @@ def epsilon_of(mu: float, delta: float) -> float:
 def mu_for(epsilon: float, delta: float) -> float:
     """The largest mu that satisfies (epsilon, delta)."""
     return 1 / smallest(lambda sigma: delta_of(1 / sigma, epsilon) <= delta)
+
+
+def noise_multiplier(epsilon: float, delta: float, rounds: int) -> float:
+    """The smallest noise multiplier that satisfies (epsilon, delta) if everybody takes part in all `rounds` rounds.
+
+    >>> round(noise_multiplier(4.0, 1e-6, 100), 4)
+    11.9352
+    """
+    return math.sqrt(rounds) / mu_for(epsilon, delta)
 
 
 def smallest(holds: Callable[[float], bool]) -> float:

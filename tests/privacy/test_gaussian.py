@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.privacy.gaussian import delta_of, epsilon_of, mu_for, smallest
+from p2pfl.privacy.gaussian import delta_of, epsilon_of, mu_for, noise_multiplier, smallest
 
 
 @pytest.mark.parametrize(
@@ -16,7 +16,7 @@ def test_golden(sigma: float, rounds: int, delta: float, epsilon: float) -> None
 
 
 def test_calibration_golden() -> None:
-    assert 100**0.5 / mu_for(4, 1e-6) == pytest.approx(11.9352, abs=5e-5)
+    assert noise_multiplier(4, 1e-6, 100) == pytest.approx(11.9352, abs=5e-5)
 
 
 @given(st.floats(0.01, 30), st.floats(1e-12, 0.4))

@@ -4,22 +4,9 @@ import numpy as np
 import pytest
 
 from p2pfl.privacy.gaussian import epsilon_of
-from p2pfl.privacy.views import correlated_mu, worst_mu
+from p2pfl.privacy.views import correlated_mu, view_mu, worst_mu
 from p2pfl.topology.families import build
 from p2pfl.topology.mixing import laplacian, mixing_matrix
-
-
-def view_mu(signal: np.ndarray, noises: np.ndarray, sensitivity: float = 1.0) -> float:
-    """mu of the node whose input enters the messages as `signal` (messages,). `noises` is (messages, draws)."""
-    size = float(np.linalg.norm(signal))
-    if size == 0:
-        return 0.0
-    if not noises.size:
-        return math.inf
-    draws, *_ = np.linalg.lstsq(noises, signal, rcond=None)
-    if np.linalg.norm(noises @ draws - signal) > 1e-9 * size:
-        return math.inf
-    return sensitivity * float(np.linalg.norm(draws))
 
 
 @pytest.mark.parametrize(

@@ -8,17 +8,16 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
-import os
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from weakref import WeakMethod
 
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse, Script
+from p2pfl.app.client.forked_children import withhold
 from p2pfl.app.host.joining.offers import CourseText
 from p2pfl.app.host.service.process import loop_factory
 from p2pfl.app.host.service.process_options import SiteOptions
@@ -35,8 +34,6 @@ __all__ = ["ClientThread", "EvaluationRequest", "Item", "TrainingRequest"]
 log = logging.getLogger("p2pfl.app")
 
 Metrics = Mapping[str, float]
-
-_OPEN_FILES = Path("/proc/self/fd")  # only on Linux; elsewhere, Python's default is not to fork
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +84,7 @@ class ClientThread:
 
     def start(self) -> None:
         """Start the client. Its errors are items of the queue."""
-        _withhold(self._locked)
+        withhold(self._locked)
         self._thread.start()
         self._began.result()
         atexit.register(self.close)  # for programs that end without leaving the block
@@ -193,30 +190,3 @@ class ClientThread:
         answer: asyncio.Future[tuple[int, Metrics]] = asyncio.get_running_loop().create_future()
         self._items.put_nowait(EvaluationRequest(round, seed, weights, answer))
         return await answer
-
-
-def _withhold(places: Callable[[], Collection[Path]]) -> None:
-    """In every process that is forked from now on, replace open files below these places by /dev/null.
-
-    Such a process, like a DataLoader's worker, may outlive the program. It would hold the locks of these files, and
-    the restarted program could not continue its run.
-    `places`: a method, called in the new process. It has no effect any more once its object is gone.
-    """
-    method = WeakMethod(places)
-
-    def in_child() -> None:
-        if (call := method()) is not None:
-            _replace_files(tuple(str(place.resolve()) for place in call()))
-
-    os.register_at_fork(after_in_child=in_child)
-
-
-def _replace_files(places: tuple[str, ...]) -> None:
-    with suppress(OSError):
-        nothing = os.open(os.devnull, os.O_RDWR)
-        for name in os.listdir(_OPEN_FILES):  # noqa: PTH208 - only the numbers matter
-            with suppress(OSError):  # the listing's own descriptor is closed by now
-                path = str((_OPEN_FILES / name).readlink())
-                if any(path == place or path.startswith(f"{place}/") for place in places):
-                    os.dup2(nothing, int(name))  # Python's file objects stay valid
-        os.close(nothing)

@@ -21,8 +21,9 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.words import command_line
+from p2pfl.app.tuning.inputs import inputs_of
 from p2pfl.app.tuning.options import Variants
-from p2pfl.app.tuning.record import Record, inputs_of
+from p2pfl.app.tuning.record import Record
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Point, Space
 from p2pfl.app.tuning.worker import TrialWorker

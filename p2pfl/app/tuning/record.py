@@ -14,30 +14,23 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from os.path import isfile
 from pathlib import Path
 from typing import Any, Self
 
 import msgspec
 import orjson
-from blake3 import blake3
 
-from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.seats import source_of_seat
-from p2pfl.app.course.config import config_of
-from p2pfl.app.course.permission import reaches
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.tuning.space import Point
 from p2pfl.atomic import lock_file, whole_file
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import Lines, object_of, rows_of
 from p2pfl.journal.owned import close_to_others, make_owned_folder, write_owned
-from p2pfl.learn.import_path import source_hash
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 
-__all__ = ["Record", "TrialResult", "inputs_of", "judge"]
+__all__ = ["Record", "TrialResult", "judge"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,32 +123,3 @@ class Record:
 
     def __exit__(self, *_: object) -> None:
         self._lines.close()
-
-
-def inputs_of(setup: Setup) -> dict[str, str]:
-    """Hashes of the code, the files and the loaded examples of a course, by a name for people."""
-    config, found = setup.config, {}
-    has_own = config.partition.scheme == "own" or bool(config.nodes)
-    specs = {seat: config_of(config, seat).data for seat in (0, *setup.shards)} if has_own else {}
-    sources = (source_of_seat(spec, seat) for seat, spec in specs.items())
-    named = (reach.value for reach in reaches(config) if isfile(reach.value))  # noqa: PTH113 - Path fails on long texts
-    for name in {config.data.source, *config.data.files, *sources, *named, config.model.start} - {""}:
-        if (path := Path(name).expanduser()).exists():
-            found[name] = _contents(path)
-    for reach in (reach for reach in reaches(config) if reach.is_code):
-        found[reach.value] = source_hash(reach.value.rpartition(":")[0])
-        if reach.is_source:  # the function may read any file
-            settings = blake3(repr((config.seed, config.data, config.partition, config.topology)).encode())
-            digest = blake3()
-            for tensor in (setup.dataset.x, setup.dataset.y):
-                digest.update(tensor.contiguous().numpy().reshape(-1).view("B").data)
-            found[f"the examples of {reach.value} ({settings.hexdigest(3)})"] = digest.hexdigest()
-    return found
-
-
-def _contents(path: Path) -> str:
-    """The hash of a file, or of the names and contents of a folder's files."""
-    digest = blake3()
-    for file in filter(Path.is_file, (path, *sorted(path.rglob("*")))):
-        digest.update(bytes(file.relative_to(path))).update_mmap(file)
-    return digest.hexdigest()

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import time
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,29 +14,20 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset, default_collate
+from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
 from torch.utils.data import Dataset as TorchDataset
 
 from p2pfl.data.arrays.arrays import array_notes, has_channels_last
 from p2pfl.data.arrays.field_rows import FieldRows, is_uneven, padded_labels
 from p2pfl.data.arrays.from_arrays import features_of, labelled
 from p2pfl.data.arrays.items import as_array, holds_codes, split_item
+from p2pfl.data.arrays.repeats import refuse_repeats, watched_loader
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.on_disk import DiskRows
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, require
 
-__all__ = [
-    "ExamplesApart",
-    "Given",
-    "as_array",
-    "class_names",
-    "holds_codes",
-    "is_stream",
-    "items_of",
-    "read_streams",
-    "refuse_repeats",
-]
+__all__ = ["ExamplesApart", "Given", "as_array", "class_names", "holds_codes", "is_stream", "items_of", "read_streams"]
 
 log = logging.getLogger("p2pfl.data")
 
@@ -206,7 +195,7 @@ def _batches_apart(given: Given, part: Any, spec: DataSpec) -> Iterator[tuple[An
     """The batches of a source for DP-SGD, which reads each example once and alone. Raises ConfigError for repeats."""
     if isinstance(part, DataLoader):
         drawn: list[Any] = []
-        yield from _batches(given, _watched_loader(part, drawn), spec)
+        yield from _batches(given, watched_loader(part, drawn), spec)
         refuse_repeats(given.name, part.dataset, drawn)
     else:
         refuse_repeats(given.name, part, range(len(part)) if isinstance(part, Subset | ConcatDataset | list) else ())
@@ -260,40 +249,3 @@ def class_names(part: Any, labels: npt.NDArray[Any]) -> tuple[str, ...]:
     names = getattr(part, "classes", None)
     named = isinstance(names, list | tuple) and all(isinstance(name, str) for name in names)
     return tuple(names) if named and names and len(set(names)) == len(names) and labels.dtype.kind in "iu" else ()
-
-
-def _watched_loader(loader: DataLoader[Any], drawn: list[Any]) -> DataLoader[Any]:
-    """A copy of a loader for one pass, which adds the places that it reads to `drawn`.
-
-    A collate function of the user gets single examples, since it might mix them.
-    """
-    batched, placed = loader.batch_sampler is not None, not isinstance(loader.dataset, IterableDataset)
-
-    def noted(sampler: Iterable[Any]) -> Iterator[Any]:
-        for places in sampler:
-            drawn.extend(np.ravel(places).tolist() if placed else ())
-            yield from ([at] for at in places) if batched and loader.collate_fn is not default_collate else [places]
-
-    watched, name = copy.copy(loader), "batch_sampler" if batched else "sampler"
-    workers = loader.num_workers if placed else 0  # each worker would go through all of an IterableDataset
-    vars(watched).update({name: noted(getattr(loader, name))}, num_workers=workers, persistent_workers=False)
-    return watched
-
-
-def refuse_repeats(name: str, examples: Any, places: Sequence[Any]) -> None:
-    """Raise ConfigError if two places of a data set are the same example."""
-    copies = len(places) - len({_identity(examples, place) for place in places})
-    require(
-        not copies,
-        f"privacy.unit is 'example', but {name} repeats examples ({copies} copies), by a sampler, a Subset or a "
-        "ConcatDataset, and epsilon would not hold for them; give each once, and use class weights in model.loss",
-    )
-
-
-def _identity(examples: Any, place: Any) -> object:
-    if isinstance(examples, Subset):
-        return _identity(examples.dataset, int(examples.indices[place]))
-    if isinstance(examples, ConcatDataset):
-        part = bisect_right(examples.cumulative_sizes, place)
-        return _identity(examples.datasets[part], place - (examples.cumulative_sizes[part - 1] if part else 0))
-    return id(examples[place]) if isinstance(examples, list) else (id(examples), place)

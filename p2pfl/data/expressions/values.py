@@ -16,11 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.expression_syntax import Expression, blaming, in_sequence, parse
+from p2pfl.data.expressions.splines import b_spline, natural_spline
 from p2pfl.data.names import in_order, matches, value_key
 from p2pfl.data.site_column import Numbers, SiteColumn
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["Evaluator", "b_spline", "natural_spline"]
+__all__ = ["Evaluator"]
 
 _OF_NUMBERS: Mapping[str, Callable[..., Any]] = {
     "Add": np.add, "Sub": np.subtract, "Mult": np.multiply, "Div": np.divide, "Pow": np.power, "USub": np.negative,
@@ -164,26 +165,3 @@ def _piecewise(kind: str, x: Numbers, fixed: Sequence[Any]) -> SiteColumn:
         return SiteColumn(np.searchsorted(fixed[0], x, side="right") + 0 * x, (f"(-inf,{fixed[0][0]:.15g})", *names))
     basis = natural_spline(x, *fixed[:2]) if kind == "ns" else b_spline(x, fixed[0], fixed[1], int(fixed[2]))
     return SiteColumn(basis[:, int(fixed[-1]) - 1])
-
-
-def b_spline(x: Numbers, knots: Sequence[float], bounds: Sequence[float], degree: int, derivative: int = 0) -> Numbers:
-    """(rows, knots + degree) All B-splines but the first, by the recursion of Cox and de Boor; as R's `bs`."""
-    edges = np.array([*[bounds[0]] * (degree + 1), *knots, *[bounds[1]] * (degree + 1)])
-    basis: Numbers = np.eye(len(edges) - 1)[degree + np.searchsorted(knots, x, side="right")]
-    for order in range(1, degree + 1):
-        widths = edges[order:] - edges[:-order]
-        basis = basis / np.where(widths > 0, widths, np.inf)
-        if order > degree - derivative:
-            basis = order * (basis[:, :-1] - basis[:, 1:])
-        else:
-            rising, falling = x[:, None] - edges[: -order - 1], edges[order + 1 :] - x[:, None]
-            basis = rising * basis[:, :-1] + falling * basis[:, 1:]
-    return basis[:, 1:]
-
-
-def natural_spline(x: Numbers, knots: Sequence[float], bounds: Sequence[float]) -> Numbers:
-    """(rows, knots + 1) Cubic splines without curvature at the bounds, and straight beyond them; as R's `ns`."""
-    inside = x.clip(bounds[0], bounds[1])
-    basis = b_spline(inside, knots, bounds, 3) + (x - inside)[:, None] * b_spline(inside, knots, bounds, 3, 1)
-    curvature = b_spline(np.array(bounds), knots, bounds, 3, 2) + 0.0  # a negative zero would flip a reflection
-    return np.asarray(basis @ np.linalg.qr(curvature.T, mode="complete")[0][:, 2:])

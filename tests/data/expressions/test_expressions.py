@@ -13,7 +13,8 @@ from formulaic import Formula
 from p2pfl.app.course.config import from_mapping
 from p2pfl.data.expression_syntax import FUNCTIONS, parse, quoted
 from p2pfl.data.expressions.formula import read_formula
-from p2pfl.data.expressions.values import Evaluator, b_spline, natural_spline
+from p2pfl.data.expressions.splines import b_spline, natural_spline
+from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.errors import ConfigError
 from tests.published.live_r import r_frame

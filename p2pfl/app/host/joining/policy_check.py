@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import os
-import select
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -25,6 +22,7 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.app.site.terms_page import terms_page
 from p2pfl.app.status.sent import SentRecord
 from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.questions import can_ask, confirm
 from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
 from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
@@ -33,7 +31,6 @@ from p2pfl.privacy.minimums import SiteMinimums
 __all__ = ["PolicyCheck"]
 
 _DECLINE_SECONDS = 5.0
-_POLL_SECONDS = 0.05
 
 
 @dataclass(slots=True, eq=False)
@@ -74,11 +71,11 @@ class PolicyCheck:
     async def ask_user(self, terms: Terms, site: SiteFacts) -> None:
         """On a terminal, ask before this site joins a course that shows single rows. Raises PolicyError for a no."""
         shown = [breach.sentence for breach in single_rows(self.options, terms, site)]
-        if not shown or site.own_course or self.options.search or not _can_ask(self.display):
+        if not shown or site.own_course or self.options.search or not can_ask(self.display):
             return
         for sentence in shown:
             self.warn(sentence)
-        if not await _confirm(self.display, "Take part all the same?"):
+        if not await confirm(self.display, "Take part all the same?"):
             raise PolicyError("this site has not joined; --single-rows joins without the question", ("single_rows",))
 
     def has_warned(self, note: str) -> bool:
@@ -176,21 +173,3 @@ class PolicyCheck:
                 async with asyncio.timeout(_DECLINE_SECONDS):
                     await ask_hub(self.node, course.hub, Decline(error.rules, frees_seat=new))
             raise
-
-
-def _can_ask(display: Display) -> bool:
-    """Whether somebody can answer: the command runs in the foreground of a terminal."""
-    if not (display.is_terminal and sys.stdin and sys.stdin.isatty()):
-        return False
-    try:
-        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    except OSError:  # a terminal without job control has no background
-        return True
-
-
-async def _confirm(display: Display, question: str) -> bool:
-    """Ask for yes or no, while the node's links keep running. Any other answer is no."""
-    display.line(f"{question} Type yes or no, and press Enter.")
-    while not select.select([sys.stdin], [], [], 0)[0]:  # noqa: ASYNC110 - uvloop's readers would unblock the terminal
-        await asyncio.sleep(_POLL_SECONDS)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -19,6 +19,7 @@ from p2pfl.app.host.service.contact import remembered
 from p2pfl.app.host.service.duplicate_identity import HostNode, TwinGuard
 from p2pfl.app.host.service.folder_identities import KeyOwner
 from p2pfl.app.host.service.interruption import interrupted_by
+from p2pfl.app.host.service.isolation_timeout import isolated
 from p2pfl.app.host.service.link_options import TransportType, make_transport
 from p2pfl.app.host.service.logs import Patience, StderrLog
 from p2pfl.app.host.service.narrator import Narrator
@@ -32,17 +33,17 @@ from p2pfl.app.status.monitor import Monitor
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
-from p2pfl.errors import P2pflError, PeersLost, RunReplaced
+from p2pfl.errors import P2pflError, RunReplaced
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.peer_addresses import check_advertised
 from p2pfl.link.web.proxy import proxy_for
 from p2pfl.node.diagnostics.probe import Probed
-from p2pfl.node.events import Listening, PeerJoined, PeerLost, RoundEnded, RoundStarted
+from p2pfl.node.events import Listening, RoundEnded, RoundStarted
 from p2pfl.node.naming import peer_name
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
 
-__all__ = ["HostProgram", "NodeProcess", "Preview", "isolated", "loop_factory", "run_program"]
+__all__ = ["HostProgram", "NodeProcess", "Preview", "loop_factory", "run_program"]
 
 OptionsT = TypeVar("OptionsT", bound=ProcessOptions)
 
@@ -277,27 +278,3 @@ async def _with_signals(program: HostProgram, *, supervised: bool = False) -> Ru
         if not asked:
             raise
         return None
-
-
-async def isolated(node: Node, seconds: float, *, resuming: bool) -> PeersLost | None:
-    """Wait until the node has had no link, and no round has ended, for `seconds`; 0: never. See `interrupted_by`.
-
-    The time starts after the first link has been lost. If this node is `resuming`, it starts at once.
-    """
-    if not seconds:
-        return None
-    try:
-        async with asyncio.timeout(seconds if resuming and not node.peers else None) as limit:
-            with node.events() as events:
-                async for event in events:
-                    goes_on = isinstance(event, RoundEnded) and limit.when() is not None
-                    if isinstance(event, PeerJoined):
-                        limit.reschedule(None)
-                    elif (goes_on or isinstance(event, PeerLost)) and not node.peers:
-                        limit.reschedule(asyncio.get_running_loop().time() + seconds)
-    except TimeoutError:
-        return PeersLost(
-            f"this node had no link to any node of the course for {seconds:g} s; committed rounds are safe: start this "
-            "command again when the other nodes are back"
-        )
-    return None

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from p2pfl.app.host.service.interruption import interrupted_by
-from p2pfl.app.host.service.process import isolated
+from p2pfl.app.host.service.isolation_timeout import isolated
 from p2pfl.errors import PeersLost
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundEnded

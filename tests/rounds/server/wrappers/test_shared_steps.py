@@ -16,7 +16,7 @@ from p2pfl.app.course.config import Config
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.distributed import DistributedGradients
-from p2pfl.privacy.gaussian import mu_for
+from p2pfl.privacy.gaussian import noise_multiplier
 from p2pfl.privacy.noise import Keyed
 from tests.app.host.kit import Sites, course, patients, played
 from tests.benchmarks.private_heart import accuracy
@@ -81,7 +81,7 @@ def test_one_example_moves_the_integers_by_no_more_than_is_charged() -> None:
 
 def test_the_multiplier_is_little_above_that_of_gaussian_noise() -> None:
     plan = prepare(shared(course={"rounds": 30})).budgets.plan(1)
-    assert 1 < plan.multiplier / (30**0.5 / mu_for(1.0, 1e-5)) < 1.25
+    assert 1 < plan.multiplier / noise_multiplier(1.0, 1e-5, 30) < 1.25
     assert plan.total.epsilon(1e-5) <= 1.0
 
 

@@ -45,7 +45,8 @@ _HELP = HelpPage("data.source data.label data.time algorithm nodes open endless 
 _OPTIONAL = ("course.", "train.", "metrics.")  # tables whose proposals an algorithm may refuse
 _SITES = 3
 _PATIENCE_SECONDS = 5
-_FEW_ROWS, _DECAY = 2000, 24  # of all sites; the decay is for one row
+_FEW_ROWS = 2000  # of all sites
+_REGRESSION_DECAY, _MOMENTUM_DECAY = 24, 12  # for one row
 _MEASURED = 3 * MIN_ROWS  # rows or persons that a site should hold out
 # Guesses that the user should see at once
 _TOLD = (
@@ -177,7 +178,7 @@ def init_command(arguments: list[str]) -> int:
     settings, setup, notes = _fitting(settings, options.nodes)
     if options.epsilon is None:
         sizes = _of_trees(setup.config) if setup.config.shape.result == "trees" else _of_batches(setup)
-        settings |= {each.field: each for each in (*sizes, *_of_decay(setup) * ("train.lr" in settings))}
+        settings |= {each.field: each for each in (*sizes, *_of_decay(setup, settings) * ("train.lr" in settings))}
     elif setup.shards and "train.lr" in settings:
         settings["train.lr"] = _rate_for_persons(settings["train.lr"], setup)
     for name in ("data.source", "data.files"):
@@ -351,14 +352,17 @@ def _rate_for_persons(rate: Decision, setup: Setup) -> Decision:
     return Decision(rate.field, round(rate.value * times, 6), reason) if times > 1 else rate
 
 
-def _of_decay(setup: Setup) -> list[Decision]:
-    """Weight decay for a regression on a small table, which a network would learn by heart."""
+def _of_decay(setup: Setup, settings: _Settings) -> list[Decision]:
+    """Weight decay where a network would learn a table by heart: in a small regression, or with a server's momentum."""
     config = setup.config
     rows = sum(map(len, setup.shards.values())) * (1 if config.data.files else config.topology.n)
-    if config.data.task != "regression" or not 0 < rows < _FEW_ROWS:
+    is_small_regression = config.data.task == "regression" and rows < _FEW_ROWS
+    has_momentum = settings[_MOMENTUM.field].value == _MOMENTUM.value and _CLIPPED in settings.values()
+    if not rows or not (is_small_regression or has_momentum):
         return []
+    decay = (_REGRESSION_DECAY if is_small_regression else _MOMENTUM_DECAY) / rows
     reason = f"Keeps the network from learning about {rows:,} rows by heart. With twice as many, halve it."
-    return [Decision("train.weight_decay", float(f"{min(0.1, _DECAY / rows):.1g}"), reason)]
+    return [Decision("train.weight_decay", float(f"{min(0.1, decay):.1g}"), reason)]
 
 
 def _of_batches(setup: Setup) -> list[Decision]:

@@ -10,8 +10,10 @@ from pathlib import Path
 import pandas as pd
 import pytest
 from sklearn.datasets import load_diabetes
-from sklearn.linear_model import LinearRegression
+from sklearn.linear_model import LinearRegression, LogisticRegression
+from sklearn.metrics import log_loss
 
+from p2pfl import load_run
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config
@@ -402,3 +404,15 @@ def test_the_network_is_as_good_as_a_linear_model_on_a_small_table(seed: int, he
 def test_an_open_course_among_peers_begins_with_the_nodes_that_were_asked_for(here):
     assert main(["init", "--peers", "--open", "--nodes", "5"]) == 0
     assert load_config("course.toml").topology.least == 5
+
+
+def test_peers_do_not_learn_a_small_table_by_heart(here):
+    x, progress = load_diabetes(as_frame=True, return_X_y=True)
+    x, y, files = x / x.std(), (progress > 140).astype(int), ["a.csv", "b.csv", "c.csv"]
+    for site, file in enumerate(files):
+        x.assign(label=y)[site:240:3].to_csv(file, index=False)
+    assert main(["init", "--peers", "--data", *files]) == 0
+    assert main(["simulate", "course.toml", "--run", "a", "--compare-alone", "never"]) == 0
+    ours = load_run("runs/a")(x[240:]).detach().double().softmax(1).numpy()
+    theirs = LogisticRegression().fit(x[:240], y[:240]).predict_proba(x[240:])
+    assert log_loss(y[240:], ours) < 1.1 * log_loss(y[240:], theirs)

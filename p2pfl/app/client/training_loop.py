@@ -76,11 +76,12 @@ def join(
     if file is not None:
         process = replace(process, peers=tuple(peer for peer in process.peers if not _is_own(peer, process)))
     has_course = file is not None or (launched is not None and not process.peers)
+    has_peers = bool(process.peers) or process.finds_peers
     require(
-        bool(process.peers) or has_course,
+        has_peers or has_course,
         "peers is empty; give the address of a node of the course, such as 'hub:7700', or start one with course=FILE",
     )
-    require(bool(process.peers or process.listen), "course is given without peers or listen; add listen=':7700'")
+    require(has_peers or bool(process.listen), "course is given without peers or listen; add listen=':7700'")
     nodes = 0 if launched is None else launched.size
     script = Script(first=own.first, hooks=own.hooks, has_course=has_course, file=file, nodes=nodes)
     client = ClientThread(process, own.weights, script, evaluates=evaluate is not None)

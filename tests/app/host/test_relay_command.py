@@ -12,8 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
+import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, FetchCourse, fetch_offer
 from p2pfl.app.host.relay_command import RelayNode, RelayOptions
@@ -95,6 +97,24 @@ async def test_a_site_gets_the_course_although_one_relay_is_dead_and_the_other_l
             assert told and not site.violations and all(tag.startswith("relay/") for tag in told)
             assert [member.id for member in live.members] == [live.id]
             assert [peer.connection().link.remote_caps for peer in live.peers] == [{}, {}]
+
+
+async def test_scripts_that_know_only_a_relay_train_one_model(tmp_path: Path) -> None:
+    course = tmp_path / "course.toml"
+    course.write_text('course = {name = "fedavg", rounds = 1, server_trains = true}\ntopology = {n = 2}')
+
+    async def script(step: float, **options: Any) -> list[float]:
+        model = {"w": np.zeros(2, np.float32)}
+        own = {"identity": f"{step}.key", "runs": f"runs-{step}"}
+        async with p2pfl.join(model=model, relay=live.addresses, network_key=HUB_KEY, **own, **options) as rounds:
+            async for round in rounds:
+                model["w"] += step
+                round.done(10)
+        return model["w"].tolist()
+
+    async with relay() as live, asyncio.timeout(120), asyncio.TaskGroup() as group:
+        both = group.create_task(script(1, course=course)), group.create_task(script(3))
+    assert [each.result() for each in both] == [[2, 2]] * 2
 
 
 async def test_members_meet_again_when_their_relay_has_restarted() -> None:

@@ -50,7 +50,7 @@ def test_hints_name_the_packages_of_the_extras() -> None:
 def test_no_hint_needs_a_clone_or_an_index_with_p2pfl() -> None:
     files = [path for folder in ("p2pfl", "docs", "examples") for path in (ROOT / folder).rglob("*.*")]
     texts = {path: path.read_text("utf-8") for path in files if path.suffix in (".py", ".md", ".toml")}
-    assert [path for path, text in texts.items() if re.search(r"pip install '?(\.|p2pfl-aio)\[", text)] == []
+    assert [path for path, text in texts.items() if re.search(r"pip install \W?(\.|p2pfl-aio)\[", text)] == []
 
 
 def test_the_command_is_quoted_for_a_shell() -> None:

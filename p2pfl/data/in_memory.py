@@ -188,8 +188,11 @@ def _of_labelled_frames(name: str, members: Mapping[str, Any], spec: DataSpec) -
     """The data set in frames of features, with labels apart from them."""
     from p2pfl.data.tables.frames import with_label  # noqa: PLC0415 - loads polars, for tables only
 
-    pairs = [(members[x], members[y]) for x, y in _PARTS if x in members and y in members]
-    return _of_frames(name, [with_label(Path(name), x, y, spec) for x, y in pairs], spec)
+    parts = [(x, y) for x, y in _PARTS if x in members and y in members]
+    dataset = _of_frames(name, [with_label(Path(name), members[x], members[y], spec) for x, y in parts], spec)
+    left = ", ".join(sorted(set(members).difference(*parts)))
+    note = f"{left} is not used beside a data frame; give x_test with y_test, and groups as the column data.group"
+    return replace(dataset, notes=(*dataset.notes, note)) if left else dataset
 
 
 def _is_frame(value: Any) -> bool:

@@ -194,10 +194,7 @@ class Topology:
 
     @cached_property
     def fingerprint(self) -> str:
-        """A hash of the graph, 16 hex digits, that is equal for equal graphs on every host.
-
-        The nodes of a run compare it, because another version of networkx may draw another random graph.
-        """
+        """A hash of the graph, 16 hex digits, that is equal for equal graphs on every host."""
         lines = ";".join(",".join(map(str, others)) for others in self.adjacency)
         return hashlib.sha256(lines.encode()).hexdigest()[:16]
 

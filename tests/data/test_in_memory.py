@@ -209,3 +209,10 @@ def test_a_draw_of_each_class_takes_no_node_without_a_label() -> None:
     dataset = load({"x": X, "y": y, "edges": np.arange(50).reshape(2, 25)}, train_per_class=2)
     assert sorted(dataset.train.labels.tolist()) == [0, 0, 1, 1, 2, 2]
     assert sorted([*dataset.train_indices.tolist(), *dataset.test_indices.tolist()]) == [*range(30)]
+
+
+@pytest.mark.parametrize("name", ["groups", "y_test"])
+def test_an_array_that_a_data_frame_cannot_use_is_named(name: str) -> None:
+    given = {"x": pytest.importorskip("pandas").DataFrame(X, columns=list("abcd")), "y": Y}
+    [note] = set(load(given | {name: Y}).notes) - set(load(given).notes)
+    assert note.startswith(name)

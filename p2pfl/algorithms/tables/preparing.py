@@ -502,7 +502,7 @@ def _varying(varies: Mapping[str, bool], known: KnownTotals) -> list[str]:
     kept, unnamed = [name for name in varies if varies[name]], {c.name for c in known.asked.columns if c.values == []}
     rare = f"no site has any value {max(1, known.asked.min_rows)} times", "data.categories"
     for name in (name for name in varies if not varies[name]):
-        why = rare if name in unnamed else ("the values do not vary, but for a few at most", "")
+        why = rare if name in unnamed else ("nearly all its cells are equal or empty", "")
         known.changes.append(DataChange("column_dropped", name, None, *why))
     if not kept:
         raise CourseError(

@@ -9,6 +9,7 @@ import gc
 import logging
 import math
 import os
+import shlex
 import signal
 import time
 from collections.abc import Collection, Iterator, Sequence
@@ -260,6 +261,9 @@ def _in_time(attempts: Iterator[Attempt], seconds: float) -> Iterator[Attempt]:
 def _show(display: Display, failure: Failure, trial: Trial, options: FuzzOptions) -> None:
     display.line(f"\n{_SEED}={failure.seed} fails on {trial.topology!r}")
     display.lines(failure.lines(), "  ")
-    where = f" --topologies {trial.topology.family}:{trial.n}" if options.topologies else ""
-    faults = f" --faults {options.faults}" if options.faults else ""
-    display.line(f"  to repeat it: {_SEED}={failure.seed} p2pfl fuzz {options.course}{where}{faults}\n")
+    words = ["p2pfl", "fuzz", options.course]
+    words += ["--topologies", f"{trial.topology.family}:{trial.n}"] if options.topologies else []
+    words += ["--faults", options.faults] if options.faults else []
+    words += ["--invariants", options.invariants] if options.invariants else []
+    words += ["--code", *options.code] if options.code else []
+    display.line(f"  to repeat it: {_SEED}={failure.seed} {shlex.join(words)}\n")

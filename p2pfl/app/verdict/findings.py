@@ -27,8 +27,7 @@ FORCE = "--compare-alone always does it"
 
 _OUTCOMES = {1: "gains", -1: "does better alone", 0: "shows no clear difference"}
 _MERGED = (
-    "the metrics are approximate: a site's policy forbids totals of single rows, so rows of similar scores were "
-    "merged, or extreme ones left out"
+    "the metrics are approximate: to hide single rows, sites merged rows of similar scores, or left extreme ones out"
 )
 _MAX_LISTED = 4  # sites with a line each
 _MANY_REPEATS = 0.05  # of the held-out rows; real tables have a few equal rows by chance

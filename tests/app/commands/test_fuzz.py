@@ -101,6 +101,9 @@ def test_a_bug_in_a_users_own_course_is_found_and_comes_again_under_its_seed(
     said = capsys.readouterr().out
     assert "1 of 1 runs, of which 1 failed" in said
     assert said[said.index(first) :].partition(again)[0] == shown
+    more = ["--invariants", "I3", "--code", "my model.py:Net"]
+    assert main(["fuzz", mine, "--topologies", "star:3", "--faults", "crash", *more]) == 1
+    assert f"{again} --invariants I3 --code 'my model.py:Net'" in capsys.readouterr().out
     assert main(["fuzz", own(tmp_path, "Server"), "--topologies", "star:3", "--faults", "crash"]) == 0
 
 

@@ -38,6 +38,10 @@ def parse_options(options: Any, arguments: list[str], program: str, page: HelpPa
     if at is None:
         raise ConfigError(f"the course file is missing; name one, or an example: {program} digits")
     rest = [*arguments[:at], *arguments[at + 1 :]]
+    require(
+        all(len(files) < 2 for files in values_of("--data", rest)),
+        "--data takes one file; for one at each site, write --data.files A B C --partition.scheme own",
+    )
     parsed = parse_course(options, file := Path(arguments[at]), rest, f"{program} {arguments[at]}", page)
     if is_import_path(model := parsed.config.model.name) and file.exists():
         require(  # or it would be measured on the digits, which nobody has asked for

@@ -66,6 +66,7 @@ def test_another_topology_file_than_the_courses_is_read(tmp_path: Path) -> None:
     ("arguments", "words"),
     [
         ([], "the course file is missing"),
+        ([DIGITS, "--data", "a.csv", "b.csv"], "--data takes one file"),
         ([DIGITS, "--lr", "0.1"], "unrecognized options: --lr, 0.1; did you mean --train.lr?"),
         ([DIGITS, "--partition.consistent", "true"], "write --partition.consistent without true"),
         ([DIGITS, "--partition.consistent=False"], "write --partition.no-consistent without False"),

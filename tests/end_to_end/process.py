@@ -11,7 +11,7 @@ import socket
 import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, chdir, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Self
@@ -20,6 +20,7 @@ __all__ = ["Running", "Start", "execute", "free_port", "launch", "limited", "nod
 
 Row = dict[str, Any]
 _MAX_BYTES = 1 << 20  # of a row
+_ENVIRONMENT = dict(os.environ)  # before any test has changed it
 
 
 def _python(dev: bool) -> tuple[str, ...]:
@@ -28,12 +29,12 @@ def _python(dev: bool) -> tuple[str, ...]:
 
 @cache
 def _nursery(dev: bool) -> socket.socket:
-    """Where nodes are ordered; it is there until this process ends."""
+    """Where nodes are ordered; it is there until this process ends, and inherits nothing from its first test."""
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with there:
+    with there, chdir(Path(__file__).parents[2]):
         there.set_inheritable(True)
         command = (*_python(dev), "-m", "tests.end_to_end.nursery", str(there.fileno()))
-        os.posix_spawn(sys.executable, command, os.environ)
+        os.posix_spawn(sys.executable, command, _ENVIRONMENT)
     return here
 
 

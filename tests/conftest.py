@@ -78,9 +78,12 @@ def pytest_asyncio_loop_factories(
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests with real sockets wait for real time: two at once would make each other late. So one worker has them all.
 
-    `sockets(patient=True)` is for those that can bear it.
+    `sockets(patient=True)` is for those that can bear it. The other tests of a file stay together, so that its fixtures
+    and imports are paid for once. Sweeps are spread over all workers.
     """
     for item in items:
         marker = item.get_closest_marker("sockets")
         if marker is not None and not marker.kwargs.get("patient"):
             item.add_marker(pytest.mark.xdist_group("sockets"))
+        elif not (item.get_closest_marker("xdist_group") or item.get_closest_marker("full")):
+            item.add_marker(pytest.mark.xdist_group(item.path.stem))

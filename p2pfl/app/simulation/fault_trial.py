@@ -87,12 +87,14 @@ def settled_memory() -> Iterator[None]:
 
     Each trial ends with a collection, which would otherwise visit the 200,000 objects of torch.
     """
+    was_frozen = gc.get_freeze_count() > 0
     gc.collect()
     gc.freeze()
     try:
         yield
     finally:
-        gc.unfreeze()
+        if not was_frozen:  # it would also undo the program's own freezing
+            gc.unfreeze()
 
 
 class Layered(nn.Sequential):

@@ -8,6 +8,7 @@ import os
 import random
 import secrets
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 
@@ -81,9 +82,21 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     `sockets(patient=True)` is for those that can bear it. The other tests of a file stay together, so that its fixtures
     and imports are paid for once. Sweeps are spread over all workers.
     """
+    _thin_out(items)
     for item in items:
         marker = item.get_closest_marker("sockets")
         if marker is not None and not marker.kwargs.get("patient"):
             item.add_marker(pytest.mark.xdist_group("sockets"))
         elif not (item.get_closest_marker("xdist_group") or item.get_closest_marker("full")):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
+
+
+def _thin_out(items: list[pytest.Item]) -> None:
+    """Of the cases of a test with `one_in(n)`, leave all but every nth to `make test-all`."""
+    seen: Counter[str] = Counter()
+    for item in items:
+        if (marker := item.get_closest_marker("one_in")) and not item.get_closest_marker("full"):
+            test = item.nodeid.partition("[")[0]
+            if seen[test] % marker.args[0]:
+                item.add_marker(pytest.mark.full)
+            seen[test] += 1

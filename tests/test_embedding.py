@@ -133,6 +133,7 @@ async def heard(speaker: Program, listener: Program, name: str) -> None:
     await hearing
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("name", WEB)
 async def test_a_web_application_takes_part_in_the_chat(name: str, tmp_path: Path) -> None:
     port = free_port()

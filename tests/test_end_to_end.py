@@ -92,6 +92,7 @@ def blameless(*processes: Running) -> None:
         assert process.complaints == ""
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     ("text", "count"), [(FEDAVG, 3), full(DPSGD, 2), (HIERARCHICAL, 3)], ids=["fedavg", "dpsgd", "hierarchical"]
 )

@@ -51,6 +51,7 @@ def own_files(course, data):
     })  # fmt: skip
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     ("course", "data"),
     [

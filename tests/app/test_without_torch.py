@@ -70,6 +70,7 @@ def python(folder: Path, program: str, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     ("name", "change"),
     [
@@ -88,6 +89,7 @@ def test_the_command_simulates_each_method(tmp_path: Path, name: str, change: di
     assert "verdict" in report or name in ("kaplan-meier", "kmeans", "statistics")
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     ("name", "change"),
     [

@@ -58,6 +58,7 @@ pytestmark = pytest.mark.filterwarnings("default:::ray", "ignore::ResourceWarnin
 @pytest.mark.xdist_group("ray")  # one worker starts the cluster
 @pytest.mark.usefixtures("cluster")
 class TestOnTwoWorkers:
+    @pytest.mark.one_in(3)
     @check_compute
     async def test_conformance(self, check):
         await check(lambda: Ray(workers=2))

@@ -92,6 +92,7 @@ def lightning_trainer(address: str, folder: Path, epochs: int, **more: Any) -> t
     return lambda: trainer.fit(module, DataLoader(data, batch_size=8)), module.net, lambda: trainer.global_step
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
 @pytest.mark.parametrize(("every", "steps"), [(None, 9), (2, 6)], ids=["epochs", "steps"])
 async def test_a_trainer_plays_a_course_to_its_end(make: Any, every: int | None, steps: int, tmp_path: Path) -> None:

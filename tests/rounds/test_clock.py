@@ -148,6 +148,7 @@ def test_a_round_names_a_node_that_hangs_and_goes_on_without_it(monkeypatch, nam
     assert [what[-1] for what in waits] == ["3"]
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("name", ["dpsgd", "fedavg"])
 @pytest.mark.parametrize(
     "seconds", [lambda seat, round: 3000.0 if seat == 3 else 1.0, lambda seat, round: 3000.0 if round else 1.0]

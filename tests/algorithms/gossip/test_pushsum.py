@@ -123,6 +123,7 @@ def test_it_learns_digits_on_a_one_way_graph():
 # -- links that break --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_mass_is_kept_while_links_break_at_random(pace, seed):
@@ -165,6 +166,7 @@ async def test_a_share_whose_acknowledgement_was_lost_is_offered_again_and_count
     np.testing.assert_allclose(ends(played), np.tile(x.mean(0), (2, 1)), atol=1e-5)
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 def test_a_partition_goes_on_with_the_mass_on_its_side_and_merges_by_mass(pace):
     """0 1 2 of a ring of 6 have other values than 3 4 5; x of all is as before when they have met again."""
@@ -249,6 +251,7 @@ def test_the_mass_of_a_crashed_node_is_missing_and_those_who_miss_it_say_how_muc
     assert any(reason.startswith("it is not linked, or late, with a mass of about 0.2") for reason in reasons)
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 def test_who_comes_back_without_a_state_has_no_mass_and_is_given_some(pace):
     played = pushsum(ONE_WAY, rounds=40, pace=pace, devices=SLOW)

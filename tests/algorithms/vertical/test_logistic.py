@@ -52,6 +52,7 @@ def joined(setup: Setup) -> tuple[Floats, Floats]:
     return x, shards[0].labels.numpy().astype(np.float64)
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("n", [2, 3])
 def test_it_is_the_regression_over_the_joined_columns(n: int) -> None:
     from sklearn.linear_model import LogisticRegression

@@ -182,6 +182,7 @@ def test_the_terminal_the_report_and_the_files_show_them(capsys: pytest.CaptureF
     assert STATISTICS in capsys.readouterr().err
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     ("name", "course"),
     [

@@ -98,6 +98,7 @@ def test_the_scores_are_those_of_xgboost_on_the_same_bins(source: str, label: st
     assert not set(active.importance) & set("cdef") and "a" in active.importance
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     ("label", "course"),
     [

@@ -70,6 +70,7 @@ def test_two_sites_are_told_that_their_sums_have_no_masks(here, capsys):
     assert 'note: course.privacy = "plain"' in capsys.readouterr().out
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     ("more", "name", "privacy"),
     [

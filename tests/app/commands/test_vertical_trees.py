@@ -28,6 +28,7 @@ def columns(file: Path | str) -> dict[str, list[str]]:
         return {name: cells for name, *cells in zip(*csv.reader(lines), strict=True)}
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     ("label", "course", "form"),
     [

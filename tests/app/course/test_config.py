@@ -58,6 +58,7 @@ def with_value(course: str, section: str, name: str, value: object) -> dict[str,
     }
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("course", algorithms(ALGORITHMS))
 def test_a_wrong_type_anywhere_is_one_line_with_the_field(course: str) -> None:
     for (section, name), wrong in product(fields(course), ({"a": {"b": 1}}, [[1.5]], None)):

@@ -48,6 +48,7 @@ def test_a_run_that_is_left_at_a_checkpoint_is_gone_on_with_elsewhere() -> None:
     assert left.rounds + rest.rounds == simulate(setup, start=start).rounds
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     ("course", "topology"), [("fedavg", {"n": 4}), ("dpsgd", {"family": "ring", "n": 3})], ids=["server", "gossip"]
 )

@@ -43,6 +43,7 @@ async def test_a_rehearsal_in_a_notebook_equals_r():
     np.testing.assert_allclose(np.c_[fit.table.estimate, fit.covariance], expected, atol=1e-6)
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("treatment", ["arm", "I(arm == 'drug')"])
 def test_weights_from_a_propensity_model_equal_r(treatment):
     weighted = adults(p2pfl.study(data=FRAMES)).with_propensity(f"{treatment} ~ age * sex + log(bmi)")

@@ -47,6 +47,7 @@ def searched(folder: Path, workers: int, goal: Goal = Goal(), **model: Any) -> t
                 player.close()
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("workers", [1, 3])
 def test_the_best_go_on_and_the_very_best_is_a_course_file(tmp_path: Path, workers: int) -> None:
     search, best = searched(tmp_path, workers)

@@ -19,6 +19,7 @@ def chosen(name: str, columns: dict[str, Any], **data: Any) -> tuple[int, int]:
     return smallest_trees(prepare(from_mapping(tables), 1, data={1: pl.DataFrame(columns)}), lambda *size: None)
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("name", ["boost", "forest"])
 def test_one_step_needs_the_smallest_trees_and_a_fine_wave_larger_ones(name: str) -> None:
     x, noise = np.arange(900) % 100, np.random.default_rng(0).normal(0, 0.3, 900)

@@ -50,6 +50,7 @@ def pooled(found, sites=3):
     return quality_from(sum(map(totals_of, parts)), classes, (), sum(map(unit_totals, parts)))
 
 
+@pytest.mark.one_in(5)
 @pytest.mark.parametrize("quality", [quality_of, pooled])
 @pytest.mark.parametrize("by", ["auc", "accuracy", "rmse"])
 @pytest.mark.parametrize(
@@ -67,6 +68,7 @@ def test_an_interval_that_counts_rows_is_too_narrow_for_persons():
     assert np.mean([low <= truth_of("auc") <= high for low, high in found]) < 0.8
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("quality", [quality_of, pooled])
 @pytest.mark.parametrize("by", ["auc", "rmse"])
 @pytest.mark.parametrize(("kind", "units", "each"), [("persons", 18, 12), ("times", 100, 3)])

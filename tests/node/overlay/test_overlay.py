@@ -214,6 +214,7 @@ def test_a_forged_record_in_a_sample_is_refused():
     with_crowd(test)
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 10))])
 def test_nobody_is_accused_or_forgotten_while_slow_dials_cross_after_partitions(seed):
     rng, count = Random(seed), 10

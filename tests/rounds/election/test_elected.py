@@ -82,6 +82,7 @@ def test_all_peers_end_with_the_bits_of_a_fixed_server_that_trains(feature):
     assert run.troubles == []
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("feature", FEATURES)
 def test_the_survivors_of_a_leader_that_trains_end_with_one_model(feature):
     run = dies_in_round(peers("fedopt", 5, **FEATURES[feature]), 2).run()

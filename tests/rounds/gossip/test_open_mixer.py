@@ -55,6 +55,7 @@ def test_mixing_keeps_the_mean_while_links_change(name, monkeypatch):
     assert torch.stack(list(outcome.own.values())).std(0).mean() < 0.3
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("name", OPENING)
 def test_a_course_learns_although_its_first_nodes_are_replaced_and_the_network_splits(name):
     events = []

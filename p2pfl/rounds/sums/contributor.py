@@ -27,7 +27,7 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -273,17 +273,17 @@ class SumRouter:
         return await contributor.reply(ask)
 
     @FetchSumKey.handler
-    async def key(self, ask: FetchSumKey, peer: Peer) -> Any:
-        return await self.reply(ask, peer)
+    async def key(self, ask: FetchSumKey, peer: Peer) -> SumKey | NoContributor:
+        return cast("SumKey | NoContributor", await self.reply(ask, peer))
 
     @AddMasked.handler
-    async def masked(self, ask: AddMasked, peer: Peer) -> Any:
-        return await self.reply(ask, peer)
+    async def masked(self, ask: AddMasked, peer: Peer) -> MaskedSummand | SumKey | HistoryLacking | NoContributor:
+        return cast("MaskedSummand | SumKey | HistoryLacking | NoContributor", await self.reply(ask, peer))
 
     @AddPlain.handler
-    async def plain(self, ask: AddPlain, peer: Peer) -> Any:
-        return await self.reply(ask, peer)
+    async def plain(self, ask: AddPlain, peer: Peer) -> PlainSummand | HistoryLacking | NoContributor:
+        return cast("PlainSummand | HistoryLacking | NoContributor", await self.reply(ask, peer))
 
     @TellOwn.handler
-    async def note(self, ask: TellOwn, peer: Peer) -> Any:
-        return await self.reply(ask, peer)
+    async def note(self, ask: TellOwn, peer: Peer) -> SiteNote | NoContributor:
+        return cast("SiteNote | NoContributor", await self.reply(ask, peer))

@@ -55,8 +55,7 @@ def problem(*roles: type) -> str:
 # -- sound courses -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.one_in(3)
-@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "swift", "pens", "gossip-diloco", "vertical-boost"))
+@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "swift", "pens", "gossip-diloco", "vertical-boost", "glm"))
 def test_shipped_courses_are_sound(name) -> None:
     flow = check_course(ALGORITHMS[name])
     assert flow.problems == ()

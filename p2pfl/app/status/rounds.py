@@ -220,6 +220,8 @@ class RoundTracker:
             self.round, self.open = max(self.round, min(rounds, self.facts.rounds)), False
             self.reason = "the server has sent the final model"
             self.say("the run ended")
+        elif content.tag == "Conclude" and isinstance(rounds := content.fields.get("rounds"), int):
+            self.round = max(self.round, min(rounds, self.facts.rounds))  # a party that sends bins sees no rounds
         elif round is None:
             return
         elif content.tag == "Deliver" and round == self.round:  # an app may ask several times in a round

@@ -108,7 +108,7 @@ def learner(seat: int, numel: int, wire: str) -> Learner:
     """A learner whose model is one vector of zeros."""
     data = load_dataset(DataSpec(subsample=0.1), 0)
     small = build_model(ModelSpec("logistic", wire=wire), data, 0)
-    layout = Layout((Entry("weight", (numel,), (1,), 0),), numel, 1)
+    layout = Layout((Entry(small.layout.entries[0].name, (numel,), (1,), 0),), numel, 1)
     model = replace(small, layout=layout, initial=empty(numel).fill_(0), _tensors=[torch.empty(0)])
     return Learner(seat, 0, model, TrainSpec(), Adding(), data.train)
 

@@ -70,7 +70,8 @@ async def test_other_roles(settings: dict[str, Any], within: float, tmp_path: Pa
     await agrees(
         course("fedavg", {"train": {"schedule": "cosine", "warmup_rounds": 1}}, **settings), tmp_path, within=within
     )
-    assert [row["metrics"]["mine"] for row in rows(tmp_path, 2)] == [1, 2, 3]
+    name = "train_mine" if "coordinator" in settings else "mine"  # a peer's rounds may have evaluations, too
+    assert [row["metrics"][name] for row in rows(tmp_path, 2)] == [1, 2, 3]
     if "privacy" in settings:
         assert sent(tmp_path, 2) & {Reveals.MASKED_UPDATE, Reveals.OWN_SHARES}
         assert Reveals.UPDATE not in sent(tmp_path, 2)

@@ -7,7 +7,7 @@ comes before them, in the learner, and only masks after them, in the aggregation
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from enum import Enum
+from enum import IntEnum
 from typing import TypeVar
 
 from p2pfl.rounds.algorithm import SeatContext
@@ -17,7 +17,7 @@ __all__ = ["Layer", "layered"]
 StrategyT = TypeVar("StrategyT")
 
 
-class Layer(Enum):
+class Layer(IntEnum):
     """The layers, from the algorithm to the wire."""
 
     SERVER_OPTIMIZER = 1  # steps towards the algorithm's next model
@@ -32,7 +32,6 @@ def layered(
     strategy: StrategyT, context: SeatContext, wrappers: Mapping[Layer, Callable[[StrategyT, SeatContext], StrategyT]]
 ) -> StrategyT:
     """Wrap a strategy in order. A wrapper returns its argument if the course does not ask for its layer."""
-    for layer in Layer:
-        if wrap := wrappers.get(layer):
-            strategy = wrap(strategy, context)
+    for layer in sorted(wrappers):
+        strategy = wrappers[layer](strategy, context)
     return strategy

@@ -2,7 +2,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -20,7 +19,7 @@ def _afresh() -> Iterator[None]:
 
 def host(monkeypatch: pytest.MonkeyPatch, container: Path) -> None:
     """A host with 16 GiB."""
-    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=16 << 30))
+    monkeypatch.setattr("os.sysconf", {"SC_PHYS_PAGES": 4 << 20, "SC_PAGE_SIZE": 4096}.get)
     monkeypatch.setattr(ram, "_CONTAINER", container)
 
 
@@ -36,3 +35,10 @@ def test_a_container_may_have_less_than_its_host(
 def test_a_quarter_of_it_is_for_packets_under_way(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     host(monkeypatch, tmp_path / "nothing here")
     assert LinkLimits().max_under_way_in_all == 4 << 30
+
+
+def test_a_system_without_sysconf_finds_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+    size = ram.ram_bytes.__wrapped__()
+    assert size <= psutil.virtual_memory().total
+    monkeypatch.delattr("os.sysconf")
+    assert ram.ram_bytes() == size

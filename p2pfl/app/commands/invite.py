@@ -23,7 +23,6 @@ from p2pfl.app.host.service.network_access import (
     up_to_date,
 )
 from p2pfl.app.host.service.signatory import Signatory, choose_card
-from p2pfl.app.studies.control import STATE
 from p2pfl.app.terminal.options import Positional, Repeated
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
@@ -82,6 +81,8 @@ def invite_command(arguments: list[str]) -> int:
     given = parse(InviteOptions, arguments, "p2pfl invite")
     if given.list:
         return list_sites(given.identity)
+    from p2pfl.app.studies.control import STATE  # noqa: PLC0415 - loads the types of jobs
+
     if STATE.exists() and not (given.address or accepted_last()):
         has_run = any(card.digest for card in AccessFiles.cards(ACCESS))
         require(has_run, "`p2pfl serve` has no address yet; try again once it has started, or give --address")

@@ -6,9 +6,6 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl.app.host.service.invitation import RELAY_KEY, relay_key
-from p2pfl.app.host.service.link_options import network_secret, own_identity
-from p2pfl.app.host.service.network_access import hub_key
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.crypto.identity import Identity, NetworkKey
@@ -42,6 +39,10 @@ def key_command(arguments: list[str]) -> int:
     """Run `p2pfl key`. Returns the exit code; raises UserError."""
     options = parse(KeyOptions, arguments, "p2pfl key")
     if options.for_relay:
+        from p2pfl.app.host.service.invitation import RELAY_KEY, relay_key  # noqa: PLC0415 - loads the node
+        from p2pfl.app.host.service.link_options import network_secret  # noqa: PLC0415 - loads the node
+        from p2pfl.app.host.service.network_access import hub_key  # noqa: PLC0415 - loads the node
+
         key = network_secret(options.file)[0] or hub_key()
         sys.stdout.write(f"{RELAY_KEY}{relay_key(key).secret.hex()}\n")
         return 0
@@ -56,6 +57,8 @@ def id_command(arguments: list[str]) -> int:
     """Run `p2pfl id`. Returns the exit code; raises UserError."""
     options = parse(IdOptions, arguments, "p2pfl id")
     if options.renew:
+        from p2pfl.app.host.service.link_options import own_identity  # noqa: PLC0415 - loads the node
+
         identity, held = own_identity(options.file)
         with held:  # fails while a node uses this identity
             identity.renewed().save(options.file, replace=True)

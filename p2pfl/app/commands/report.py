@@ -17,7 +17,6 @@ from rich.table import Table
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
 from p2pfl.app.runs.summaries import Result, Summary, check_metric, common_metric, read_all, summarise
 from p2pfl.app.runs.verdict_lines import as_block, print_verdict
-from p2pfl.app.status.html_page import page
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
 from p2pfl.app.terminal.options import GoalOptions, Positional
 from p2pfl.app.terminal.parser import parse
@@ -90,6 +89,8 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
             sys.stderr.write(f"note: {result.torn} lines of {file} cannot be read\n")
     if options.html:
         title, is_alone = f"{goal.by} of {len(results)} runs", len(results) == 1
+        from p2pfl.app.status.html_page import page  # noqa: PLC0415 - only --html needs it
+
         html = _document(results[0]) if is_alone else page(title, columns, rows, results, goal)
         _write("--html", options.html, html)
     if options.csv is not None:

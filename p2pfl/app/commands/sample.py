@@ -6,7 +6,6 @@ import gzip
 import random
 import sys
 from dataclasses import dataclass
-from importlib.resources import files
 from pathlib import Path
 
 from p2pfl.app.terminal.options import Positional
@@ -68,5 +67,7 @@ def sample_table(rows: int, seed: int | None = None) -> str:
 
 def penguins(island: str) -> str:
     """The rows of one island as CSV, as published: with ids, comments and gaps. See data/PENGUINS-LICENSE."""
+    from importlib.resources import files  # noqa: PLC0415 - slow to import
+
     header, *rows = gzip.decompress((files("p2pfl.data") / "penguins.csv.gz").read_bytes()).decode().splitlines()
     return "".join(f"{line}\n" for line in (header, *(row for row in rows if f",{island}," in row)))

@@ -18,7 +18,6 @@ from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
 from p2pfl.rounds.endless import ENDLESS
-from p2pfl.topology.file import loads
 
 __all__ = ["OWN_MODEL", "CourseShape", "Flow", "Membership"]
 
@@ -174,6 +173,8 @@ class CourseShape:
     @cached_property
     def seats(self) -> int:
         """The number of nodes."""
+        from p2pfl.topology.file import loads  # noqa: PLC0415 - lists and reports of runs need no topologies
+
         return loads(self.topology_text).schedule.n if self.topology_text else self.topology_n or _USUAL_SEATS
 
     @cached_property

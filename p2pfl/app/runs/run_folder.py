@@ -36,9 +36,7 @@ from pathlib import Path
 from typing import Any, Literal, Self
 
 import msgspec
-import numpy as np
 import orjson
-from safetensors.numpy import save
 
 from p2pfl.app.course.identity import agreed_hash, short_name
 from p2pfl.app.course.model_inputs import INPUTS, ModelInputs
@@ -343,6 +341,8 @@ class RunFolder:
     def seats(self, models: Mapping[int, tuple[ArrayLayout, Floats]]) -> None:
         """Write seats.safetensors, with the models that single seats of a simulation end with."""
         named = (_named(layout, params, f"{seat}.") for seat, (layout, params) in models.items())
+        from safetensors.numpy import save  # noqa: PLC0415 - loads numpy, which a list of runs does not need
+
         self._write(SEATS, save({name: array for each in named for name, array in each.items()}))
 
     def inputs(self, parts: Mapping[str, ModelInputs]) -> None:
@@ -417,8 +417,7 @@ def _write_whole(path: Path, content: bytes) -> None:
 
 def _named(layout: ArrayLayout, params: Floats, prefix: str = "") -> dict[str, Floats]:
     views = layout.views(params).items()
-    # `ascontiguousarray` makes a single number an array of one
-    return {prefix + name: np.ascontiguousarray(array).reshape(array.shape) for name, array in views}
+    return {prefix + name: array.astype(array.dtype, order="C", copy=False) for name, array in views}
 
 
 def _lines(rows: Iterable[Mapping[str, Any]]) -> bytes:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 import textwrap
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, dataclass, fields, is_dataclass, replace
 from functools import cache, reduce
 from itertools import pairwise
 from operator import or_
+from pathlib import Path
 from types import GenericAlias, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
@@ -159,12 +161,19 @@ def alternatives(hint: Any) -> tuple[Any, ...]:
 def docstrings(kind: type) -> Mapping[str, str]:
     """The docstring of each field of a class and its bases. Python drops them, so they are read from the source."""
     found = {name: text for base in reversed(kind.__bases__) for name, text in docstrings(base).items()}
-    try:
-        declared: Any = ast.parse(textwrap.dedent(inspect.getsource(kind))).body[0]
-    except (OSError, TypeError, SyntaxError):  # a user's class may have no source
-        return found
-    for pair in pairwise(declared.body):
+    for pair in pairwise(_statements(kind) if inspect.get_annotations(kind) else ()):
         match pair:
             case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
                 found[name] = " ".join(text.split())
     return found
+
+
+def _statements(kind: type) -> list[ast.stmt]:
+    """The body of a class. Ours are parsed alone, because `inspect.getsource` would parse their whole files."""
+    try:
+        text = Path(inspect.getfile(kind)).read_text("utf-8") if kind.__module__.startswith("p2pfl.") else ""
+        alone = re.search(rf"^class {kind.__qualname__}\b.*\n(?:[ )].*\n|\n)*", text, re.MULTILINE)
+        declared: Any = ast.parse(alone[0] if alone else textwrap.dedent(inspect.getsource(kind))).body[0]
+    except (OSError, TypeError, SyntaxError):  # a user's class may have no source
+        return []
+    return list(declared.body)

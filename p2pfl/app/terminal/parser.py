@@ -8,7 +8,6 @@ from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING
-from difflib import get_close_matches
 from enum import EnumType
 from itertools import takewhile
 from types import NoneType
@@ -185,6 +184,8 @@ def _converted(hint: Any, words: Sequence[str]) -> Any:
 
 def _advice(word: str, names: Collection[str], program: str) -> str:
     """Name the options that the user may have meant: `--lr` stands for `--train.lr`."""
+    from difflib import get_close_matches  # noqa: PLC0415 - only a mistake needs it
+
     name = word.partition("=")[0].replace("_", "-")
     meant = sorted(each for each in names if each.endswith(f".{name.removeprefix('--')}"))
     meant = meant or get_close_matches(name, names, 1, 0.75)

@@ -64,7 +64,7 @@ def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> St
 
 def _selects(context: SeatContext) -> bool:
     """Whether compressed updates go into a sum with masks or noise, so that all must have the same entries."""
-    return not context.compress.plain and (context.settings.privacy != "plain" or context.privacy.mode == "cdp")
+    return (context.settings.privacy != "plain" or context.privacy.mode == "cdp") and not context.compress.plain
 
 
 def _selected(strategy: Strategy, context: SeatContext) -> Strategy:

@@ -23,6 +23,7 @@ from p2pfl.moved import formerly
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext, TableContext
 from p2pfl.rounds.common_settings import CommonSettings
+from p2pfl.rounds.endless import ENDLESS
 from p2pfl.topology.graph import OPEN
 from p2pfl.topology.schedule import Schedule
 
@@ -130,7 +131,7 @@ class Setup:
     @property
     def is_endless(self) -> bool:
         """Whether the course goes on until its nodes are stopped."""
-        return self.config.shape.is_endless
+        return bool(self.config.course.rounds == ENDLESS)  # asked for each client, so without making a shape
 
     @property
     def has_server(self) -> bool:

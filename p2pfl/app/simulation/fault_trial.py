@@ -227,11 +227,13 @@ class Trial:
         # A client's own model exists nowhere else. After a damaged file, it may lack a round or have one twice.
         lost = self._is_personal and any(isinstance(fault, Rot) for fault in faults)
         resilience = self.settings.secagg.resilience(self.settings.privacy) if self._elects else None
+        only_votes = self._elects and self.settings.privacy != "plain" and not self.settings.server_trains
         evidence = Evidence(
             history, self._model.initial, self.leading, equal, None if lost else self._plain,
             central=self.privacy.mode == "cdp", strategy=self._strategy, clients=self._clients,
             keeps_mean=self._keeps_mean, is_open=self.opening is not None, in_steps=self.privacy.in_steps,
             voters=tuple(range(self.n if self.opening is None else 1)) if self._elects else (), resilience=resilience,
+            outside_sums=frozenset([0] if only_votes else []),
         )  # fmt: skip
         return check(evidence, self.invariants), history
 

@@ -18,6 +18,7 @@ from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.learn.params import model_hash
 from p2pfl.node.access.guard import AccessNews, SiteRemoved
 from p2pfl.node.events import CourseEnded, PeerMisbehaved, RoundEnded, RoundStarted, UpdateMissing
+from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.privacy.protocols.exposure import view
 from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import RoleState
@@ -75,6 +76,8 @@ class Evidence:
     """The seats that vote on the first round; none if the server is not elected."""
     resilience: Resilience | None = None
     """The faults that secure sums survive. The number of shares that give a secret follows from them."""
+    outside_sums: frozenset[int] = frozenset()
+    """With secure sums, the voters that do not train."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,21 +325,23 @@ def unharmed(evidence: Evidence) -> Iterator[Violation]:
 def progress(evidence: Evidence) -> Iterator[Violation]:
     """I11: after the last fault, the servers or, in gossip, all nodes that were never killed reach the end.
 
-    With an elected server, all living voters learn the last round, unless they are no majority.
+    With an elected server, all living voters learn the last round, unless they are too few for a vote or a sum.
     """
     history = evidence.history
     commits = (event for entry, event in history.of(RoundCommitted) if entry.seat not in history.gone)
     last = max(commits, key=lambda event: event.round, default=None)
     voters = set(map(seat_of, _voters(evidence, last.certificate if last else None)))
+    living = voters - history.gone
+    lacks_summands = history.gone and evidence.outside_sums and len(living - evidence.outside_sums) < MIN_MASKED
     if history.failure is not None:
         yield Violation("I11", f"the run failed with {type(history.failure).__name__}: {history.failure}")
-    elif voters and len(voters - history.gone) < majority(len(voters)):
+    elif voters and (len(living) < majority(len(voters)) or lacks_summands):
         return
     elif history.waits:
         yield Violation("I11", f"the run does not end; nodes wait: {'; '.join(history.waits)}")
     elif voters:
         informed = {entry.seat for entry, event in history.of(RoundCommitted) if last and event.round == last.round}
-        for seat in sorted(voters - history.gone - informed - history.models.keys()):
+        for seat in sorted(living - informed - history.models.keys()):
             yield Violation("I11", f"seat {seat} has not learned the last round")
     else:
         ended = {entry.seat for entry, _ in history.of(CourseEnded)}

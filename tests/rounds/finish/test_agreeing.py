@@ -166,6 +166,7 @@ def test_an_open_course_ends_with_one_model_while_nodes_come_and_go(seed):
         first = max((seat for seat in range(n) if run.role(seat)._stance), key=lambda seat: run.role(seat)._tree.wave)
         run.world.kill(first, for_good=True)
         await run.world.join(n)
+        run.world._training.add(n)  # the world waits only for nodes that have trained
         await asyncio.sleep(draw.uniform(0, 0.5))
         if run.world.alive(seat := draw.randrange(n)):
             run.world.leave(seat)

@@ -34,7 +34,9 @@ class Attempts:
         return Watched(compute, partial(self._note, seat))
 
     async def _note(self, seat: int, done: Sequence[tuple[Job[Any], Any]]) -> None:
-        for result in (result for job, result in done if isinstance(job, FitJob)):
+        for job, result in done:
+            if not isinstance(job, FitJob):
+                continue
             self.broken = str(result) if isinstance(result, WorkersBroken) else ""
             if isinstance(result, Exception):
                 self._failures[seat] = f"{type(result).__name__}: {result}"

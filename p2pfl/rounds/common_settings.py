@@ -20,7 +20,8 @@ def value_at(source: Any, *path: str) -> Any:
     (16, None)
     """
     for name in path:
-        source = source.get(name) if isinstance(source, Mapping) else getattr(source, name, None)
+        is_table = hasattr(source, "keys") and isinstance(source, Mapping)  # the first test is much faster
+        source = source.get(name) if is_table else getattr(source, name, None)
     return source
 
 

@@ -38,7 +38,6 @@ from typing import Any, Literal, Self
 import msgspec
 import orjson
 
-from p2pfl.app.course.identity import agreed_hash, short_name
 from p2pfl.app.course.model_inputs import INPUTS, ModelInputs
 from p2pfl.app.course.run_files import CHECKPOINT, EXPORT, HOSTS, MARKS, MODEL, REPORT, SEAL, SEATS, SENT, STATUS
 from p2pfl.app.course.shape import CourseShape
@@ -206,6 +205,8 @@ class RunFolder:
 
         `course`: as nested tables. Raises ConfigError if the folder cannot be made, JournalError if the disk is full.
         """
+        from p2pfl.app.course.identity import agreed_hash, short_name  # noqa: PLC0415 - loads numpy
+
         shape, stamp = CourseShape(course), time.strftime("%Y%m%d-%H%M%S")
         wanted = name or f"{short_name(shape.algorithm)}-{agreed_hash(course)[:6]}-{stamp}"
         self.path = base / wanted

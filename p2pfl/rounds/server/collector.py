@@ -103,7 +103,9 @@ class UpdateCollector:
             self._contributions.append(Contribution(seat, peer_id, digest, float(weight)))
         if self._diagnosis is not None:
             await on_thread_if(vector.numel() >= LARGE, self._diagnosis.add, vector, weight)
-        elif len(vector) >= HUGE and isinstance(self.reducer, WeightedMean) and is_allocated(update.params.buffers[0]):
+        elif (
+            vector.numel() >= HUGE and isinstance(self.reducer, WeightedMean) and is_allocated(update.params.buffers[0])
+        ):
             self.reducer.donate(vector)  # it is a link's buffer, or decoded from one
 
     async def _read(self, seat: int, update: Update) -> tuple[Tensor, str]:

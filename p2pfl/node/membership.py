@@ -130,6 +130,10 @@ class Membership:
         sat = (self._table[peer_id] for peer_id, former in self._sat.items() if former == seat)
         return self.at(seat) or next(sat, None)
 
+    def former_seat(self, peer_id: str) -> int | None:
+        """The last seat of a node that was restarted and has no seat yet."""
+        return self._sat.get(peer_id)
+
     def seat_of(self, peer_id: str) -> int | None:
         """The seat of a node. A claim to a seat that belongs to another node does not count."""
         member = self._table.get(peer_id)

@@ -17,7 +17,7 @@ from p2pfl.node.flow.quota import LineQuota
 from p2pfl.node.flow.statistics import PeerStatistics, summed
 from p2pfl.node.reading import Reading
 from p2pfl.node.settings import NodeSettings
-from p2pfl.wire.codec import Body, encode
+from p2pfl.wire.codec import Body, MismatchError, encode
 from p2pfl.wire.message import Message, Request, Statement, Stream, replies_to, statement
 from p2pfl.wire.packet import Packet
 
@@ -425,6 +425,8 @@ def require_seat(peer: Peer, *seats: int) -> int:
     A role accepts messages only from its neighbours in the topology. A link alone gives no rights in a course.
     """
     seat = peer.seat
+    if seat is None and peer.node.members.former_seat(peer.id) in seats:  # its new link has overtaken the old one
+        raise MismatchError(f"{peer.label} has restarted since it sent this")
     if seat is None or seat not in seats:
         allowed = f"seat {seats[0]}" if len(seats) == 1 else "neighbours"
         raise RemoteProtocolError(f"{peer.label} in seat {seat} may not send this; only {allowed} may")

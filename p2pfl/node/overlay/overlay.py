@@ -114,10 +114,11 @@ class Overlay:
 
         A peer that takes this node for its neighbour by mistake, as after a restart, is told. Raises
         RemoteProtocolError for a peer without a seat in this run. That is a violation only if its own record says so:
-        this node forgets records, and two honest nodes may claim one seat.
+        this node forgets records, two honest nodes may claim one seat, and a restart may overtake a message.
         """
         if (seat := peer.seat) is None:
-            if peer.node.members.get(peer.id) is None or _takes_part(peer.node, peer.id):
+            has_restarted = peer.node.members.former_seat(peer.id) is not None
+            if has_restarted or peer.node.members.get(peer.id) is None or _takes_part(peer.node, peer.id):
                 raise MismatchError(f"the seat of {peer.label} is not known here")
             raise RemoteProtocolError(f"{peer.label} has no seat in this run, so it may not send this")
         if peer not in self._watched and peer.id not in self._busy:

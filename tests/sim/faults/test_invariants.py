@@ -21,7 +21,7 @@ from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.server.strategy import averaging
 from p2pfl.sim.faults.checkers import CHECKERS
 from p2pfl.sim.faults.invariants import checked
-from p2pfl.sim.faults.nemesis import Crash, Rot
+from p2pfl.sim.faults.nemesis import Crash, Lag, Rot
 from p2pfl.topology.families import build
 from tests.matrix.table import tables_of
 from tests.sweeps import algorithms
@@ -111,3 +111,8 @@ def test_own_models_may_differ_after_a_damaged_file() -> None:
 def test_i12_allows_for_nodes_that_repeat_the_last_round_while_they_wait() -> None:
     found, history = trial("epidemic").violations(3, [Crash(2.193, 8.907, 2)])
     assert history.repeats and not found
+
+
+def test_a_message_that_arrives_after_the_restart_of_its_sender_is_no_violation() -> None:
+    violations, _ = trial("plexus").violations(14, [Lag(0.019, 0.129, 2, 3, 0.657), Crash(0.537, 0.615, 2, False)])
+    assert not violations

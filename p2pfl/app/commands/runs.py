@@ -15,7 +15,7 @@ from rich.filesize import decimal
 
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.run_folder import reserved
+from p2pfl.app.runs.reservation import reserved
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, JournalError, require

@@ -29,19 +29,23 @@ import platform
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from typing import Any, Literal, Self
 
 import msgspec
+import numpy as np
 import orjson
+from safetensors.numpy import save
 
+from p2pfl.app.course.identity import agreed_hash, short_name
 from p2pfl.app.course.model_inputs import INPUTS, ModelInputs
 from p2pfl.app.course.run_files import CHECKPOINT, EXPORT, HOSTS, MARKS, MODEL, REPORT, SEAL, SEATS, SENT, STATUS
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.method_results import result_files
+from p2pfl.app.runs.reservation import LOG, reserved
 from p2pfl.atomic import lock_file, whole_file
 from p2pfl.errors import ConfigError, JournalError, P2pflError
 from p2pfl.journal.disk import Folder
@@ -60,7 +64,7 @@ __all__ = [
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.app")
-_LOG, _CLIENTS = "log.txt", "clients.jsonl"
+_CLIENTS = "clients.jsonl"
 _RECENT_BYTES = 1 << 19  # of each file of lines in an endless course
 _GLANCE_SECONDS = 0.2  # another process may lock a folder for a moment, to see whether it is in use
 _PASSING = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # temporary problems of a disk
@@ -152,7 +156,7 @@ def _folders(base: Path) -> Iterator[Path]:
 
 
 def _age(path: Path) -> float:
-    return -(path / _LOG).stat().st_mtime if (path / _LOG).exists() else 0.0
+    return -(path / LOG).stat().st_mtime if (path / LOG).exists() else 0.0
 
 
 def read_mark(path: Path) -> RunMark | None:
@@ -174,21 +178,9 @@ def _digest(row: Mapping[str, Any]) -> str:
     return hashlib.blake2b(orjson.dumps(row, option=orjson.OPT_SORT_KEYS), digest_size=16).hexdigest()
 
 
-@contextmanager
-def reserved(folder: Path) -> Iterator[bool]:
-    """Keep nodes out of a run folder during the block. Gives False if one uses it. Raises OSError."""
-    with (folder / _LOG).open("rb") as log:
-        try:
-            lock_file(log, "shared")
-        except BlockingIOError:
-            yield False
-        else:
-            yield True
-
-
 def _is_free(path: Path) -> bool:
     try:
-        with open_owned(path / _LOG, "ab"), reserved(path) as free:  # creates a missing log
+        with open_owned(path / LOG, "ab"), reserved(path) as free:  # creates a missing log
             return free
     except OSError:
         return False
@@ -205,8 +197,6 @@ class RunFolder:
 
         `course`: as nested tables. Raises ConfigError if the folder cannot be made, JournalError if the disk is full.
         """
-        from p2pfl.app.course.identity import agreed_hash, short_name  # noqa: PLC0415 - loads numpy
-
         shape, stamp = CourseShape(course), time.strftime("%Y%m%d-%H%M%S")
         wanted = name or f"{short_name(shape.algorithm)}-{agreed_hash(course)[:6]}-{stamp}"
         self.path = base / wanted
@@ -222,7 +212,7 @@ class RunFolder:
             for pattern in _OF_A_RUN:  # left over from an earlier run with this name
                 for old in self.path.glob(pattern):
                     old.unlink()
-            os.truncate(self.path / _LOG, 0)
+            os.truncate(self.path / LOG, 0)
             write_owned(self.path / "course.json", orjson.dumps(course, option=orjson.OPT_INDENT_2))
             self._metrics = self._opened("metrics.jsonl", "w")
         except OSError as error:
@@ -264,7 +254,7 @@ class RunFolder:
         This comes first, so that files of a running process are never changed.
         """
         self._clients: Lines | None = None  # few runs have any
-        self._log = self._opened(_LOG, "a")
+        self._log = self._opened(LOG, "a")
         try:
             lock_file(self._log, "exclusive")
         except BlockingIOError:
@@ -277,7 +267,7 @@ class RunFolder:
     ) -> Lines:
         path = self.path / name
         if self.is_endless:
-            self._files.append(RecentLines(path, mode, _RECENT_BYTES, summary=summary, in_place=name == _LOG))
+            self._files.append(RecentLines(path, mode, _RECENT_BYTES, summary=summary, in_place=name == LOG))
         else:
             self._files.append(Lines(path, mode))
         return self._files[-1]
@@ -342,8 +332,6 @@ class RunFolder:
     def seats(self, models: Mapping[int, tuple[ArrayLayout, Floats]]) -> None:
         """Write seats.safetensors, with the models that single seats of a simulation end with."""
         named = (_named(layout, params, f"{seat}.") for seat, (layout, params) in models.items())
-        from safetensors.numpy import save  # noqa: PLC0415 - loads numpy, which a list of runs does not need
-
         self._write(SEATS, save({name: array for each in named for name, array in each.items()}))
 
     def inputs(self, parts: Mapping[str, ModelInputs]) -> None:
@@ -418,7 +406,8 @@ def _write_whole(path: Path, content: bytes) -> None:
 
 def _named(layout: ArrayLayout, params: Floats, prefix: str = "") -> dict[str, Floats]:
     views = layout.views(params).items()
-    return {prefix + name: array.astype(array.dtype, order="C", copy=False) for name, array in views}
+    # `ascontiguousarray` makes a single number an array of one
+    return {prefix + name: np.ascontiguousarray(array).reshape(array.shape) for name, array in views}
 
 
 def _lines(rows: Iterable[Mapping[str, Any]]) -> bytes:

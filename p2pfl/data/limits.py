@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+import psutil
+
 from p2pfl.errors import ConfigError
 
 __all__ = [
@@ -86,8 +88,6 @@ def require_features(path: Path, rows: int, features: int) -> None:
 
 def _memory_bytes() -> float:
     """The memory of this host, or what `ulimit -v` leaves to this process if that is less."""
-    import psutil  # noqa: PLC0415 - slow to import, and built-in data need no limit
-
     memory: int = psutil.virtual_memory().total
     if sys.platform == "win32":
         return memory

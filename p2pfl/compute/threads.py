@@ -24,8 +24,11 @@ class Threads(ListCompute):
     """
 
     def __init__(self, workers: int = 1) -> None:
-        self.parallel = workers
         self._workers = Daemons(workers)
+
+    @property
+    def parallel(self) -> int:
+        return len(self._workers.threads)
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         # run_in_executor, because event loops with a virtual clock wait for it.
@@ -37,4 +40,4 @@ class Threads(ListCompute):
         self._workers.shutdown(wait=False)
 
     def __repr__(self) -> str:
-        return f"<Threads {self.parallel}>"
+        return f"<Threads {len(self._workers.threads)}>"

@@ -425,7 +425,7 @@ def require_seat(peer: Peer, *seats: int) -> int:
     A role accepts messages only from its neighbours in the topology. A link alone gives no rights in a course.
     """
     seat = peer.seat
-    if seat is None and isinstance(peer, Peer) and peer.node.members.former_seat(peer.id) in seats:
+    if seat is None and peer.node.members.former_seat(peer.id) in seats:
         raise MismatchError(f"{peer.label} has restarted since it sent this")
     if seat is None or seat not in seats:
         allowed = f"seat {seats[0]}" if len(seats) == 1 else "neighbours"

@@ -123,6 +123,7 @@ class CommonSettings:
     weight = Setting("")
     offset = Setting("")
     entry = Setting("")
+    baseline = Setting("")
     strata = Setting[tuple[str, ...]](())
     formula = Setting("")
     depth = Setting(0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import json
 import os
 import resource
@@ -31,6 +32,7 @@ def _python(dev: bool) -> tuple[str, ...]:
 def _nursery(dev: bool) -> socket.socket:
     """Where nodes are ordered; it is there until this process ends, and inherits nothing from its first test."""
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    atexit.register(here.close)
     with there, chdir(Path(__file__).parents[2]):
         there.set_inheritable(True)
         command = (*_python(dev), "-m", "tests.end_to_end.nursery", str(there.fileno()))

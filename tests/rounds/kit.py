@@ -151,12 +151,15 @@ class Normalised(nn.Module):
 class At:
     """A peer in a seat, and its node, which notes what it is told."""
 
-    def __init__(self, seat: int) -> None:
+    def __init__(self, seat: int | None) -> None:
         self.seat = seat
-        self.label = self.name = f"seat {seat}"
-        self.node = self
+        self.id = self.label = self.name = f"seat {seat}"
+        self.node = self.members = self
         self.told: list[Event] = []
         self.stirred = 0
+
+    def former_seat(self, peer_id: str) -> None:
+        """It has never restarted."""
 
     def emit(self, event: Event) -> None:
         self.told.append(event)

@@ -346,11 +346,7 @@ def _take_census(state: FitState, counts: Mapping[str, Counts], *, zeros: bool) 
             "missing cells in data.drop"
         )
     if state.dropped:
-        why = (
-            f"the label or another cell is missing, of the others most often in {gaps}"
-            if gaps
-            else "the label is missing"
-        )
+        why = f"a cell is missing in {gaps} or in the label" if gaps else "the label is missing"
         why += ", or the weight is 0" * ("weight" in design.roles)
         rows = None if state.few_dropped else state.dropped
         state.changes.append(DataChange("rows_dropped", None, rows, why, "data.drop" * bool(gaps)))

@@ -156,6 +156,13 @@ class Column:
         """The values that occur, sorted as numbers if all are numbers, otherwise as text."""
         return tuple(in_order({class_name(cell) for cell in self.cells.unique().drop_nulls().to_list()}))
 
+    def refuse_total(self) -> None:
+        """Raise ConfigError if the last cell marks a row of totals."""
+        last = str(self.cells[-1] or "")
+        if last.strip(" :").casefold() in _TOTALS and int((self.cells == last).sum()) == 1:
+            mend = "remove the line, or list the values of the column in data.categories"
+            raise self.error(len(self.cells) - 1, f"is {last!r}, which looks like a total", mend)
+
     def site_column(self, listed: Sequence[str] = ()) -> SiteColumn:
         """The cells as numbers, or else as categories. `listed`: those that the course lists."""
         if (numbers := self.numbers()) is not None:
@@ -558,9 +565,8 @@ def _one_hot(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | No
             "list it in data.drop, set data.group to it if each value has several rows, or list the values in "
             "data.categories if each should become a feature"
         )
-    if free and _is_total(column.cells):
-        mend = "remove the line, or list the values of the column in data.categories"
-        raise column.error(len(column.cells) - 1, f"is {column.cells[-1]!r}, which looks like a total", mend)
+    if free:
+        column.refuse_total()
     if not free and len(names) == 2 and coded_differently(seen := column.seen(), names):
         differ = f"{column.path}: column {name!r} has {listed(seen)}, but data.categories lists {listed(names)}"
         raise ConfigError(f"{differ}; code it alike, or list all values there if they mean different things")
@@ -591,9 +597,3 @@ def _encode(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | Non
     if column.dates is not None:
         told = replace(told, values=(as_date(there.min()), as_date(there.max())), date=True)
     return _Encoded((name,), values.astype(np.float32), told, column.warnings(there), missing if gaps else None)
-
-
-def _is_total(cells: pl.Series) -> bool:
-    """Whether the last cell marks a row of totals."""
-    last = str(cells[-1] or "")
-    return last.strip(" :").casefold() in _TOTALS and int((cells == last).sum()) == 1

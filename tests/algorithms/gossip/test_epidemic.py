@@ -16,7 +16,7 @@ from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.mixing import mean_contraction
-from tests.rounds.kit import Played, first_models, last_models, local_training
+from tests.rounds.kit import At, Played, first_models, last_models, local_training
 
 STILL = TrainSpec(lr=0.0)
 
@@ -155,15 +155,6 @@ def test_who_is_slow_holds_nobody_up():
 # -- what comes --------------------------------------------------------------------------------------------------------
 
 
-class At:
-    def __init__(self, seat):
-        self.seat, self.label = seat, f"seat {seat}"
-        self.node = self
-
-    def notify_change(self):
-        self.stirred = True
-
-
 @pytest.fixture
 def spreader():
     played = epidemic(build("full", 4), rounds=40, enough=2)
@@ -186,7 +177,7 @@ def test_one_that_comes_twice_counts_once_and_the_last_that_was_waited_for_wakes
     for peer in (first, again, other):
         spreader.model(sent(spreader, 0), peer)
     assert len(spreader._mailbox[0]) == 2
-    assert [hasattr(peer, "stirred") for peer in (first, again, other)] == [False, False, True]
+    assert [peer.stirred for peer in (first, again, other)] == [0, 0, 1]
 
 
 def test_strangers_and_rounds_that_are_none_are_refused(spreader):

@@ -263,6 +263,20 @@ def test_only_a_record_without_a_seat_makes_a_message_a_violation():
     with_crowd(test)
 
 
+def test_a_message_that_the_restart_of_its_sender_overtakes_is_no_violation():
+    async def test(crowd):
+        await crowd.grow(2)
+        node, other = crowd.nodes.values()
+        node.add(greeter := Greeter(crowd.overlays[0]))
+        other.members._publish(replace(other.members.own, seat=None, version=other.members.own.version + 1))
+        await asyncio.sleep(0.1)
+        await other.peer(node.id).tell(Hello())
+        await asyncio.sleep(0.1)
+        assert (greeter.heard, node.violations) == ([], 0)
+
+    with_crowd(test)
+
+
 async def test_nodes_whose_addresses_lead_nowhere_become_neighbours_through_a_relay():
     network, overlays = MemoryNetwork(), [Overlay(DEGREE, 3) for _ in range(3)]
     a = hub(network, HUB, overlays[0])

@@ -13,7 +13,7 @@ from p2pfl.rounds.gossip.activity_view import sampled
 from p2pfl.rounds.gossip.sampled import SamplingSettings, _mean
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build
-from tests.rounds.kit import Played
+from tests.rounds.kit import At, Played
 from tests.sweeps import full, sweep
 
 
@@ -111,7 +111,7 @@ async def test_rounds_that_are_none_and_strangers_are_refused():
     role = Participant(played.learner(0), played.settings, (1, 2, 3, 4, 5))
     for round, seat in ((6, 1), (-1, 1), (0, 0), (0, None), (0, 9)):
         with pytest.raises(RemoteProtocolError, match=r"the course has 6|may not send this"):
-            role._check(round, type("Peer", (), {"seat": seat, "label": "somebody"}))
+            role._check(round, At(seat))
 
 
 @pytest.mark.parametrize(

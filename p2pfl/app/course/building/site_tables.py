@@ -24,6 +24,10 @@ from p2pfl.learn.columns.site_table import SiteTable
 __all__ = ["reading_spec", "site_tables", "whole_table"]
 
 _NAMED = 3  # natural ids in the name of a site
+_MADE_UP_STRATA = (
+    "the rows were dealt to simulated sites, and each site is a stratum, so the estimates depend on the seed; to use "
+    "real sites, set data.group to their column and partition.scheme to 'natural'"
+)
 
 
 def site_tables(
@@ -109,6 +113,8 @@ def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
     timeline, listed = take_timeline(columns, spec), calendar_columns(spec) | spec.categories
     found = {name: column.site_column(listed.get(name, ())) for name, column in columns.items()}
     for name, column in found.items():
+        if column.values and name not in listed:
+            columns[name].refuse_total()
         if column.values is None and name != spec.group:
             notes += columns[name].warnings(column.cells[~np.isnan(column.cells)])
         elif column.values and name not in listed and name != spec.group:
@@ -130,6 +136,8 @@ def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]
     labels = _codes(labelled, "data.label", spec.label)[0] if skewed else np.zeros(len(table), np.int64)
     groups, names = _codes(table, "data.group", spec.group) if spec.group else (None, ())
     keys = RowKeys(labels, groups, None if table.persons is None else table.persons.view(np.int64))
+    if config.shape.settings.baseline == "site" and scheme != "natural" and sites > 1:
+        table = replace(table, notes=(*table.notes, _MADE_UP_STRATA))
     found, named = [], scheme == "natural" and spec.group != spec.person
     for rows in deal_rows(Path(spec.source).name, keys, dealing, sites, config.seed):
         own = np.unique(groups[rows]).tolist() if groups is not None and named else []

@@ -25,7 +25,7 @@ __all__ = ["bounded", "check_bounds", "choices_of", "choose", "one_of"]
 NumberT = TypeVar("NumberT", int, float)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, repr=False)
 class _Interval:
     least: float | None = None
     above: float | None = None

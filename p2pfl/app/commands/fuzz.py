@@ -27,8 +27,9 @@ from p2pfl.app.message_flow.modules import load_module
 from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
-from p2pfl.app.terminal.options import CodeOptions, Positional
+from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
+from p2pfl.app.terminal.shared_options import CodeOptions
 from p2pfl.compute.daemons import spawning
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arithmetic import make_reproducible

@@ -13,8 +13,9 @@ from p2pfl.app.inference.predictions import PredictedRows, tell_notes, write_tab
 from p2pfl.app.inference.predictor import open_model
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.terminal.console import writing
-from p2pfl.app.terminal.options import CodeOptions, Positional, Unrecognized
+from p2pfl.app.terminal.options import Positional, Unrecognized
 from p2pfl.app.terminal.parser import parse
+from p2pfl.app.terminal.shared_options import CodeOptions
 from p2pfl.data.names import matches
 from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible

@@ -17,8 +17,9 @@ from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.console import table, writing
-from p2pfl.app.terminal.options import CodeOptions, Positional
+from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
+from p2pfl.app.terminal.shared_options import CodeOptions
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import one_line

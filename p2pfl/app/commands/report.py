@@ -18,8 +18,9 @@ from p2pfl.app.runs.method_results import method_of, print_result, shown_result
 from p2pfl.app.runs.summaries import Result, Summary, check_metric, common_metric, read_all, summarise
 from p2pfl.app.runs.verdict_lines import as_block, print_verdict
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
-from p2pfl.app.terminal.options import GoalOptions, Positional
+from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
+from p2pfl.app.terminal.shared_options import GoalOptions
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.evaluation.fairness import spreads, summaries
 from p2pfl.learn.specs import MetricsSpec

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import random
 import sys
 from dataclasses import dataclass
@@ -67,6 +66,7 @@ def sample_table(rows: int, seed: int | None = None) -> str:
 
 def penguins(island: str) -> str:
     """The rows of one island as CSV, as published: with ids, comments and gaps. See data/PENGUINS-LICENSE."""
+    import gzip  # noqa: PLC0415 - only the penguins need it
     from importlib.resources import files  # noqa: PLC0415 - slow to import
 
     header, *rows = gzip.decompress((files("p2pfl.data") / "penguins.csv.gz").read_bytes()).decode().splitlines()

@@ -10,8 +10,9 @@ from typing import Any
 from p2pfl.app.course.config import Config, check_config, read_config, with_topology, written_tables
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.terminal.help import HelpPage
-from p2pfl.app.terminal.options import CodeOptions, Flat
+from p2pfl.app.terminal.options import Flat
 from p2pfl.app.terminal.parser import last_value, parse, values_of, wants_help
+from p2pfl.app.terminal.shared_options import CodeOptions
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ConfigError, require
 

@@ -12,6 +12,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import lru_cache
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -144,6 +145,7 @@ def _is_written_here(cls: type, owner: type) -> bool:
     return package in (owner.__module__.partition(".")[0], "p2pfl") and package not in sys.stdlib_module_names
 
 
+@lru_cache(1024)  # most roles share their base classes
 def _tree(written: type | FunctionType) -> ast.stmt:
     try:
         source = inspect.getsource(written)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
-import shutil
 import textwrap
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import MISSING, dataclass
 from typing import Any, Literal, get_args, get_origin
 
@@ -116,6 +117,8 @@ def _listed(heading: str, options: Iterable[Option], *, brief: bool = False) -> 
 
 
 def _filled(text: str, start: str = "", indent: int = 0) -> str:
-    width = min(max(shutil.get_terminal_size().columns, 60), 120)
+    width = 80
+    with suppress(OSError, ValueError):  # shutil could tell, but it loads three libraries for compression
+        width = min(max(int(os.environ.get("COLUMNS") or os.get_terminal_size().columns) or width, 60), 120)
     wrapper = textwrap.TextWrapper(width, start, " " * indent, break_long_words=False, break_on_hyphens=False)
     return wrapper.fill(" ".join(text.split()))

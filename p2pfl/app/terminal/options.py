@@ -11,17 +11,17 @@ import inspect
 import re
 import textwrap
 from collections.abc import Iterator, Mapping
-from dataclasses import MISSING, dataclass, fields, is_dataclass, replace
+from dataclasses import MISSING, fields, is_dataclass, replace
 from functools import cache, reduce
 from itertools import pairwise
 from operator import or_
 from pathlib import Path
 from types import GenericAlias, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints
 
 __all__ = [
-    "SHORT", "CodeOptions", "Flat", "Given", "GoalOptions", "Hidden", "Option", "Positional", "Remainder", "Repeated",
-    "Unrecognized", "alternatives", "docstrings", "options_of", "with_values",
+    "SHORT", "Flat", "Given", "Hidden", "Option", "Positional", "Remainder", "Repeated", "Unrecognized", "alternatives",
+    "docstrings", "options_of", "with_values",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -49,28 +49,7 @@ SHORT = {
 """Short names. Each works in the commands that have the long one."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CodeOptions:
-    """The option of all commands that read a course file or a run."""
-
-    code: Repeated[str] = ()
-    """Code that a run or a course file from elsewhere may run, such as my_model:Net."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GoalOptions:
-    """The options of all commands that compare runs."""
-
-    metric: str = ""
-    """The metric to compare; by default accuracy, or else loss."""
-    best: Literal["auto", "highest", "lowest"] = "auto"
-    """Which value is best; auto: the lowest for a loss, else the highest."""
-    target: float = 0.0
-    """Compare how soon the runs reach this value of the metric; 0: a value that they do reach."""
-
-
-@dataclass(frozen=True, slots=True)
-class Option:
+class Option(NamedTuple):
     """One option, or one argument."""
 
     name: str  # as it is typed, such as --train.batch-size; in capitals for an argument
@@ -103,9 +82,8 @@ def options_of(kind: type, default: object = None, prefix: str = "--", path: tup
 
     A text in `Annotated` that begins with two hyphens is the name of the option, if that is not the name of its field.
     """
-    hints = get_type_hints(kind, include_extras=True)
     for each in fields(kind):
-        marked = hints[each.name]
+        marked = _hints(kind)[each.name]
         hint, *marks = get_args(marked) if get_origin(marked) is Annotated else (marked,)
         if "hidden" in marks or not each.init:
             continue
@@ -118,9 +96,14 @@ def options_of(kind: type, default: object = None, prefix: str = "--", path: tup
         elif isinstance(value, Mapping) and value:  # each key that it has is an option
             for key, inner in value.items():
                 named = f"{name}.{key.replace('_', '-')}"
-                yield replace(option, name=named, path=(*here, key), hint=_hint_of(inner, hint), default=inner)
+                yield option._replace(name=named, path=(*here, key), hint=_hint_of(inner, hint), default=inner)
         else:
             yield option
+
+
+@cache
+def _hints(kind: type) -> dict[str, Any]:
+    return get_type_hints(kind, include_extras=True)
 
 
 def _hint_of(value: object, mapping: Any) -> Any:

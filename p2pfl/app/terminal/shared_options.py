@@ -1,0 +1,30 @@
+"""Options that several commands share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from p2pfl.app.terminal.options import Repeated
+
+__all__ = ["CodeOptions", "GoalOptions"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CodeOptions:
+    """The option of all commands that read a course file or a run."""
+
+    code: Repeated[str] = ()
+    """Code that a run or a course file from elsewhere may run, such as my_model:Net."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GoalOptions:
+    """The options of all commands that compare runs."""
+
+    metric: str = ""
+    """The metric to compare; by default accuracy, or else loss."""
+    best: Literal["auto", "highest", "lowest"] = "auto"
+    """Which value is best; auto: the lowest for a loss, else the highest."""
+    target: float = 0.0
+    """Compare how soon the runs reach this value of the metric; 0: a value that they do reach."""

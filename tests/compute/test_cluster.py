@@ -63,7 +63,7 @@ class TestOnTwoWorkers:
     async def test_conformance(self, check):
         await check(lambda: Ray(workers=2))
 
-    async def test_many_jobs_give_the_bytes_of_inline(self):
+    async def test_many_jobs_give_the_bytes_and_the_errors_of_inline(self):
         compute, jobs = Ray(workers=2), jobs_of_one_model(12)
         mindful = TrainSpec(momentum=0.5)
         jobs[0] = replace(jobs[0], spec=mindful, memory=torch.full_like(jobs[0].params, 0.1))
@@ -72,6 +72,11 @@ class TestOnTwoWorkers:
         assert all(torch.equal(result.params, job().params) for result, job in zip(found, jobs, strict=True))
         assert torch.equal(found[0].memory, jobs[0]().memory) and found[1].memory is None
         assert score == evaluation()
+        job = fit_job()
+        wrong = replace(job, spec=replace(job.spec, optimizer="SGD", optimizer_parameters={"speed": 3}))
+        good, bad = await compute.run_all([job, wrong])
+        assert good.steps > 0
+        assert isinstance(bad, ConfigError)
         await compute.close()
 
     async def test_what_many_jobs_share_is_sent_once(self, monkeypatch):
@@ -119,14 +124,6 @@ class TestOnTwoWorkers:
         assert torch.equal(found.params, job().params), "the model is as it was, here and there"
         assert sizes[0] < 1.1 * model.initial.nbytes + 20_000
         found.params.add_(1.0)  # a result is the caller's own
-        await compute.close()
-
-    async def test_errors_of_jobs_are_carried_over(self):
-        compute, job = Ray(workers=1), fit_job()
-        wrong = replace(job, spec=replace(job.spec, optimizer="SGD", optimizer_parameters={"speed": 3}))
-        good, bad = await compute.run_all([job, wrong])
-        assert good.steps > 0
-        assert isinstance(bad, ConfigError)
         await compute.close()
 
     async def test_jobs_of_other_kinds_run_here(self):

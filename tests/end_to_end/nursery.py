@@ -21,7 +21,8 @@ from pathlib import Path
 import safetensors.torch  # noqa: F401 - as the next two
 import uvloop  # noqa: F401
 
-import p2pfl.app.commands.node  # noqa: F401 - this is what takes seconds
+import p2pfl.app.commands.node
+import p2pfl.app.host.model_run  # noqa: F401 - this is what takes seconds
 from p2pfl.app.commands.main import run
 from p2pfl.app.host.options import host_command
 

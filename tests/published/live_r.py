@@ -2,26 +2,50 @@
 
 from __future__ import annotations
 
-import io
+import atexit
 import shutil
 import subprocess
+import tempfile
+from functools import cache
+from pathlib import Path
 
 import pandas as pd
 import pytest
 
-_NO_PACKAGE = 77
+_SERVER = """
+orders <- file("stdin", "r")
+while (length(script <- readLines(orders, 1)) && nzchar(script)) {
+    before <- options()
+    run <- function() { capture.output(source(script, local = new.env(), chdir = TRUE)); "done" }
+    said <- tryCatch(run(), packageNotFoundError = function(e) "no package", error = conditionMessage)
+    options(before)
+    writeLines(encodeString(said))
+    flush(stdout())
+}
+"""
+
+
+@cache
+def _session() -> subprocess.Popen[str]:
+    """One R for all tests, because it takes seconds to load its packages. It answers each script with a line."""
+    process = subprocess.Popen(["Rscript", "-e", _SERVER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    atexit.register(process.communicate, "\n")  # a forked worker may hold the pipe open
+    return process
 
 
 def r_frame(code: str, data: pd.DataFrame | None = None, packages: tuple[str, ...] = ("survival",)) -> pd.DataFrame:
     """The value of the last expression of `code`, as a table without row names. R knows `data` as `d`."""
     if not shutil.which("Rscript"):
         pytest.skip("needs Rscript")
-    lines = [f"if (!require({name}, quietly = TRUE)) quit(status = {_NO_PACKAGE})" for name in packages]
-    lines += ["d <- read.csv(file('stdin'), na.strings = '')"] * (data is not None)
-    lines += [f"write.csv({{{code}}}, row.names = FALSE)"]
-    given = "" if data is None else data.to_csv(index=False)
-    done = subprocess.run(["Rscript", "-e", "; ".join(lines)], input=given, capture_output=True, text=True, check=False)
-    if done.returncode == _NO_PACKAGE:
-        pytest.skip(f"needs R with {', '.join(packages)}")
-    assert done.returncode == 0, done.stderr
-    return pd.read_csv(io.StringIO(done.stdout))
+    lines = [f"library({name}, quietly = TRUE)" for name in packages]
+    with tempfile.TemporaryDirectory() as folder:
+        if data is not None:
+            data.to_csv(Path(folder, "data.csv"), index=False)
+            lines.append("d <- read.csv('data.csv', na.strings = '')")
+        lines.append(f"write.csv({{{code}}}, 'result.csv', row.names = FALSE)")
+        (script := Path(folder, "script.R")).write_text("\n".join(lines), "utf-8")
+        print(script, file=_session().stdin, flush=True)
+        if (said := _session().stdout.readline().strip()) == "no package":
+            pytest.skip(f"needs R with {', '.join(packages)}")
+        assert said == "done", said
+        return pd.read_csv(Path(folder, "result.csv"))

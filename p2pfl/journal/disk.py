@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Protocol
@@ -44,10 +45,19 @@ class Folder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._writing = threading.Lock()  # the thread of a cancelled write goes on, and the next one must wait for it
+
+    def __reduce__(self) -> tuple[type[Folder], tuple[Path]]:
+        return type(self), (self.path,)  # a lock cannot be copied
 
     async def write(self, name: str, *content: bytes | memoryview) -> None:
         """Write a file without blocking the event loop; see Disk."""
-        await asyncio.to_thread(self.store, name, *content)
+
+        def in_turn() -> None:
+            with self._writing:
+                self.store(name, *content)
+
+        await asyncio.to_thread(in_turn)
 
     def store(self, name: str, *content: bytes | memoryview) -> None:
         """Write a file; see Disk. This blocks, so it is for other threads than that of the event loop."""

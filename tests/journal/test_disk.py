@@ -1,7 +1,9 @@
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -51,3 +53,24 @@ async def test_a_file_that_cannot_be_read_is_told(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     with pytest.raises(JournalError, match="cannot be read"):
         Folder(tmp_path).read("a")
+
+
+def test_a_write_waits_for_the_thread_of_a_cancelled_one(tmp_path, monkeypatch):
+    folder, begun, overtaken, steps = Folder(tmp_path), threading.Event(), threading.Event(), []
+
+    def store(name, content):
+        if content == b"old":
+            begun.set()
+            overtaken.wait(0.2)
+        steps.append(content)
+        overtaken.set()
+
+    async def write_twice():
+        first = asyncio.create_task(folder.write("a", b"old"))
+        await asyncio.to_thread(begun.wait)
+        first.cancel()
+        await folder.write("a", b"new")
+
+    monkeypatch.setattr(folder, "store", store)
+    asyncio.run(write_twice())
+    assert steps == [b"old", b"new"]

@@ -204,6 +204,7 @@ MOVED = {
     "privacy.floors:Floors": "privacy.minimums:SiteMinimums",
     "algorithms.server.fedopt:{Memory,adagrad,adam,momentum_sgd,yogi}": "rounds.server.wrappers.optimized:*",
     "rounds.gossip.assemble:mixing": "algorithms:gossip_algorithm",
+    "rounds.secure.masked_server:MetricsMissing": "rounds.secure.scores_server:*",
     "rounds.secure.masked_server:Play": "rounds.secure.masked_server:SessionState",
     "rounds.secure.session:Secrecy": "rounds.secure.session:SecAggContext",
     "rounds.server.assemble:starred": "algorithms:starred",

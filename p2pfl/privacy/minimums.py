@@ -66,8 +66,8 @@ class SiteMinimums:
 
         `rows`: the rows or persons behind its share; None if they are checked when it trains, or noise protects them.
         """
-        if rows is not None and rows < self.min_rows and (self.needs_masks or self.forbids_single_rows):
-            raise AggregationAborted("this site adds to a sum only with the rows that its min_rows asks for")
+        if rows is not None:
+            self.admit_rows(rows)
         if not masked:
             if self.needs_masks:
                 raise AggregationAborted(f"this site adds only to a masked sum of at least {self.min_cohort} sites")
@@ -76,6 +76,11 @@ class SiteMinimums:
             raise AggregationAborted("is on the list of clients, but is not admitted here", culprits=strangers)
         if (count := self.counted(peers)) < self.min_cohort:
             raise AggregationAborted(f"{count} clients are on the list, but this client asks for {self.min_cohort}")
+
+    def admit_rows(self, rows: int) -> None:
+        """The part of `admit` that a site can check before it knows the other members."""
+        if rows < self.min_rows and (self.needs_masks or self.forbids_single_rows):
+            raise AggregationAborted("this site adds to a sum only with the rows that its min_rows asks for")
 
     def check(self, roster: SessionRoster) -> None:
         """`admit` for a session of secure aggregation, which has a threshold too."""

@@ -42,7 +42,7 @@ from p2pfl.rounds.secure.messages import (
     Share,
     Shares,
 )
-from p2pfl.rounds.secure.scores import HiddenRating
+from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.session import (
     UNSAVED,
     AggregationLeft,
@@ -119,12 +119,12 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         self._cuts = CutWatch()
         self._runs = False  # as a role of its node, and not as a part of a server
         self._pledge: PledgedUpdate[ClientT] | None = None
-        self._rating: HiddenRating | None = None
         self._given: deque[str] = deque(maxlen=_MAX_REMEMBERED)  # rounds and digests of updates that were sent
         self._revealed = ""  # a hash of the last revealed session and its survivors
         # digests of all models whose sum, including our update, we have helped to reveal
         self._used: dict[str, None] = {}
         self._record = self._floors.record or SumRecord()  # of other runs too
+        self._scores = HiddenScores(learner, self.outbox, self._floors, self._record)
         if journal is not None and (kept := journal.intact(_NAME)) is not None:
             self._given.extend(str(kept["given"]).split())
             self._revealed = str(kept["revealed"])
@@ -183,22 +183,12 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     async def measure(self, request: EvaluateHidden, peer: Peer) -> SumKey:
         await self.obey(peer)
         self._duties.check_evaluation(request.round)
-        if not (seats := self._secrecy.evaluators):
-            raise AggregationAborted("the server asked for metrics, but course.evaluate does not include clients")
-        self._record.begin(self._floors.sessions_per_hour)
-        model = await self._learner.digest(await self.outbox.read(request.params))
-        score = await self.outbox.score(request.round, request.params)
-        scope = f"metrics {self._secrecy.run} {request.round} {model} {seats[0]}"
-        self._rating = HiddenRating(score.rating, self._learner.metrics.names, signer_of(peer.node), scope, len(seats))
-        return SumKey(self._rating.advert.key, self._rating.advert.signature)
+        return await self._scores.measure(request, self._secrecy, peer, self._floors_with(peer, peer.node.id))
 
     @AddMetrics.handler
     async def add_metrics(self, request: AddMetrics, peer: Peer) -> MaskedSummand:
         await self.obey(peer)
-        if self._rating is None:
-            raise AggregationAborted("this client has not evaluated the model")
-        floors = replace(self._floors_with(peer, peer.node.id), min_cohort=self._floors.min_cohort)  # the list is fixed
-        return self._rating.masked(request.adverts, floors)
+        return self._scores.masked(request.adverts)
 
     # -- the stages of a session -----------------------------------------------------------------------------------
 

@@ -19,27 +19,24 @@ from torch import Tensor
 
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Contribution
-from p2pfl.node.events import AggregationFailed, Event, Trouble, UpdateMissing
+from p2pfl.node.events import AggregationFailed, Event, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.privacy.encoding import Encoding, Mean, Words
 from p2pfl.privacy.protocols.enlisting import ListKeeper
-from p2pfl.privacy.protocols.exact import SignedKey
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
 from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
-from p2pfl.rounds.messages import MODEL, Evaluate, Rating, Train
+from p2pfl.rounds.messages import MODEL, Train
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import (
-    AddMetrics,
     Confirm,
     Confirmation,
     Enlist,
-    EvaluateHidden,
     Keys,
     Mask,
     Masked,
@@ -48,7 +45,7 @@ from p2pfl.rounds.secure.messages import (
     Share,
     Shares,
 )
-from p2pfl.rounds.secure.scores import mean_rating
+from p2pfl.rounds.secure.scores_server import MaskedScores
 from p2pfl.rounds.secure.session import SecAggContext, digest, signer_of, unhurried
 from p2pfl.rounds.server.aggregation import Aggregation
 from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT, seat_of
@@ -56,7 +53,7 @@ from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.message import Request
 
-__all__ = ["MaskedAggregation", "MetricsMissing", "ModelShifted", "SecureAggregation", "SessionState"]
+__all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation", "SessionState"]
 
 _NONCE_BYTES = 16
 _SHIFT = 0.05  # the largest relative change of an entry; rounds of the examples move a model by 3 %
@@ -98,17 +95,6 @@ class ModelShifted(Event):
         )
 
 
-@dataclass(frozen=True, slots=True)
-class MetricsMissing(Trouble):
-    """The metrics of the clients could not be added up."""
-
-    round: int
-    reason: str
-
-    def __str__(self) -> str:
-        return f"round {self.round} has no metrics of clients: {self.reason}"
-
-
 class SecureAggregation(Aggregation, Generic[AggregatorT]):
     """The leader sees the updates only as a sum, in any kind of session.
 
@@ -125,7 +111,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         """
         super().__init__(clients)
         self._rules, self._learner = clients.rules, clients.learner
-        clients.masked_rating = self._rating
+        clients.masked_rating = MaskedScores(clients).rating
         self._cuts = CutWatch()
         self._secrecy = secrecy
         self._revealing = False  # whether clients have begun to reveal a sum from the current model
@@ -163,28 +149,6 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             found = Collected(None, 0, 0, None)
         self._revealing &= found.mean is None
         return found
-
-    async def _rating(self, node: Node, cohort: Cohort, wanted: int, request: Evaluate) -> Rating | None:
-        """The mean metrics of a cohort, if it has all `wanted` clients and each takes part; see scores.py."""
-
-        async def ask(asked: Request[ReplyT]) -> dict[str, ReplyT]:
-            found = {} if len(cohort) < wanted else await self._clients.answers(node, cohort, asked, request.round)
-            if len(found) + cohort.own < wanted:
-                raise AggregationAborted(f"their masked sum needs all {wanted} clients, or it would show single ones")
-            if cohort.own and isinstance(member := self._clients.own, PledgedTrainer):
-                own = Peer(node, node.id)
-                found[own] = await member.answer(asked, own)
-            return {peer.id: reply for peer, reply in found.items()}
-
-        try:
-            keys = await ask(EvaluateHidden(request.round, request.params))
-            sums = await ask(
-                AddMetrics([SignedKey(each, keys[each].key, keys[each].signature) for each in sorted(keys)])
-            )
-            return mean_rating(sums.values(), self._learner.metrics.names)
-        except (P2pflError, ValueError) as error:
-            node.emit(MetricsMissing(request.round + 1, str(error)))
-            return None
 
     async def _all_summed(self, node: Node, cohort: Cohort, request: Train, sent: Train) -> Collected:
         """Run the session of the cohort, or those of its groups. `sent`: what the clients train from."""

@@ -110,9 +110,11 @@ class EvaluateHidden(Request[SumKey], reveals=Reveals.EVALUATED_MODEL):
 
     round: int
     params: Tensors
+    asked: int = 0
+    """The number of clients that get this request, or 0. A client that needs more declines, and the others go on."""
 
 
 class AddMetrics(Request[MaskedSummand], reveals=Reveals.NOTHING):
-    """The keys of all clients, sorted by id. Send the totals of your metrics under their masks."""
+    """The keys of the clients that have evaluated, sorted by id. Send the totals of your metrics under their masks."""
 
     adverts: list[SignedKey]

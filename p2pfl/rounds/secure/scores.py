@@ -1,23 +1,35 @@
 """Adds up the metrics of clients under the masks of privacy/protocols/exact.py, so that only their means can be read.
 
-Metrics change little from round to round, so totals over different clients would show the metrics of those in between.
-A sum therefore has all clients or does not happen. For the same reason, a client that lacks a metric adds a huge random
-number in its place, which hides the total of the others.
+A sum has the clients that are there, at least three. Two sums for one model would show exactly the metrics of those
+that are in only one of them, so a client adds its metrics of a model to the sum of one list of members only. For the
+same reason, a client that lacks a metric adds a huge random number in its place, which hides the total of the others.
+
+Sums for different models can still be compared. Those before and after a client leaves or returns show its number of
+examples, and its metrics as closely as the two models are alike.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from fractions import Fraction
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
+from p2pfl.node.peer import Peer
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.exact import PairMasks, SignedKey, Summand, SumWords
+from p2pfl.privacy.sum_record import SumRecord
+from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Rating
-from p2pfl.rounds.sums.messages import MaskedSummand, bulk, bytes_of
+from p2pfl.rounds.secure.messages import EvaluateHidden
+from p2pfl.rounds.secure.session import SecAggContext, signer_of
+from p2pfl.rounds.server.client import Outbox
+from p2pfl.rounds.server.strategy import PersonalModelTraining
+from p2pfl.rounds.sums.messages import MaskedSummand, SumKey, bulk, bytes_of
 
-__all__ = ["HiddenRating", "mean_rating"]
+__all__ = ["HiddenRating", "HiddenScores", "mean_rating"]
 
 _LARGEST = 2.0**64  # of a total that is not hidden; random ones have 112 bits before the point
 _RANDOM_BYTES = 22
@@ -28,7 +40,7 @@ class HiddenRating:
     """A client's metrics of one model, and a key for their sum."""
 
     def __init__(self, rating: Rating, names: Iterable[str], signer: Signer, scope: str, sites: int) -> None:
-        """`scope`: all that the `sites` must agree on, such as the model. Their keys are signed for it."""
+        """`scope`: all that the members must agree on, such as the model. `sites`: the most members."""
         self._masks, self._rows, self._sites = PairMasks(scope, signer), rating.num_examples, sites
         self.advert = self._masks.advert
         known = {name: total for name, value in rating.metrics.items() if abs(total := value * self._rows) < _LARGEST}
@@ -38,12 +50,69 @@ class HiddenRating:
         self._words = SumWords.of(Summand({_EXAMPLES: [self._rows]}, totals), sites)
 
     def masked(self, adverts: Sequence[SignedKey], floors: SiteMinimums) -> MaskedSummand:
-        """The totals under the masks of this list. Raises AggregationAborted unless it is complete and allowed."""
-        if len(adverts) != self._sites:
-            raise AggregationAborted(f"a sum of metrics needs all {self._sites} clients, not {len(adverts)}")
+        """The totals under the masks of this list. Raises AggregationAborted unless it is allowed."""
+        if len(adverts) > self._sites:
+            raise AggregationAborted(f"a sum of metrics has at most {self._sites} clients, not {len(adverts)}")
         floors.admit([advert.peer for advert in adverts], rows=self._rows)
         self._masks.join(adverts)
         return MaskedSummand(self._words.layout, bulk(self._masks.masked(self._words, 0, b"")))
+
+
+class HiddenScores:
+    """A client's side of the sums of metrics."""
+
+    def __init__(self, learner: Learner, outbox: Outbox, minimums: SiteMinimums, record: SumRecord) -> None:
+        self._learner = learner
+        self._outbox = outbox
+        self._site_minimums = minimums
+        self._record = record
+        self._rating: HiddenRating | None = None  # of the model that was evaluated last
+        self._model = ""  # identifies that model in the record
+        self._minimums = minimums  # for its sum
+
+    async def measure(
+        self, request: EvaluateHidden, context: SecAggContext, server: Peer, minimums: SiteMinimums
+    ) -> SumKey:
+        """Evaluate a model. `minimums`: those for this server's sums of updates. Raises AggregationAborted."""
+        if not (seats := context.evaluators):
+            raise AggregationAborted("the server asked for metrics, but course.evaluate does not include clients")
+        fewest = min(minimums.min_cohort, len(seats) // 2)  # clients that never train are fewer than those that do
+        minimums = replace(minimums, min_cohort=max(fewest, self._site_minimums.min_cohort))
+        if 0 < request.asked < minimums.min_cohort:
+            raise AggregationAborted(f"{request.asked} clients are asked, but this one asks for {minimums.min_cohort}")
+        self._record.begin(minimums.sessions_per_hour)
+        served = await self._learner.digest(await self._outbox.read(request.params))
+        model = served + await self._personal_digest()
+        score = await self._outbox.score(request.round, request.params)
+        minimums.admit_rows(score.rating.num_examples)
+        scope = f"metrics {context.run} {request.round} {served} {seats[0]}"
+        self._rating = HiddenRating(
+            score.rating, self._learner.metrics.names, signer_of(server.node), scope, len(seats)
+        )
+        self._model = f"metrics {model}"
+        self._minimums = minimums
+        return SumKey(self._rating.advert.key, self._rating.advert.signature)
+
+    async def _personal_digest(self) -> str:
+        """A hash of the client's own model, if it evaluates that. The common one may never change then."""
+        local = self._outbox.local
+        if isinstance(local, PersonalModelTraining) and local.own is not None:
+            return await self._learner.digest(local.own)
+        return ""
+
+    def masked(self, adverts: Sequence[SignedKey]) -> MaskedSummand:
+        """The totals of the last evaluation, for the sum of this list. Raises AggregationAborted."""
+        if self._rating is None:
+            raise AggregationAborted("this client has not evaluated the model")
+        summand = self._rating.masked(adverts, self._minimums)
+        members = hashlib.sha256(" ".join(advert.peer for advert in adverts).encode()).hexdigest()
+        if self._record.use(self._model):
+            self._record.use(f"{self._model} {members}")
+        elif not self._record.is_used(f"{self._model} {members}"):
+            raise AggregationAborted(
+                "this client has already added its metrics of this model to a sum of other members"
+            )
+        return summand
 
 
 def mean_rating(answers: Iterable[MaskedSummand], names: Iterable[str]) -> Rating:

@@ -101,8 +101,8 @@ class Clients:
         """Asks clients before they are first drawn, in a course with `course.ask`."""
         self.address: Callable[[Any, Iterable[int]], Awaitable[Mapping[int, Any]]] | None = None
         """Makes the request of each seat from a common one, if they differ."""
-        self.masked_rating: Callable[[Node, Cohort, int, Evaluate], Awaitable[Rating | None]] | None = None
-        """With secure sums: gets the mean metrics of a cohort that should have so many clients."""
+        self.masked_rating: Callable[[Node, Cohort, Evaluate], Awaitable[Rating | None]] | None = None
+        """With secure sums: gets the mean metrics of a cohort."""
         self.known_model: tuple[Tensors, Tensors] | None = None
         """A model that all clients can derive themselves, and the name that is sent in its place."""
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
@@ -397,7 +397,7 @@ class Clients:
         with_own = self.own is not None and (self.learner.seat in self.unseen) is unseen
         if self.masked_rating is not None:
             cohort = replace(await self._call(node, list(there)), own=with_own)
-            if rating := await self.masked_rating(node, cohort, len(self.unseen) if unseen else self.total, request):
+            if rating := await self.masked_rating(node, cohort, request):
                 scores.take(self.learner.seat, Score(rating, {}))
             return scores
         if self.own is not None and with_own:

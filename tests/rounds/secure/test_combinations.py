@@ -21,7 +21,7 @@ from p2pfl.app.site.disclosures import barred
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.sent import read_sent
 from p2pfl.compute.inline import Inline
-from p2pfl.errors import AggregationAborted, ComputeError, ConfigError
+from p2pfl.errors import AggregationAborted, ConfigError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundEnded, Trouble
 from p2pfl.privacy import sum_record
@@ -34,10 +34,8 @@ from p2pfl.rounds.messages import Rating, Score, Update
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure import masked_client
 from p2pfl.rounds.secure.cuts import SumDistorted
-from p2pfl.rounds.secure.masked_server import MetricsMissing
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.scores import HiddenRating, mean_rating
-from p2pfl.rounds.server.client import Outbox
 from p2pfl.rounds.sums.messages import MaskedSummand, bytes_of
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.signer import SimulatedSigner
@@ -170,22 +168,7 @@ def test_unseen_clients_have_a_sum_of_their_own() -> None:
         tapped("fedavg", privacy="secagg", evaluate="both", unseen=0.25)
 
 
-def test_a_round_has_the_metrics_of_all_clients_or_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    score = Outbox.score
-
-    async def failing(outbox: Outbox, round: int, params: Any) -> Score:
-        if (round, outbox._learner.seat) == (1, 2):
-            raise ComputeError("no memory")
-        return await score(outbox, round, params)
-
-    monkeypatch.setattr(Outbox, "score", failing)
-    found = tapped("ditto", privacy="secagg")
-    assert ["client_loss" in each.metrics for each in found.outcome.rounds] == [True, False, True]
-    assert [each.round for each in found.troubles if isinstance(each, MetricsMissing)] == [2]
-    assert len(found.sent(MaskedSummand)) == 2 * 4
-
-
-def test_a_client_adds_its_metrics_only_to_the_whole_sum_that_its_policy_allows() -> None:
+def test_a_client_adds_its_metrics_only_to_a_sum_that_its_policy_allows() -> None:
     def hidden(seat: int, model: str = "model") -> HiddenRating:
         rating = Rating({"loss": float(seat), **({"auc": 0.5} if seat > 1 else {})}, seat)
         return HiddenRating(rating, ("loss", "auc"), SimulatedSigner(f"seat{seat:07d}", ""), model, 4)
@@ -194,7 +177,7 @@ def test_a_client_adds_its_metrics_only_to_the_whole_sum_that_its_policy_allows(
     keys = [each.advert for each in clients]
     assert mean_rating([each.masked(keys, usual) for each in clients], ("loss", "auc")) == Rating({"loss": 3.0}, 10)
     for listed, floors in (
-        (keys[:3], usual),
+        (keys[:2], usual),
         ([*keys[:3], hidden(4, "another model").advert], usual),
         (keys, SiteMinimums(min_cohort=5)),
         (keys, SiteMinimums(min_rows=2, needs_masks=True)),

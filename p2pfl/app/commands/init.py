@@ -46,7 +46,7 @@ _OPTIONAL = ("course.", "train.", "metrics.")  # tables whose proposals an algor
 _SITES = 3
 _PATIENCE_SECONDS = 5
 _FEW_ROWS = 2000  # of all sites
-_REGRESSION_DECAY, _MOMENTUM_DECAY = 24, 12  # for one row
+_REGRESSION_DECAY = 24  # for one row
 _MEASURED = 3 * MIN_ROWS  # rows or persons that a site should hold out
 # Guesses that the user should see at once
 _TOLD = (
@@ -90,7 +90,6 @@ _OF_NOISE = (
 )
 _WITH_NOISE = tuple(name for name, entry in CATALOGUE.items() if entry.noisy)  # of the methods on tables
 _PEERS = Decision("topology.family", "full", "There is no server: each site adds the sums itself.")
-_MOMENTUM = Decision("course.name", "fedavgm", "The mean of the updates, with momentum. It rarely needs tuning.")
 _ELECTED = Decision("course.coordinator", "elect", "There is no server. If the leader dies, the peers elect another.")
 _ALL_TRAIN = Decision("course.server_trains", True, "Every peer trains, also the one that starts the course.")
 _MASKED = Decision(
@@ -178,7 +177,7 @@ def init_command(arguments: list[str]) -> int:
     settings, setup, notes = _fitting(settings, options.nodes)
     if options.epsilon is None:
         sizes = _of_trees(setup.config) if setup.config.shape.result == "trees" else _of_batches(setup)
-        settings |= {each.field: each for each in (*sizes, *_of_decay(setup, settings) * ("train.lr" in settings))}
+        settings |= {each.field: each for each in (*sizes, *_of_decay(setup) * ("train.lr" in settings))}
     elif setup.shards and "train.lr" in settings:
         settings["train.lr"] = _rate_for_persons(settings["train.lr"], setup)
     for name in ("data.source", "data.files"):
@@ -206,8 +205,6 @@ def _options(arguments: list[str]) -> tuple[InitOptions, dict[str, Any]]:
     typed = given_options(InitOptions, arguments, "p2pfl init", page=_HELP)
     if ("spec", "text") in typed:
         typed.setdefault(("spec", "tokenizer"), _ENCODER)
-    if typed.get(("peers",)):
-        typed.setdefault(("algorithm",), _MOMENTUM.value)
     options: InitOptions = with_values(InitOptions, typed)
     last = Path(options.data[-1] if len(options.data) > 1 and ("folder",) not in typed else "")
     if last.name and not (last.is_file() or is_table(last)):  # the folder may follow the files
@@ -262,11 +259,9 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
 
 
 def _name(options: InitOptions, *, of_table: bool) -> Decision:
-    """The algorithm, with reasons if it is the default."""
-    usual = _MOMENTUM if options.peers else Decision("course.name", DEFAULT_ALGORITHM, "")
-    if options.algorithm != usual.value:
-        return Decision(usual.field, options.algorithm, "")
-    return replace(usual, reason=f"{usual.reason}\n{_TREES * of_table}".strip())
+    """The algorithm, with a word on trees if the default trains a network on a table."""
+    suggests_trees = of_table and options.algorithm == DEFAULT_ALGORITHM
+    return Decision("course.name", options.algorithm, _TREES if suggests_trees else "")
 
 
 def _with_noise(settings: _Settings, options: InitOptions, given: Mapping[str, Any]) -> _Settings:
@@ -352,15 +347,13 @@ def _rate_for_persons(rate: Decision, setup: Setup) -> Decision:
     return Decision(rate.field, round(rate.value * times, 6), reason) if times > 1 else rate
 
 
-def _of_decay(setup: Setup, settings: _Settings) -> list[Decision]:
-    """Weight decay where a network would learn a table by heart: in a small regression, or with a server's momentum."""
+def _of_decay(setup: Setup) -> list[Decision]:
+    """Weight decay for a regression on a small table, which a network would learn by heart."""
     config = setup.config
     rows = sum(map(len, setup.shards.values())) * (1 if config.data.files else config.topology.n)
-    is_small_regression = config.data.task == "regression" and rows < _FEW_ROWS
-    has_momentum = settings[_MOMENTUM.field].value == _MOMENTUM.value and _CLIPPED in settings.values()
-    if not rows or not (is_small_regression or has_momentum):
+    if config.data.task != "regression" or not 0 < rows < _FEW_ROWS:
         return []
-    decay = (_REGRESSION_DECAY if is_small_regression else _MOMENTUM_DECAY) / rows
+    decay = _REGRESSION_DECAY / rows
     reason = f"Keeps the network from learning about {rows:,} rows by heart. With twice as many, halve it."
     return [Decision("train.weight_decay", float(f"{min(0.1, decay):.1g}"), reason)]
 

@@ -74,14 +74,14 @@ def test_two_sites_are_told_that_their_sums_have_no_masks(here, capsys):
 @pytest.mark.parametrize(
     ("more", "name", "privacy"),
     [
-        ([], "fedavgm", "secagg+consistency"),
-        (["--open"], "fedavgm", "secagg+consistency"),
-        (["--open", "--endless"], "fedavgm", "secagg+consistency"),
-        (["--epsilon", "3"], "fedavgm", "secagg+consistency"),
-        (["--algorithm", "fedavg"], "fedavg", "secagg+consistency"),
+        ([], "fedavg", "secagg+consistency"),
+        (["--open"], "fedavg", "secagg+consistency"),
+        (["--open", "--endless"], "fedavg", "secagg+consistency"),
+        (["--epsilon", "3"], "fedavg", "secagg+consistency"),
+        (["--algorithm", "fedavgm"], "fedavgm", "secagg+consistency"),
         (["--algorithm", "scaffold"], "scaffold", "secagg+consistency"),
         (["--algorithm", "ditto"], "ditto", "secagg+consistency"),
-        (["--nodes", "2"], "fedavgm", "plain"),
+        (["--nodes", "2"], "fedavg", "plain"),
     ],
 )
 @pytest.mark.parametrize("data", [[], ["--data", "people.csv"]], ids=["digits", "table"])

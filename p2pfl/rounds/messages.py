@@ -35,6 +35,8 @@ class Train(Request[Update], reveals=Reveals.COMMON_MODEL):
 
     round: int
     params: Tensors
+    counted: int | None = None
+    """If the server keeps a sum of the clients' states: the round of your last update in it, or -1 if it has none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -205,7 +205,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             self._leave()
             node.emit(AggregationLeft(request.round + 1, _USED))
             return Keys(b"", "")
-        update = await self.outbox.update(node, request.round, params, is_elected=self.elected is not None)
+        update = await self.made_update(node, request.round, params, request.counted)
         self._last_request = Train(request.round, params) if self._duties.endless else None
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:

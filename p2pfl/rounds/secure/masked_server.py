@@ -216,6 +216,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             weighted_mean([(each.loss, each.count) for each in there]),
             tuple(sorted((one for each in there for one in each.contributions), key=lambda one: one.seat)),
             metrics={"clipped": max(each.metrics["clipped"] for each in there)},
+            seats=frozenset(seat for each in there for seat in each.seats),
         )
 
     @abstractmethod
@@ -270,7 +271,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 
         enlist = Enlist(state.nonce, self._secrecy.run, request.round, self._clients.as_sent(request.params))
         enough = self._rules.enough(self._clients.total) // (self._rules.robust.groups or 1)
-        await self._ask(state, dict.fromkeys(state.peers.values(), enlist), take, min(enough, len(state.peers)))
+        await self._ask(state, self._clients.to_each(state.peers.values(), enlist), take, min(enough, len(state.peers)))
         have_all_answered = any(needs) and len(needs) == self._clients.available(state.node)
         may_grow = self._secrecy.opening is not None or len(needs) < self._clients.total
         if have_all_answered and may_grow and not self._can_be_summed(needs):
@@ -302,6 +303,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             mean.loss,
             tuple(contributions) if self._clients.certify else (),
             metrics={"clipped": mean.clipped},
+            seats=frozenset(map(seat_of, state.of(state.aggregator.roster.chosen(state.survivors)))),
         )
 
 

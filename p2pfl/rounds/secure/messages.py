@@ -43,6 +43,8 @@ class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL):
     run: str
     round: int
     params: Tensors
+    counted: int | None = None
+    """As in Train."""
 
 
 class Shares(Message, reveals=Reveals.NOTHING):

@@ -206,10 +206,14 @@ class Trainer:
     async def _model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
         return sent if self.elected is None else await self.elected.model(round, sent, peer)
 
+    async def made_update(self, node: Node, round: int, params: Tensors, counted: int | None) -> Update:
+        """The update of a round in the clear, which has not left this client. `counted`: see Train."""
+        return await self.outbox.update(node, round, params, is_elected=self.elected is not None)
+
     async def update(self, node: Node, request: Train, peer: Peer | None = None) -> Update:
         """Answer the server, which is this very node if there is no `peer`."""
         params = await self._model(request.round, request.params, peer)
-        update = await self.outbox.update(node, request.round, params, is_elected=self.elected is not None)
+        update = await self.made_update(node, request.round, params, request.counted)
         self._last_request = replace(request, params=params) if self._duties.endless else None
         if self.elected is None or not self.elected.withholds:
             return update

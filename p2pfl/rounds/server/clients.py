@@ -39,6 +39,7 @@ from p2pfl.wire.tensor import Tensors
 __all__ = ["AT_ONCE", "LATE", "Clients", "Cohort", "seat_of", "unseen_seats"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
+TrainT = TypeVar("TrainT")
 LATE = "no answer before the deadline"
 _PAUSE_SECONDS = 1.0
 _LINGER_SECONDS = 5.0
@@ -226,6 +227,10 @@ class Clients:
         if cohort.calls is not None:
             return cohort.calls.ask_all(request)
         return await self._addressed(node, cohort.peers, request, self.patience(node))
+
+    def to_each(self, peers: Iterable[Peer], request: TrainT) -> dict[Peer, TrainT]:
+        """A request to train, as each of these clients gets it."""
+        return dict.fromkeys(peers, request)
 
     def as_sent(self, model: Tensors) -> Tensors:
         """The tensors that go into a request to train from this model."""

@@ -42,6 +42,12 @@ class Collected:
     refused: bool = False  # whether updates came, but none could be used
     must_repeat: bool = False  # whether too many clients were lost, so that the round must be repeated
     updates: Mapping[int, SingleUpdate] = field(default_factory=dict)  # by seat, in place of `mean`, if kept apart
+    seats: frozenset[int] = frozenset()  # those whose updates count; `contributions` may name them instead
+
+    @property
+    def senders(self) -> frozenset[int]:
+        """The seats whose updates count."""
+        return self.seats or frozenset(each.seat for each in self.contributions)
 
 
 class UpdateCollector:
@@ -57,6 +63,7 @@ class UpdateCollector:
         self._diagnosis = diagnosis
         self._losses: list[tuple[float | None, int]] = []
         self._contributions: list[Contribution] = []
+        self._seats: set[int] = set()
         self._weight, self._undiscounted = 0.0, 0.0
         self._skipped = 0
 
@@ -99,6 +106,7 @@ class UpdateCollector:
         self.reducer.place(seat if rank is None else rank, vector, weight)
         self._weight, self._undiscounted = self._weight + weight, self._undiscounted + whole
         self._losses.append((update.loss, update.num_examples))
+        self._seats.add(seat)
         if self._clients.certify:
             self._contributions.append(Contribution(seat, peer_id, digest, float(weight)))
         if self._diagnosis is not None:
@@ -133,7 +141,8 @@ class UpdateCollector:
         if self._diagnosis is not None:
             metrics |= self._diagnosis.metrics(mean)
         updates = self.reducer.by_seat if isinstance(self.reducer, SingleUpdates) else {}
-        return Collected(mean, count, num_examples, loss, by_seat, discount, metrics, updates=updates)
+        seats = frozenset(self._seats)
+        return Collected(mean, count, num_examples, loss, by_seat, discount, metrics, updates=updates, seats=seats)
 
 
 def reducer_of(clients: Clients, ranks: Iterable[int], request: Train) -> Ranked:

@@ -69,7 +69,8 @@ class Exchange:
 
     def exchange(self, num_examples: int, metrics: Mapping[str, float]) -> bool:
         """Send the weights, and load those of the next round, or the final ones. Returns whether to go on."""
-        if self._round is None:  # the course is over
+        if self._round is None:  # the course is over, but the trainer has taken further steps
+            self.load_result()
             return False
         self._round.done(num_examples, metrics)
         return self._next()

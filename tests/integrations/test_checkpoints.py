@@ -1,0 +1,140 @@
+"""The checkpoints of transformers and Lightning have the common weights. The server moves each update further, so
+these are never the site's own."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from tests.app.client.test_training_loop import COURSE, hub, mine
+from tests.integrations.test_callbacks import Classifier, Images, pytestmark
+
+__all__ = ["pytestmark"]
+
+MOMENTUM = COURSE.replace('"fedavg"', '"fedavgm"')  # three rounds
+
+
+async def train_transformers(folder: Path, every_steps: int | None, **arguments: Any) -> tuple[Any, Tensor]:
+    """Three steps in an epoch. Returns the trainer, and the final bias of the course."""
+    from transformers import Trainer, TrainingArguments
+
+    from p2pfl.integrations.transformers import FederatedCallback
+
+    usual = {"per_device_train_batch_size": 8, "use_cpu": True, "report_to": "none", "dataloader_pin_memory": False}
+    given = TrainingArguments(str(folder / "kept"), disable_tqdm=True, learning_rate=0.01, **usual, **arguments)
+    async with hub(folder, MOMENTUM) as (address, run):
+        callback = FederatedCallback(address, every_steps=every_steps, **mine(folder))
+        trainer = Trainer(Classifier(), given, train_dataset=Images(), eval_dataset=Images(), callbacks=[callback])
+        await asyncio.to_thread(trainer.train)
+        told = await run
+    return trainer, load_file(told.path / "model.safetensors")["1.bias"]
+
+
+BEST = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 2, "save_steps": 2}
+
+
+@pytest.mark.parametrize(
+    ("every_steps", "arguments", "saved"),
+    [
+        pytest.param(None, {}, [9], id="defaults"),
+        pytest.param(None, {"num_train_epochs": 10}, [9], id="the course ends first"),
+        pytest.param(None, {"save_steps": 4}, [6, 9], id="by steps"),
+        pytest.param(None, {"save_strategy": "epoch"}, [3, 6, 9], id="by epochs"),
+        pytest.param(None, {"save_strategy": "no"}, [], id="never"),
+        pytest.param(None, BEST, [3, 6, 9], id="the best"),
+        pytest.param(2, {"save_strategy": "epoch"}, [4, 6], id="an epoch ends within a round"),
+        pytest.param(4, {}, [9], id="the last round is short"),
+    ],
+)
+async def test_the_trainer_saves_only_after_exchanges(
+    every_steps: int | None, arguments: dict[str, Any], saved: list[int], tmp_path: Path
+) -> None:
+    trainer, final = await train_transformers(tmp_path, every_steps, **arguments)
+    assert sorted(each.name for each in (tmp_path / "kept").iterdir()) == [f"checkpoint-{step}" for step in saved]
+    assert torch.equal(trainer.model.net[1].bias, final)
+    for step in saved[-1:]:
+        assert torch.equal(load_file(tmp_path / f"kept/checkpoint-{step}/model.safetensors")["net.1.bias"], final)
+    if arguments is BEST:
+        assert [row["step"] for row in trainer.state.log_history if "eval_loss" in row] == saved
+        assert trainer.state.best_model_checkpoint.endswith(f"checkpoint-{trainer.state.best_global_step}")
+
+
+@pytest.mark.parametrize("arguments", [{"eval_strategy": "epoch"}, {"eval_strategy": "steps", "eval_steps": 3}])
+async def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: dict[str, Any], tmp_path: Path) -> None:
+    trainer, _ = await train_transformers(tmp_path, None, **arguments)
+    scores = [row["eval_loss"] for row in trainer.state.log_history if "eval_loss" in row]
+    assert len(scores) == 3
+    assert scores[-1] == trainer.evaluate()["eval_loss"]
+
+
+@pytest.mark.parametrize(
+    ("every_steps", "checkpoint", "arguments", "files"),
+    [
+        pytest.param(None, {}, {}, ["epoch=2-step=9"], id="defaults"),
+        pytest.param(None, {"every_n_train_steps": 3}, {}, ["epoch=2-step=9"], id="saved before the exchange"),
+        pytest.param(None, {"every_n_train_steps": 2, "save_last": True}, {}, ["epoch=2-step=9", "last"], id="steps"),
+        pytest.param(None, {}, {"check_val_every_n_epoch": 2}, ["epoch=2-step=9"], id="rare validations"),
+        pytest.param(None, {"monitor": "age", "save_last": True}, {}, ["last"], id="the first epoch is the best"),
+        pytest.param(None, {}, {"min_epochs": 4}, ["epoch=3-step=12"], id="it trains beyond the course"),
+        pytest.param(2, {}, {}, ["epoch=1-step=6"], id="rounds of two steps"),
+        pytest.param(4, {}, {"max_steps": 9}, ["epoch=2-step=9"], id="the last round is short"),
+    ],
+)
+async def test_lightning_s_last_checkpoint_has_the_final_model(
+    every_steps: int | None, checkpoint: dict[str, Any], arguments: dict[str, Any], files: list[str], tmp_path: Path
+) -> None:
+    final = await train_lightning(tmp_path, every_steps, checkpoint, arguments)
+    kept = {each.stem: each for each in (tmp_path / "kept").iterdir()}
+    assert kept.keys() == {*files, *["epoch=0-step=3"] * ("monitor" in checkpoint)}
+    for name in files:
+        assert torch.equal(torch.load(kept[name])["state_dict"]["net.1.bias"], final)  # noqa: TID251 - our own file
+
+
+@pytest.mark.parametrize(("interval", "warnings"), [(1, 1), (1.0, 0)])
+async def test_lightning_warns_once_if_own_weights_can_be_the_best(
+    interval: float, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    await train_lightning(tmp_path, None, {"monitor": "age"}, {"val_check_interval": interval})
+    assert caplog.text.count("set val_check_interval") == warnings
+
+
+async def train_lightning(
+    folder: Path, every_steps: int | None, checkpoint: dict[str, Any], arguments: dict[str, Any]
+) -> Tensor:
+    """Three steps in an epoch. Returns the final bias of the course."""
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from p2pfl.integrations.lightning import FederatedCallback
+
+    class Module(LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.net = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+
+        def training_step(self, x: Tensor, at: int) -> Tensor:
+            return (self.net(x) - 1).square().mean()
+
+        def validation_step(self, x: Tensor, at: int) -> None:
+            self.log("age", float(self.global_step))
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    loader = DataLoader(torch.ones(12, 64) / 8, batch_size=4)
+    async with hub(folder, MOMENTUM) as (address, run):
+        federated = FederatedCallback(address, every_steps=every_steps, **mine(folder))
+        trainer = Trainer(
+            accelerator="cpu", max_epochs=9, logger=False, enable_progress_bar=False, enable_model_summary=False,
+            callbacks=[federated, ModelCheckpoint(folder / "kept", **checkpoint)], **arguments,
+        )  # fmt: skip
+        await asyncio.to_thread(trainer.fit, Module(), loader, loader)
+        told = await run
+    return load_file(told.path / "model.safetensors")["1.bias"]

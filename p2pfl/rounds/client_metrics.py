@@ -64,7 +64,12 @@ class ClientScores:
         `each`: include the scores of single clients, if the settings ask for summaries of them.
         """
         clients = {str(seat): rating for seat, rating in sorted(self._clients.items())} if each else {}
-        return Score(Rating(self._means(), sum(rating.num_examples for rating in self._answers)), clients)
+        return Score(Rating(self._means(), self.num_examples), clients)
+
+    @property
+    def num_examples(self) -> int:
+        """The number of examples behind all scores."""
+        return sum(rating.num_examples for rating in self._answers)
 
     @property
     def by_client(self) -> dict[int, dict[str, float]]:

@@ -139,11 +139,6 @@ TABLE = (
         {"course.robust.groups": UNSET},
         "the groups would change with the clients, and sums of changing groups reveal single updates",
     ),
-    Requirement(
-        _OPEN_SERVER,
-        {"compress.up.incremental": UNSET},
-        "with compress.up.memory = 'ef21', the server keeps a mean over a fixed set of clients",
-    ),
     Requirement({"algorithm.party_model": SET}, {"topology.open": UNSET}, "the model needs the columns of every party"),
     Requirement({"algorithm.of_tables": SET}, {"topology.open": UNSET}, "all its sums must be over the same sites"),
     # A server that sees each update and answers each seat

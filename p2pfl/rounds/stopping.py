@@ -43,11 +43,15 @@ class Goal:
         >>> Goal().merit({"loss": 2.0}), Goal("staleness", "lowest").merit({"staleness": 3.0})
         (-2.0, -3.0)
         """
-        names = (self.by,) if self.by else USUAL
-        name = next((name for name in names if name in metrics), None)
+        name = self.name_in(metrics)
         if name is None:
             return None
         return -metrics[name] if self.falls(name) else metrics[name]
+
+    def name_in(self, metrics: Mapping[str, float]) -> str | None:
+        """The metric that decides among these, or None if it was not measured."""
+        names = (self.by,) if self.by else USUAL
+        return next((name for name in names if name in metrics), None)
 
     def falls(self, name: str) -> bool:
         """Whether lower values of this metric are better.

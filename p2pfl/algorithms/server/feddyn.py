@@ -9,8 +9,8 @@ Dynamic Regularization", ICLR 2021, https://arxiv.org/abs/2111.04263. Algorithm 
 g_k and h cover only the trainable part of the model. The running statistics of batch normalisation are averaged.
 
 Deviations: the clients approach the minimum with the local steps of [train]. With `course.weights = "examples"`, both
-means are weighted, and |S|/N is the cohort's share of all examples. If an update arrives too late for its round, it
-changes the client's g_k, but not the server's h.
+means are weighted, and |S|/N is the cohort's share of all examples. A client takes back an update that has not
+counted. Once a client has missed three turns, h and all g_k begin again at zero, and N counts the remaining clients.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.requirement import UNSET, Requirement, only
+from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.settings import FedAvgSettings, Weighting
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
@@ -93,11 +93,11 @@ def _rule(learner: Learner, settings: FedDynSettings) -> Strategy:
     train = replace(learner.train, proximal=settings.alpha)
     size = learner.model.layout.trainable_numel
     parts = learner.parts
-    return Strategy(parts, parts, partial(Balancing, settings.alpha, size), partial(Regularised, train, size))
+    central = partial(Balancing, settings.alpha, size)
+    return Strategy(parts, parts, central, partial(Regularised, train, size), summed=("memory", "gradient"))
 
 
 _PULL = Requirement({}, {"train.proximal": only(0)}, "course.alpha is the pull of this algorithm")
-_CLOSED = Requirement({}, {"topology.open": UNSET}, "the server's correction is a mean over a fixed set of clients")
-_TRAITS = Traits(requires=(_PULL, _CLOSED), invariants=("I1", "I2", "I9", "I10"))
+_TRAITS = Traits(requires=(_PULL,), invariants=("I1", "I2", "I9", "I10"))
 FEDDYN = server_algorithm("feddyn", FedDynSettings, _rule, remembers=True, traits=_TRAITS)
 """Adjusts the loss of each client. Helps if clients have different data. https://arxiv.org/abs/2111.04263"""

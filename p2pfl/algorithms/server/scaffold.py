@@ -11,8 +11,8 @@ are averaged.
 
 Deviations: unless `course.weights` is `equal`, both means are weighted by the clients' examples, and |S|/N is the
 cohort's share of all examples. This minimises the loss over all examples, as federated averaging does, and not the
-paper's mean of the clients' losses. c is the mean of all c_i as long as every update arrives in its round. A late
-update changes its client's c_i, but not c.
+paper's mean of the clients' losses. A client takes back an update that has not counted, so that c stays the mean of
+all c_i. Once a client has missed three turns, c and all c_i begin again at zero, and N counts the remaining clients.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.requirement import ABOVE_ZERO, UNSET, Requirement, Values, only
+from p2pfl.rounds.requirement import ABOVE_ZERO, Requirement, Values, only
 from p2pfl.rounds.server.settings import FedAvgSettings, Weighting
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
@@ -99,13 +99,11 @@ class Controlled(Training):
 def _rule(learner: Learner, settings: ScaffoldSettings) -> Strategy:
     size = learner.model.layout.trainable_numel
     parts = Payload(learner.model, control=size)
-    return Strategy(
-        parts, parts, partial(Controlling, parts, settings.own_step(), size), partial(Controlled, parts, size)
-    )
+    central = partial(Controlling, parts, settings.own_step(), size)
+    return Strategy(parts, parts, central, partial(Controlled, parts, size), summed=("control",))
 
 
 _REQUIRES = (
-    Requirement({}, {"topology.open": UNSET}, "the server's control variate is a mean over a fixed set of clients"),
     Requirement(
         {},
         {"train.optimizer": only("sgd"), "train.momentum": only(0)},

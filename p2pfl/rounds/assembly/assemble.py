@@ -68,7 +68,10 @@ def _selects(context: SeatContext) -> bool:
 
 
 def _selected(strategy: Strategy, context: SeatContext) -> Strategy:
-    return selected(strategy, context.learner, context.compress.up) if _selects(context) else strategy
+    if not _selects(context):
+        return strategy
+    unsent = ("selection",) if strategy.summed else ()  # what a client has not sent yet is not in the sum
+    return replace(selected(strategy, context.learner, context.compress.up), summed=strategy.summed + unsent)
 
 
 def _compressed(strategy: Strategy, context: SeatContext) -> Strategy:
@@ -81,7 +84,7 @@ def _noised(plain: Strategy, context: SeatContext) -> Strategy:
         return plain
     from p2pfl.rounds.server.wrappers.noisy import noised  # noqa: PLC0415 - loads what few courses need
 
-    return noised(plain, context)
+    return replace(noised(plain, context), needs_fixed_total=context.privacy.mode != "ldp")
 
 
 WRAPPERS: dict[Layer, Callable[[Strategy, SeatContext], Strategy]] = {

@@ -87,7 +87,7 @@ class Elected(Leader):
     def step(self, collected: Collected, mean: TensorHash) -> RoundStep:
         """The step of the round that has just ended."""
         recipe = self._aggregation.recipe if isinstance(self._aggregation, SlicedMean | SlicedMasks) else None
-        counts = collected.count, collected.num_examples, self._clients.total
+        counts = collected.count, collected.num_examples, self._members or self._clients.total
         return RoundStep(self._base, self._round - 1, mean, *counts, number(collected.loss), recipe)
 
     # -- at a peer that follows ------------------------------------------------------------------------------------
@@ -104,7 +104,7 @@ class Elected(Leader):
 
     async def repeat(self, step: RoundStep, mean: Tensor) -> RoleState:
         """Apply the mean of the round of `request`. Returns the part of the state that follows from it."""
-        self._clients.total = step.clients
+        await self._resize(step.clients)
         await self._absorb(Collected(mean, step.count, step.num_examples, step.loss), step.round)
         await self._round_model()
         return {name: value for name, value in self.state().items() if name == "params" or name.startswith(CENTRAL)}

@@ -20,6 +20,7 @@ from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Sco
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
+from p2pfl.rounds.server.summed_state import Summand
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import Tensors
 
@@ -40,19 +41,34 @@ class Outbox:
         self.local = strategy.local()
         self._learner = learner
         self._strategy = strategy
+        self._summand = Summand(strategy, self.local)
         held = durable.journal is not None or self.local.stateful
         self._owed = UpdateCache(durable, self._packed, self._unpacked, strategy.up.numel) if held else None
         if self._owed is not None and (kept := self._owed.kept) is not None:
-            self.local.resume(below(_LOCAL, kept))
+            self.resume(below(_LOCAL, kept))
 
-    async def update(self, node: Node, round: int, params: Tensors, *, is_elected: bool = False) -> Update:
-        """The update of a round, trained from what the server has sent. A repeated request gets the same update."""
+    def state(self) -> RoleState:
+        """The state of the client's half, and what it takes to take back the newest update."""
+        return self._summand.state()
+
+    def resume(self, state: RoleState) -> None:
+        """Restore a state."""
+        self._summand.resume(state)
+
+    async def update(
+        self, node: Node, round: int, params: Tensors, *, counted: int | None = None, is_elected: bool = False
+    ) -> Update:
+        """The update of a round, trained from what the server has sent. A repeated request gets the same update.
+
+        `counted`: see Train.
+        """
         down = self._strategy.down
         received = await offload(down.numel, down.vector, params)
         if self._owed is None:
-            return await self._train(round, received)
+            return await self._train(round, received, counted)
         key = f"{round}/{await self._learner.digest(received)}"
-        return await self._owed.update(node, key, partial(self._train, round, received), is_elected=is_elected)
+        train = partial(self._train, round, received, counted)
+        return await self._owed.update(node, key, train, is_elected=is_elected)
 
     async def score(self, round: int, params: Tensors) -> Score:
         """Evaluate the model that this client uses in a round, on its own examples."""
@@ -71,13 +87,15 @@ class Outbox:
         if self._owed is not None:
             self._owed.close()
 
-    async def _train(self, round: int, received: Tensor) -> Update:
+    async def _train(self, round: int, received: Tensor, counted: int | None) -> Update:
+        if self._strategy.summed and counted is not None:
+            self._summand.begin(round, counted)
         trained = await self.local.train(self._learner.at(round), received, round)
         sent = await offload(self._strategy.up.numel, self._strategy.up.tensors, trained.vector)
         return Update(round, sent, trained.num_examples, number(trained.loss))
 
     def _packed(self, params: Tensors) -> RoleState:
-        return {"vector": self._strategy.up.packed(params), **prefixed(_LOCAL, self.local.state())}
+        return {"vector": self._strategy.up.packed(params), **prefixed(_LOCAL, self.state())}
 
     def _unpacked(self, kept: RoleState) -> Tensors:
         return self._strategy.up.tensors(as_tensor(kept["vector"]))
@@ -163,7 +181,7 @@ class Trainer:
 
     def state(self) -> RoleState:
         """The state of the client's half. Nothing else lasts from round to round."""
-        return self.outbox.local.state()
+        return self.outbox.state()
 
     def resume(self, state: RoleState) -> None:
         if self.elected is not None:  # the journal's rounds have the server's state
@@ -172,7 +190,7 @@ class Trainer:
             self._final, self._rounds = as_tensor(state[_SERVED]), int(state["rounds"])
             self._over.set()
         elif state:
-            self.outbox.local.resume(state)
+            self.outbox.resume(state)
 
     async def newest(self, *, personal: bool) -> tuple[int, Tensor] | None:
         """The rounds and the model of an endless course that this client has last trained from, if it has got one.
@@ -208,7 +226,7 @@ class Trainer:
 
     async def made_update(self, node: Node, round: int, params: Tensors, counted: int | None) -> Update:
         """The update of a round in the clear, which has not left this client. `counted`: see Train."""
-        return await self.outbox.update(node, round, params, is_elected=self.elected is not None)
+        return await self.outbox.update(node, round, params, counted=counted, is_elected=self.elected is not None)
 
     async def update(self, node: Node, request: Train, peer: Peer | None = None) -> Update:
         """Answer the server, which is this very node if there is no `peer`."""

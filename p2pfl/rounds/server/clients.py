@@ -23,7 +23,7 @@ from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
 from p2pfl.rounds.clock import RoundClock, hang_up
 from p2pfl.rounds.learner import Learner, seed_of
-from p2pfl.rounds.messages import Evaluate, Finish, Rating, Score, Update, number
+from p2pfl.rounds.messages import Evaluate, Finish, Rating, Score, Train, Update, number
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.client_sampling import ClientRecord
@@ -33,13 +33,14 @@ from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening, RollCall
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy, averaging
+from p2pfl.rounds.server.summed_state import Contributors
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["AT_ONCE", "LATE", "Clients", "Cohort", "seat_of", "unseen_seats"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
-TrainT = TypeVar("TrainT")
+RequestT = TypeVar("RequestT", bound=Request[Any])
 LATE = "no answer before the deadline"
 _PAUSE_SECONDS = 1.0
 _LINGER_SECONDS = 5.0
@@ -106,6 +107,10 @@ class Clients:
         """With secure sums: gets the mean metrics of a cohort."""
         self.known_model: tuple[Tensors, Tensors] | None = None
         """A model that all clients can derive themselves, and the name that is sent in its place."""
+        self.contributors = Contributors() if self.strategy.summed else None
+        """Whose states the server's half has added up, if it does."""
+        self.evaluated_examples: dict[str, int] = {}
+        """The number of examples behind the last metrics of clients, by the prefix of their names."""
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
         self._clock = RoundClock(rejoin_seconds=rules.rejoin_seconds)
 
@@ -159,7 +164,11 @@ class Clients:
     def available(self, node: Node) -> int:
         """The number of clients that train and can be asked now."""
         self.count(node)
-        return sum(map(self._there(node), self.trainers))
+        return len(self.present(node))
+
+    def present(self, node: Node) -> list[int]:
+        """The seats that train and can be asked now."""
+        return list(filter(self._there(node), self.trainers))
 
     async def await_another(self, node: Node, why: str) -> None:
         """Wait until one more client is available."""
@@ -228,9 +237,13 @@ class Clients:
             return cohort.calls.ask_all(request)
         return await self._addressed(node, cohort.peers, request, self.patience(node))
 
-    def to_each(self, peers: Iterable[Peer], request: TrainT) -> dict[Peer, TrainT]:
-        """A request to train, as each of these clients gets it."""
-        return dict.fromkeys(peers, request)
+    def to_each(self, peers: Iterable[Peer], request: RequestT) -> dict[Peer, RequestT]:
+        """A request with the field `counted`, such as Train, as each of these clients gets it."""
+        return {peer: self.to_seat(seat_of(peer), request) for peer in peers}
+
+    def to_seat(self, seat: int, request: RequestT) -> RequestT:
+        """A request with the field `counted`, as one client gets it."""
+        return request if self.contributors is None else replace(request, counted=self.contributors.counted(seat))
 
     def as_sent(self, model: Tensors) -> Tensors:
         """The tensors that go into a request to train from this model."""
@@ -273,6 +286,8 @@ class Clients:
     async def _addressed(
         self, node: Node, peers: Iterable[Peer], request: Request[ReplyT], rejoin_seconds: float
     ) -> Asking[ReplyT]:
+        if self.contributors is not None and isinstance(request, Train):
+            return Replies(node, self.to_each(peers, request), rejoin_seconds)
         if self.address is None:
             return node.ask_all(peers, request, rejoin_seconds=rejoin_seconds)
         seats = {peer: seat for peer in peers if (seat := seat_of(peer)) >= 0}
@@ -386,9 +401,11 @@ class Clients:
         request = Evaluate(round, served, each=bool(wanted))
         scores = await self.evaluate(node, request)
         found, each = scores.metrics(CLIENT), scores.by_client
+        self.evaluated_examples = {CLIENT: scores.num_examples}
         if self.unseen:
             scores = await self.evaluate(node, request, unseen=True)
             found, each = found | scores.metrics(UNSEEN), each | scores.by_client
+            self.evaluated_examples[UNSEEN] = scores.num_examples
         if "each" in wanted:
             node.emit(ClientsEvaluated(round + 1, each))
         return found

@@ -20,13 +20,15 @@ from p2pfl.rounds.messages import Finish, Train, number
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.clients import Clients, Cohort, seat_of
 from p2pfl.rounds.server.cohort_share import Totals
 from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.merit_chain import MeritChain
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, rescale
+from p2pfl.rounds.server.summed_state import ClientsForgotten, Contributors, restore_summed
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
@@ -35,9 +37,11 @@ __all__ = ["CENTRAL", "Best", "Leader", "Server"]
 
 _FIRST_TERM = 1
 CENTRAL = "central."  # prefix for the state of the server's half
+_CHAIN = "best_chain."  # prefix for the state of a MeritChain
 _SAMPLER = "sampler."  # prefix for the state of the sampler
 _OWN = "own."  # prefix for the state of the server's own client
 _CLIENTS = "clients."  # prefix for the clients of an open course
+_CONTRIBUTORS = "contributors."  # prefix for the record of those whose states are summed
 _TOTALS = "totals."  # prefix for the counts of all clients' examples
 
 
@@ -49,10 +53,16 @@ class Best:
         self._goal = goal
         self.value: float | None = None
         self._since = 0
+        self._chain = MeritChain()
 
-    def note(self, params: Tensor, metrics: Mapping[str, float]) -> None:
-        """Compare a model with the best one so far. Does nothing if the goal's metric was not measured."""
+    def note(self, params: Tensor, metrics: Mapping[str, float], basis: int = 0) -> None:
+        """Compare a model with the best one so far. Does nothing if the goal's metric was not measured.
+
+        `basis`: a number that changes with the clients behind this metric; 0 if it does not depend on them.
+        """
         value = self._goal.merit(metrics)
+        if value is not None and basis:
+            value = self._chain.linked(value, basis)
         if value is None:
             return
         if self.value is None or value > self.value:
@@ -62,12 +72,15 @@ class Best:
 
     def state(self) -> RoleState:
         value = {} if self.value is None else {"best_value": self.value}
-        return {} if self.params is None else {"best": self.params, **value, "since_best": self._since}
+        if self.params is None:
+            return {}
+        return {"best": self.params, **value, "since_best": self._since, **prefixed(_CHAIN, self._chain.state())}
 
     def resume(self, state: RoleState) -> None:
         if "best" in state:
             self.params, self._since = as_tensor(state["best"]), int(state["since_best"])
             self.value = float(state["best_value"]) if "best_value" in state else None
+            self._chain.resume(below(_CHAIN, state))
 
     def ended(self, metrics: Mapping[str, float]) -> str | None:
         """Why the course stops early, or None if it goes on."""
@@ -108,6 +121,7 @@ class Leader(ABC):
         self._best = Best(self._goal)
         self._latest: Tensor | None = None  # the model of the last round, if the course ends with an earlier one
         self._totals = Totals()
+        self._members = 0  # the number of clients that a sum of states stands for; 0: all
 
     @abstractmethod
     async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
@@ -146,8 +160,29 @@ class Leader(ABC):
         while collected.must_repeat:  # clients that have trained already send the same update again
             cohort = await self._clients.cohort(node, round)
             collected = await self._aggregation.collect(node, cohort, request, self._diagnosis(request))
+        if (contributors := self._clients.contributors) is None or collected.mean is None:
+            await self._absorb(collected, round)
+            return collected
+        if not self._strategy.needs_fixed_total:
+            await self._resize(contributors.members(self._clients.present(node), collected.senders))
         await self._absorb(collected, round)
+        if gone := contributors.note(round, collected.senders, self._missed(node, contributors, cohort, collected)):
+            node.emit(ClientsForgotten(round + 1, gone))
         return collected
+
+    async def _resize(self, members: int) -> None:
+        """Let the sum of states be a mean over so many clients."""
+        self._members = members
+        if (contributors := self._clients.contributors) is not None and (factor := contributors.resize(members)) != 1:
+            await offload(len(self.params), rescale, self._central, factor)
+
+    def _missed(self, node: Node, contributors: Contributors, cohort: Cohort, collected: Collected) -> dict[int, float]:
+        """By seat, the turns that clients have missed in a round. One that is away misses its chance of being drawn."""
+        clients = self._clients
+        chance = clients.rules.asked(clients.total) / clients.total
+        away = contributors.absent(clients.present(node)) - collected.senders
+        asked = {*map(seat_of, cohort.peers), *([self._learner.seat] if cohort.own else [])}
+        return dict.fromkeys(away, chance) | dict.fromkeys(asked - collected.senders, 1.0)
 
     async def _absorb(self, collected: Collected, round: int) -> None:
         if collected.mean is not None:
@@ -158,7 +193,7 @@ class Leader(ABC):
 
     async def _share(self, collected: Collected) -> float:
         """The weight of a round's updates, as a share of the weight of all clients."""
-        count, clients = collected.count, self._clients.total
+        count, clients = collected.count, self._members or self._clients.total
         if not self._clients.rules.by_examples:
             return count / clients
         share = self._totals.take(count, collected.num_examples, clients=clients)
@@ -171,6 +206,9 @@ class Leader(ABC):
         return await offload(len(served), self._served.tensors, served)
 
     async def _ask(self, round: int) -> Train:
+        if (contributors := self._clients.contributors) is not None and 0 < round == contributors.first_round:
+            restore_summed(self._strategy, self._central, self._strategy.central().state())
+            self._totals = Totals()
         sent = await offload(len(self.params), self._central.broadcast, self.params, round)
         return Train(round, await offload(len(sent), self._strategy.down.tensors, sent))
 
@@ -189,11 +227,18 @@ class Leader(ABC):
         metrics = {name: value for name, value in found.items() if value is not None and number(value) is not None}
         if evaluated:
             self._goal.check(metrics, self._learner.metrics.own)
-        self._best.note(self.params, metrics)
+        self._best.note(self.params, metrics, self._basis(metrics, collected))
         self._round = round + 1
         self._reason = self._best.ended(metrics) or self._ended()
         await self._commit(node, collected, metrics)
         node.emit(RoundEnded(self._round, collected.count, metrics))
+
+    def _basis(self, metrics: Mapping[str, float], collected: Collected) -> int:
+        """A number that changes with the clients behind the goal's metric. 0: it has none, or others in each round."""
+        clients, name = self._clients, self._goal.name_in(metrics) or ""
+        if name == "train_loss":
+            return collected.count if clients.rules.enough(clients.total) == clients.total else 0
+        return next((count for prefix, count in clients.evaluated_examples.items() if name.startswith(prefix)), 0)
 
     def _ended(self) -> str:
         return _all_done(self._round) if self._round == self._settings.rounds else ""
@@ -238,6 +283,8 @@ class Leader(ABC):
         sampler = prefixed(_SAMPLER, self._clients.sampler.state())
         totals = prefixed(_TOTALS, self._totals.state())
         clients = prefixed(_CLIENTS, self._clients.state())
+        if self._clients.contributors is not None:
+            clients = {**clients, **prefixed(_CONTRIBUTORS, self._clients.contributors.state())}
         latest = self.params if self._latest is None else self._latest
         return {"params": latest, **counts, **self._best.state(), **central, **sampler, **totals, **clients}
 
@@ -251,6 +298,8 @@ class Leader(ABC):
         self._clients.sampler.resume(below(_SAMPLER, state))
         self._totals.resume(below(_TOTALS, state))
         self._clients.resume(below(_CLIENTS, state))
+        if self._clients.contributors is not None:
+            self._clients.contributors.resume(below(_CONTRIBUTORS, state), self._clients.trainers, self._round)
 
 
 class Server(Leader):

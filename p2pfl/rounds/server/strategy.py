@@ -80,6 +80,13 @@ class Strategy:
     """Whether the server must get every update that a client has made, so that rounds have no default deadline."""
     subtracted: int = field(default=0, kw_only=True)
     """The number of leading entries that compression sends as differences, although updates are models."""
+    summed: tuple[str, ...] = field(default=(), kw_only=True)
+    """If the server adds up changes of the clients' states: the names of these states and of their sum, in both halves.
+
+    A client then takes back an update that has not counted, and all of them begin again when a client is gone.
+    """
+    needs_fixed_total: bool = field(default=False, kw_only=True)
+    """Whether `share` must refer to all seats of the course, also to those that a sum of states has forgotten."""
     decoded: Callable[[Tensor], Tensor] = lambda received: received
     """Restores the vector that the server's half has broadcast, if it was compressed."""
     parts_of: Callable[[int], Payload] | None = None

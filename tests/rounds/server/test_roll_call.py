@@ -28,8 +28,6 @@ CLOSED = (
     "fedsage",
     "feddf",
     "fedgc",
-    "scaffold",
-    "feddyn",
     "pooled",
     "vertical-logistic",
     "statistics",

@@ -10,7 +10,7 @@ With `compress.up.memory = "ef21"`, the server keeps a mean h of what it knows o
 cohort S send only changes c_i, and h <- h + (1/N) sum over S of c_i replaces the mean of the updates. This is EF21-PP
 of I. Fatkhullin, I. Sokolov, E. Gorbunov, Z. Li, P. Richtárik: "EF21 with Bells & Whistles: Practical Algorithmic
 Extensions of Modern Error Feedback", 2021, https://arxiv.org/abs/2110.03294. With `course.weights = "examples"`, each
-client's share of all examples takes the place of 1/N.
+client's share of all examples takes the place of 1/N. summed_state.py keeps h right when the clients change.
 """
 
 from __future__ import annotations
@@ -365,6 +365,7 @@ def compressed(strategy: Strategy, learner: Learner, spec: CompressSpec, tally: 
         down=halves.down,
         up=halves.up,
         needs_all=halves.incremental,
+        summed=(*strategy.summed, _CODEC.rstrip(".")) if strategy.summed or halves.incremental else (),
         subtracted=halves.subtracted,
         decoded=halves.received,
         central=lambda: _Sender(strategy.central(), halves),

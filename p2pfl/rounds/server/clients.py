@@ -44,6 +44,7 @@ RequestT = TypeVar("RequestT", bound=Request[Any])
 LATE = "no answer before the deadline"
 _PAUSE_SECONDS = 1.0
 _LINGER_SECONDS = 5.0
+_OUTRUN_TURNS = 0.125
 _SLOWEST = 1 << 20  # assumed lowest total rate, in bytes per second, at which clients receive the result
 AT_ONCE = 1000  # clients that are asked at the same time when all clients are asked
 
@@ -169,6 +170,18 @@ class Clients:
     def present(self, node: Node) -> list[int]:
         """The seats that train and can be asked now."""
         return list(filter(self._there(node), self.trainers))
+
+    def missed_turns(self, node: Node, cohort: Cohort, senders: Collection[int]) -> dict[int, float]:
+        """By seat, the turns that the clients in a sum of states have missed in a round with these senders.
+
+        One that is away misses its chance of being drawn. Being outrun in a round with enough updates counts little.
+        """
+        assert self.contributors is not None, "only a sum of states counts turns"
+        asked = {*map(seat_of, cohort.peers), *([self.learner.seat] if cohort.own else [])}
+        is_full = len(senders) >= self.rules.enough(self.total)
+        missed = dict.fromkeys(asked, _OUTRUN_TURNS if is_full else 1.0)
+        missed |= dict.fromkeys(self.contributors.absent(self.present(node)), self.rules.asked(self.total) / self.total)
+        return {seat: turns for seat, turns in missed.items() if seat not in senders}
 
     async def await_another(self, node: Node, why: str) -> None:
         """Wait until one more client is available."""

@@ -20,7 +20,7 @@ from p2pfl.rounds.messages import Finish, Train, number
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.clients import Clients, Cohort, seat_of
+from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohort_share import Totals
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.merit_chain import MeritChain
@@ -28,7 +28,7 @@ from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, rescale
-from p2pfl.rounds.server.summed_state import ClientsForgotten, Contributors, restore_summed
+from p2pfl.rounds.server.summed_state import ClientsForgotten, restore_summed
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
@@ -166,7 +166,8 @@ class Leader(ABC):
         if not self._strategy.needs_fixed_total:
             await self._resize(contributors.members(self._clients.present(node), collected.senders))
         await self._absorb(collected, round)
-        if gone := contributors.note(round, collected.senders, self._missed(node, contributors, cohort, collected)):
+        missed = self._clients.missed_turns(node, cohort, collected.senders)
+        if gone := contributors.note(round, collected.senders, missed):
             node.emit(ClientsForgotten(round + 1, gone))
         return collected
 
@@ -175,14 +176,6 @@ class Leader(ABC):
         self._members = members
         if (contributors := self._clients.contributors) is not None and (factor := contributors.resize(members)) != 1:
             await offload(len(self.params), rescale, self._central, factor)
-
-    def _missed(self, node: Node, contributors: Contributors, cohort: Cohort, collected: Collected) -> dict[int, float]:
-        """By seat, the turns that clients have missed in a round. One that is away misses its chance of being drawn."""
-        clients = self._clients
-        chance = clients.rules.asked(clients.total) / clients.total
-        away = contributors.absent(clients.present(node)) - collected.senders
-        asked = {*map(seat_of, cohort.peers), *([self._learner.seat] if cohort.own else [])}
-        return dict.fromkeys(away, chance) | dict.fromkeys(asked - collected.senders, 1.0)
 
     async def _absorb(self, collected: Collected, round: int) -> None:
         if collected.mean is not None:

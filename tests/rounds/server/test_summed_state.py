@@ -61,7 +61,7 @@ def test_cohorts_forget_the_dead(tmp_path, weights):
 
 @pytest.mark.parametrize("name", sweep(["scaffold", "feddyn", "scaffold with feedback"], ["scaffold"]))
 def test_an_update_that_is_too_late_is_taken_back(tmp_path, name):
-    planes = Planes(tmp_path)
+    planes = Planes(tmp_path, rows=[30] * 5)  # so that chance decides who is late
     late = {"course.quorum": 0.8, "course.rounds": 70, "network.jitter": 0.9}
     outcome = planes.run(COURSE | ALGORITHMS[name] | late, {})
     assert {each.participants for each in outcome.rounds} == {4}

@@ -13,7 +13,10 @@ from torch import Tensor
 
 from p2pfl.errors import ConfigError, MissingPackage, needs_package, pip_install
 
-__all__ = ["PADDING", "Passages", "has_tokenizer", "import_transformers", "open_tokenizer", "padded_rows", "token_rows"]
+__all__ = [
+    "PADDING", "Passages", "auto_tokenizer", "has_tokenizer", "import_transformers", "open_tokenizer", "padded_rows",
+    "token_rows",
+]  # fmt: skip
 
 PADDING = -100
 """Fills up short rows, in inputs and in targets. torch's cross_entropy ignores it."""
@@ -33,6 +36,22 @@ def import_transformers(need: str, *others: str) -> Any:
     if tuple(map(int, re.findall(r"\d+", version)[:2])) < _OLDEST:
         raise MissingPackage(f"{need}, which is not safe with transformers {version},", pip_install(*requirements))
     return transformers
+
+
+def auto_tokenizer(name: str, need: str, *others: str) -> Any:
+    """The tokenizer of a model, as an object of `transformers`. It knows its special tokens and its chat template.
+
+    Raises ConfigError if it cannot be loaded. For the other arguments and errors, see `import_transformers`.
+    """
+    transformers = import_transformers(need, *others)
+    folder = Path(name).expanduser()
+    try:
+        return transformers.AutoTokenizer.from_pretrained(
+            str(folder) if folder.is_dir() else name, trust_remote_code=False
+        )
+    except (OSError, ValueError) as error:
+        reason = str(error).strip().splitlines()[0].rstrip(".")
+        raise ConfigError(f"data.tokenizer {name!r} cannot be loaded ({reason}); name another model") from error
 
 
 def token_rows(tokenizer: str, texts: Sequence[str], window: int) -> Tensor:

@@ -27,6 +27,7 @@ from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.references import advice_for_programs
 from p2pfl.app.course.run_files import MODEL, SEATS
 from p2pfl.app.inference.table_run import TableModule, has_table_result, open_table_run
+from p2pfl.app.inference.tokenizer_batches import TokenizerBatches, with_tokenizer_padding
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.data.dataset import Dataset
@@ -45,8 +46,8 @@ from p2pfl.learn.start import unsettled
 from p2pfl.rounds.vertical.column_noise import noise_sizes
 
 __all__ = [
-    "TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part", "weights_file",
-    "with_scaling", "without_scaling",
+    "TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "scales_of", "trains_in_part",
+    "weights_file", "with_scaling", "without_scaling",
 ]  # fmt: skip
 
 _MEND = "use the file of this run, and the code that the model had then"
@@ -254,10 +255,13 @@ def inputs_in(folder: Path, config: Config[Any]) -> Mapping[str, ModelInputs]:
 
 def prepared_again(folder: Path, config: Config[Any]) -> Setup:
     """Read the data of a run again, and prepare its course as it was run, on this host or in a simulation."""
-    mark = read_mark(folder)
+    mark, stored = read_mark(folder), read_inputs(folder).get(WHOLE)
+    kind = DataSchema() if stored is None else stored.kind
+    was_raw = bool(kind.shape) and kind.scaling is None and kind.label_scale is None
+    if was_raw and config.data.standardise == "auto" and not seat_tables(config).varied:
+        config = replace(config, data=replace(config.data, standardise=False))  # the first weights may have decided so
     if mark is None:
         return prepare(config)
-    stored = read_inputs(folder).get(WHOLE)
     own = config if stored is None else replace(config, data=SiteSpec.of(config.data, stored.own))
     agreement = Agreement.of(Journal(Folder(folder), mark.run))
     agreed = None if agreement is None or not agreement.kind.shape else ExpectedSchema(agreement.kind, "the hub")
@@ -275,7 +279,8 @@ def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = 
     The module takes a tensor of features, or a data frame with the columns of the table. It scales them as the run did,
     and predicts numbers in the units of the label. `code`: names in a course from elsewhere that may be imported, such
     as "./my_model.py:Net"; `seat`: load the model of this node of a simulation, for algorithms that give each a model
-    of its own. The model of a method on tables, such as `boost`, takes only data frames. Raises ConfigError.
+    of its own. The model of a method on tables, such as `boost`, takes only data frames. A model of texts takes what
+    its tokenizer returns, as in `model(**batch)`. Raises ConfigError.
 
         model = p2pfl.load_run("runs/mine")
         model(x).argmax(1)
@@ -284,7 +289,7 @@ def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = 
         if has_table_result(Path(folder)):
             return TableModule(open_table_run(Path(folder), seat)).eval()
         found = open_run(Path(folder), code, seat)
-    return with_scaling(found.module(), found.config.data, found.inputs)
+    return with_scaling(with_tokenizer_padding(found.module(), found.config.data), found.config.data, found.inputs)
 
 
 def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs) -> nn.Module:
@@ -298,14 +303,22 @@ def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs) -> nn.M
     return module
 
 
+def scales_of(module: nn.Module) -> tuple[Scaling | None, tuple[float, float] | None]:
+    """The scales of the features and of the label that `with_scaling` has given to a module."""
+    hooks = (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
+    scales = {hook.func: hook.args[0] for hook in hooks if isinstance(hook, partial) and hook.args}
+    return scales.get(_scale_first), scales.get(_scale_back)
+
+
 def without_scaling(module: nn.Module) -> nn.Module:
-    """A copy of a module to train on. It lacks the hooks of `with_scaling`, as a course scales its own examples."""
+    """A copy of a module to train on. It lacks the hooks of `load_run`, as a course prepares its own examples."""
     copied = computed(module)
     twin = deepcopy(module, copied)
     carry_hooks(module, twin, copied)
     for hooks in (twin._forward_pre_hooks, twin._forward_hooks):
         for key, hook in [*hooks.items()]:
-            if isinstance(hook, partial) and hook.func in (_encode_first, _scale_first, _scale_back):
+            scales = isinstance(hook, partial) and hook.func in (_encode_first, _scale_first, _scale_back)
+            if scales or isinstance(hook, TokenizerBatches):
                 del hooks[key]
     return twin.cpu()
 

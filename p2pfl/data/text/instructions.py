@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -20,7 +20,7 @@ from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.text.conversations import Columns, Conversation
 from p2pfl.data.text.records import Split, read_records, records_in_memory
-from p2pfl.data.tokens import PADDING, import_transformers, open_tokenizer, padded_rows
+from p2pfl.data.tokens import PADDING, auto_tokenizer, open_tokenizer, padded_rows
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["read_instructions"]
@@ -118,18 +118,8 @@ class _ChatTemplate:
     """The chat template of a pretrained model."""
 
     def __init__(self, tokenizer: str) -> None:
-        transformers = import_transformers("a chat template", "jinja2")
         self._name = tokenizer
-        try:
-            self._tokenizer: Any = transformers.AutoTokenizer.from_pretrained(
-                str(Path(tokenizer).expanduser()) if Path(tokenizer).expanduser().is_dir() else tokenizer,
-                trust_remote_code=False,
-            )
-        except (OSError, ValueError) as error:
-            reason = str(error).strip().splitlines()[0].rstrip(".")
-            raise ConfigError(
-                f"data.tokenizer {tokenizer!r} cannot be loaded ({reason}); name another model"
-            ) from error
+        self._tokenizer = auto_tokenizer(tokenizer, "a chat template", "jinja2")
         mend = "name a model that was tuned for chats, such as HuggingFaceTB/SmolLM2-135M-Instruct"
         require(bool(self._tokenizer.chat_template), f"data.tokenizer {tokenizer!r} has no chat template; {mend}")
 

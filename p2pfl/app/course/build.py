@@ -49,6 +49,7 @@ def prepare(
         setup: Setup = TableSetup(config, course, topology, {}, tables=site_tables(config, seats, seat, data))
     else:
         from p2pfl.app.course.building.horizontal import by_examples  # noqa: PLC0415 - loads torch
+        from p2pfl.app.course.building.trained_start import is_trained_on_raw_data  # noqa: PLC0415 - loads torch
         from p2pfl.app.course.building.vertical import by_columns  # noqa: PLC0415 - loads torch
 
         for group, members in config.metrics.groups.items():
@@ -59,6 +60,8 @@ def prepare(
             setup = by_columns(config, course, topology, seat, data)
         else:
             setup = by_examples(config, topology, seat, like, blank=blank, data=data)
+            if seat is None and like is None and is_trained_on_raw_data(setup):  # among hosts, the hub decides
+                return prepare(replace(config, data=replace(config.data, standardise=False)), data=data)
     setup = setup if setup.parts else with_budgets(setup)
     setup.check()
     return setup

@@ -65,6 +65,9 @@ class Founder:
         is_first = not (config.shape.all_give_seats and before is None and seat)
         require(is_first, f"--seat is {seat}, but the author of an open course with an elected server has seat 0")
         setup = await self._own_setup(config, seat, like, before)
+        if before is None and setup is not None and await asyncio.to_thread(_keeps_raw_data, setup):
+            config = replace(config, data=replace(config.data, standardise=False))
+            setup = await self._own_setup(config, seat, like, before)
         run = new_run() if before is None else before.mark.run
         if before is not None:
             own = before.own
@@ -226,6 +229,15 @@ class Founder:
                 named = tuple(dict.fromkeys(reach.value for reach in reaches(config) if not reach.is_source))
                 lines = directions(invitation, (*own, *(("--code", *named) if named else ())))
         self.display.lines(lines)
+
+
+def _keeps_raw_data(setup: Setup) -> bool:
+    """Whether the hub tells all sites not to scale, because the first weights were trained on data as they are."""
+    if setup.algorithm.of_tables or setup.parts or setup.has_external_model:
+        return False
+    from p2pfl.app.course.building.trained_start import is_trained_on_raw_data  # noqa: PLC0415 - loads torch
+
+    return is_trained_on_raw_data(setup)
 
 
 def _named_model(config: Config[Any]) -> FirstModel | None:

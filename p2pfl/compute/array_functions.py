@@ -47,6 +47,7 @@ ResultT = TypeVar("ResultT")
 _OF_ROUND = ("spec", "seed", "round", "seat")
 _OFFERED = ("weights", "params", *_OF_ROUND)
 _CORRECTION = "correction"
+_LOSSES = ("loss", "train_loss")
 
 
 class Correction(NamedTuple):
@@ -81,11 +82,12 @@ class ArrayResult(NamedTuple):
     num_examples: int
     metrics: dict[str, float]  # only finite ones
     steps: int | None = None
+    has_broken_loss: bool = False  # whether the function has reported a loss that is not finite
 
     @property
     def loss(self) -> float | None:
         """The mean loss, if the function has reported one."""
-        return self.metrics.get("loss", self.metrics.get("train_loss"))
+        return next((self.metrics[name] for name in _LOSSES if name in self.metrics), None)
 
 
 class ArrayFunctions:
@@ -106,6 +108,8 @@ class ArrayFunctions:
         self.layout = layout
         self.evaluates = score is not None
         self.corrects = corrects
+        self.observed: Callable[[ArrayJob, ArrayResult], None] = lambda job, result: None
+        """Is called after each training that has returned a result."""
         self._fit, self._score = fit, score
         offered = (*_OFFERED, _CORRECTION) if corrects else _OFFERED
         self._names = () if fit is None else taken("the training function", fit, offered)
@@ -121,7 +125,9 @@ class ArrayFunctions:
             found = await self._call(self._fit, job.seed, (), {name: offered[name] for name in self._names})
         except Exception as error:  # the user's own function may raise anything
             raise ComputeError(f"local training failed: {error!r}") from error
-        return await self._on_thread(lambda: self._result(flat, found))
+        result = await self._on_thread(lambda: self._result(flat, found))
+        self.observed(job, result)
+        return result
 
     async def evaluate(self, job: ArrayJob) -> tuple[int, dict[str, float]]:
         """The number of examples, and the finite metrics by name. Raises ComputeError if the function fails."""
@@ -159,8 +165,10 @@ class ArrayFunctions:
         match found:
             case (trained, num_examples, told, *steps) if len(steps) <= 1:
                 self.layout.write(flat, trained)
-                metrics = _finite(told if isinstance(told, Mapping) else {"loss": told})
-                return ArrayResult(flat, operator.index(num_examples), metrics, *steps)
+                reported = told if isinstance(told, Mapping) else {"loss": told}
+                result = ArrayResult(flat, operator.index(num_examples), _finite(reported), *steps)
+                has_loss = any(reported.get(name) is not None for name in _LOSSES) and result.num_examples > 0
+                return result._replace(has_broken_loss=has_loss and result.loss is None)
         raise ConfigError(
             f"the training function returned a {type(found).__name__}; return (weights, num_examples, loss)"
         )

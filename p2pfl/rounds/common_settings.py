@@ -94,6 +94,7 @@ class CommonSettings:
 
     # With a server
     coordinator = Setting("fixed")
+    server_optimizer = Setting("none")
     fraction = Setting(1.0)
     over_selection = Setting(0.0)
     quorum = Setting(1.0)

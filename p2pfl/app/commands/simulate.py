@@ -22,7 +22,7 @@ from p2pfl.app.course.permission import code_notes
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT, REPORT
 from p2pfl.app.course.seal import is_sealed
-from p2pfl.app.runs.divergence import LossHistory, diverging
+from p2pfl.app.runs.divergence import diverging
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.method_results import outcome_line, print_outcome, print_result
 from p2pfl.app.runs.run_folder import RunFolder, set_aside
@@ -143,8 +143,8 @@ def simulate_command(arguments: list[str]) -> int:
     with loading():  # the algorithm of the course
         options = parse_options(SimulateOptions, arguments, "p2pfl simulate", _HELP)
     where = Path(arguments[0])
-    if options.resume and _tell_again(options, where):
-        return Exit.DONE
+    if options.resume and (code := _tell_again(options, where)) is not None:
+        return code
     make_reproducible()
     with profiling() if options.profile else nullcontext() as profile:
         return _run(options, where, profile)
@@ -159,7 +159,7 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
     setup = prepare(options.config)
     _check(options, setup)
     display = Display(as_json=options.json, total=options.config.course.rounds, verbose=options.verbose)
-    losses, missing = LossHistory(), MissingLines(display.line)
+    missing = MissingLines(display.line)
     with (
         showing_long_rounds(display) as long_rounds,
         _started(compute, setup),
@@ -175,7 +175,7 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
                 setup,
                 compute,
                 lambda done: _show_round(display, folder, done, setup, missing),
-                _told(display, folder, losses, missing, setup),
+                _told(display, folder, missing, setup),
                 start,
                 lambda reached: reached.save(folder.path),
                 learned=ModelKeeper(folder, setup.layout, options.keep_every).keep if options.keep_every else None,
@@ -195,7 +195,7 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
         long_rounds.end_course()
         if setup.algorithm.has_model:
             _keep_models(display, folder, setup, outcome)
-            results["verdict"] = _verdict(options, setup, compute, outcome, losses)
+            results["verdict"] = _verdict(options, setup, compute, outcome)
         else:
             from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
 
@@ -257,15 +257,12 @@ def _last_metrics(outcome: Outcome) -> dict[str, float]:
     return next((dict(done.metrics) for done in reversed(outcome.rounds) if done.metrics), {})
 
 
-def _verdict(
-    options: SimulateOptions, setup: Setup, compute: Compute, outcome: Outcome, losses: LossHistory
-) -> dict[str, Any]:
+def _verdict(options: SimulateOptions, setup: Setup, compute: Compute, outcome: Outcome) -> dict[str, Any]:
     from p2pfl.app.verdict.judge import Judge  # noqa: PLC0415 - loads torch
 
-    losses.add(done.metrics for done in outcome.rounds)
-    last, config = _last_metrics(outcome), options.config
-    sign = losses.divergence(attacked=bool(config.attack.name), plain=config.privacy.plain)
-    judge = Judge(setup, compute, outcome.params, last, options.compare_alone, own=outcome.own, divergence=sign)
+    last = {} if outcome.divergence else _last_metrics(outcome)  # those of another model
+    compare = "never" if outcome.divergence else options.compare_alone
+    judge = Judge(setup, compute, outcome.params, last, compare, own=outcome.own, divergence=outcome.divergence)
     return asyncio.run(judge.verdict())
 
 
@@ -279,8 +276,10 @@ def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
         display.line(f"FAILED: the workers could not train at the end: {outcome.broken_workers}")
     if outcome.skipped_most:
         display.line(f"FAILED: {outcome.reason} by all honest nodes; set course.robust if some nodes lie about rounds")
+    if outcome.divergence:
+        display.line(f"FAILED: {outcome.divergence}")
     unbalanced = outcome.balance is not None and outcome.balance.broken
-    if unbalanced or outcome.hopeless or outcome.broken_workers or outcome.skipped_most:
+    if unbalanced or outcome.hopeless or outcome.broken_workers or outcome.skipped_most or outcome.divergence:
         return Exit.FAILED
     display.line(f"next: {command_line('view', folder.path)}")
     return Exit.DONE
@@ -337,7 +336,7 @@ def _keep_models(display: Display, folder: RunFolder, setup: Setup, outcome: Out
     folder.inputs(inputs_of(setup))
     folder.model(setup.layout, outcome.params.numpy())
     folder.adapter(setup.model.module)
-    if _can_go_on(setup, outcome.end):
+    if not outcome.divergence and _can_go_on(setup, outcome.end):
         outcome.end.save(folder.path)
     size = sum(4 * each.numel() for each in outcome.own.values())  # float32
     if size > _MAX_BYTES:
@@ -361,19 +360,22 @@ def _can_go_on(setup: Setup, end: Checkpoint) -> bool:
     return True
 
 
-def _tell_again(options: SimulateOptions, where: Path) -> bool:
-    """Print the result of a run that has ended, if nothing was changed. Returns whether it has ended."""
+def _tell_again(options: SimulateOptions, where: Path) -> Exit | None:
+    """Print the result of a run that has ended, if nothing was changed. Returns its exit code; None if it goes on."""
     results = object_of(where / REPORT)
     if not results or options.config != load_config(where, code=options.code):
-        return False
+        return None
     with Display(as_json=options.json, total=0) as display:
         display.row("report", **results, folder=str(where))
-        more = "; to go on, add --course.rounds with a higher number" * ("model_hash" in results)
+        divergence = results.get("divergence")
+        more = "; to go on, add --course.rounds with a higher number" * ("model_hash" in results and not divergence)
         display.line(f"this run has ended{more}")
         print_result(display, results)
         print_verdict(display, results)
         display.line(outcome_line(results))
-    return True
+        if divergence:
+            display.line(f"FAILED: {divergence}")
+    return Exit.FAILED if divergence else Exit.DONE
 
 
 def _start(options: SimulateOptions, where: Path) -> Checkpoint:
@@ -426,8 +428,8 @@ def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup, 
         display.line(warning)
 
 
-def _told(display: Display, folder: RunFolder, losses: LossHistory, missing: MissingLines, setup: Setup) -> Observer:
-    """Log and print events. `losses` gets them too."""
+def _told(display: Display, folder: RunFolder, missing: MissingLines, setup: Setup) -> Observer:
+    """Log and print events."""
     distortions: Counter[str] = Counter()  # by setting
     speakers: dict[type, int] = {}  # by kind of event
     of_tables, elects = bool(setup.tables), setup.config.shape.settings.is_elected
@@ -441,7 +443,6 @@ def _told(display: Display, folder: RunFolder, losses: LossHistory, missing: Mis
             folder.log(f"{seconds:.6f} seat {seat}: {event}")
         if isinstance(event, ClientsEvaluated):
             folder.clients(event.round, event.clients)
-        losses.notice(event)
         if isinstance(event, UpdateMissing) and not missing.admits(event):
             return
         if isinstance(event, CourseEnded):

@@ -23,10 +23,12 @@ from p2pfl.app.host.running import RunResult, report, run_roles
 from p2pfl.app.host.seat_run import SeatRun
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.inference.trained_model import inputs_of
+from p2pfl.app.runs.divergence import LossHistory
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.app.verdict.pooling import MetricsPool
+from p2pfl.app.verdict.soundness import Soundness
 from p2pfl.compute.amending import Checkpointed, FormerTiers, SecretSeeds
 from p2pfl.compute.array_functions import ArrayFunctions, ArrayResult
 from p2pfl.compute.attempts import Attempts
@@ -36,7 +38,7 @@ from p2pfl.compute.own_code import OwnCompute
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.training.progress import Checkpoints
-from p2pfl.node.events import RoundEnded, RoundStarted
+from p2pfl.node.events import Event, Observer, RoundEnded, RoundStarted
 from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.offload import HUGE, offload
@@ -60,6 +62,8 @@ class ModelRun(SeatRun):
         self._judge: Judge | None = None
         self._pooled: Pooled | None = None
         self._verdict: dict[str, Any] = {}
+        self._soundness = Soundness(self.setup, self.seat)
+        self._losses = LossHistory()
         if self.setup.has_external_model:
             self.compute = self._own_compute()
 
@@ -77,16 +81,21 @@ class ModelRun(SeatRun):
         pool = MetricsPool(self.node, setup, kept.journal, self.options.rows, self.floors)
         roles, classes = (self.enrolled.courier, *self.roles), len(setup.dataset.classes)
         async with NewData(setup, self.seat, site, self.policy, self.started_ns).watched():
-            ran = await run_roles(self.node, kept, self.display, roles, classes, self._reported, self._report_newest)
+            with self._soundness.explaining():
+                ran = await run_roles(
+                    self.node, kept, self.display, roles, classes, self._reported, self._report_newest
+                )
         if models := [role.params for role in self.roles if isinstance(role, HoldsModel)]:
-            own, compare, sign = setup.at(self.seat), self.options.compare_alone, _divergence(setup, ran)
-            self._judge = Judge(own, self.compute, models[-1], ran.metrics, compare, self.seat, divergence=sign)
+            self._losses = ran.losses
+            compare = self.options.compare_alone
+            self._judge = Judge(setup.at(self.seat), self.compute, models[-1], ran.metrics, compare, self.seat)
             self._pooled = await pool.pooled(self._judge)
         return ran
 
     async def judge(self) -> None:
         if self._judge is not None:
-            self._verdict = await self._judge.verdict(self._pooled)
+            self._judge = await self._examined(self._judge, self._losses)
+            self._verdict = await self._judge.verdict(None if self._judge.divergence else self._pooled)
 
     async def report(self, ran: RunResult) -> None:
         if self._judge is None:
@@ -100,9 +109,18 @@ class ModelRun(SeatRun):
             yield f"training failed on this node in every round; the last error: {reason}"
         if self._attempts.broken and not self._attempts.hopeless:
             yield f"the workers could not train at the end: {self._attempts.broken}"
+        if self._judge is not None and self._judge.divergence:
+            yield self._judge.divergence
         for skipped in (getattr(role, "skipped_most", None) for role in self.roles):  # see Gossiping
             if skipped is not None and not skipped.confirmed:
                 yield f"{skipped}; compare the logs of the other nodes before you use this model"
+
+    async def _examined(self, judge: Judge, losses: LossHistory) -> Judge:
+        """The same judge or, if training has diverged, one of the last sound model."""
+        found = await self._soundness.examine({None: judge.params}, losses, self.compute)
+        if found is None:
+            return judge
+        return replace(judge, params=found.models[None], metrics={}, compare="never", divergence=found.sentence)
 
     def _roles(self) -> tuple[object, ...]:
         setup, kept, seat, config = self.setup, self.kept, self.seat, self.setup.config
@@ -116,7 +134,7 @@ class ModelRun(SeatRun):
         if self.code is not None or (config.train.function and seat in setup.shards):
             self.node.announce_pauses()  # the user's code may hold the GIL
         compute = FormerTiers(self.compute) if kept.mark.former_tiers and not setup.has_external_model else self.compute
-        compute = self._attempts.on(seat, self._meter.on(compute))
+        compute = self._soundness.on(seat, self._attempts.on(seat, self._meter.on(compute)))
         if not setup.has_external_model and (seconds := self._checkpoint_seconds(config, seat)):
             plan = Checkpoints(str(kept.folder.path), seconds)
             compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))
@@ -144,8 +162,10 @@ class ModelRun(SeatRun):
                 self._reported[round + 1] = result.metrics
 
         fit, score, hooks = (None, None, False) if code is None else (code.fit, code.score, code.hooks)
+        functions = ArrayFunctions(fit, score, setup.layout, corrects=hooks)
+        functions.observed = self._soundness.watch.observe
         return OwnCompute(
-            functions=ArrayFunctions(fit, score, setup.layout, corrects=hooks),
+            functions=functions,
             seat=seat,
             spec=setup.trains[seat],
             shard=setup.shards.get(seat),
@@ -171,11 +191,13 @@ class ModelRun(SeatRun):
         return (self.own_config or agreed).shape.trains[seat].checkpoint_seconds
 
     def _keep_models(self) -> None:
-        """Keep the models of single rounds, if --keep-every asks for them."""
+        """Keep the models of single rounds: those of --keep-every and, if no training shows it, the last sound one."""
         layout, every = ArrayLayout(self.setup.model.layout.schema), self.options.keep_every
         role = next((role for role in self.roles if isinstance(role, HoldsModel)), None)
         if every and role is not None:
             self.node.observe(ModelKeeper(self.kept.folder, layout, every, partial(getattr, role, "params")))
+        if role is not None and self.seat not in self.setup.shards:
+            self.node.observe(_RoundWatch(self._soundness, role))
 
     async def _report_newest(self, ran: RunResult) -> None:
         """Write the model and the report of an endless course that is stopped."""
@@ -189,29 +211,39 @@ class ModelRun(SeatRun):
             self.display.line("this node has got no new model since its start, so it writes no report")
             return
         rounds, params = newest
-        seat, sign = self.seat, _divergence(setup, ran)
-        verdict = await Judge(setup, self.compute, params, ran.metrics, "never", seat, divergence=sign).verdict()
-        await offload(len(params), self._report_model, ran, params, verdict, stopped_after=rounds)
+        judge = await self._examined(Judge(setup, self.compute, params, ran.metrics, "never", self.seat), ran.losses)
+        await offload(len(params), self._report_model, ran, judge.params, await judge.verdict(), stopped_after=rounds)
 
     def _report_model(self, ran: RunResult, params: Tensor, verdict: dict[str, Any], **more: object) -> None:
         setup = self.setup
         more |= scaling_entries(setup) | device_usage(self.compute, (time.time_ns() - self.started_ns) / 1e9)
         more |= hash_entries(setup) | data_record(setup).entries()
+        if verdict.get("divergence"):
+            more["divergence"] = verdict["divergence"]
         self.display.lines(device_lines(more))
         if (spent := setup.report()) is not None:
             more["privacy"] = asdict(spent)
             self.display.line(str(spent))
             if self.seat in setup.shards and spent.run_rounds < (rounds := setup.config.course.rounds):
                 self.display.line(f"this site trained in {spent.run_rounds} of {rounds} rounds")
-        if setup.has_external_model and self.code is not None and params.equal(setup.model.initial):
+        is_own = setup.has_external_model and self.code is not None
+        if is_own and "divergence" not in more and params.equal(setup.model.initial):
             self.display.line("WARNING: the final model is the first one, because no round has changed it")
         layout, more["verdict"] = setup.own_layout(len(params)), verdict
         report(self.kept, self.display, ran, layout, params.numpy(), train_flops=self._meter.flops, **more)
         self.kept.folder.adapter(setup.model.module)
 
 
-def _divergence(setup: Setup, ran: RunResult) -> str:
-    return ran.losses.divergence(attacked=bool(setup.config.attack.name), plain=setup.config.privacy.plain)
+@dataclass(frozen=True, slots=True, eq=False)
+class _RoundWatch(Observer):
+    """Shows the model after each round to the `soundness` of a seat that does not train."""
+
+    soundness: Soundness
+    role: HoldsModel
+
+    def push(self, event: Event) -> None:
+        if isinstance(event, RoundEnded):
+            self.soundness.note_round(event, self.role.params)
 
 
 def _bare_notes(setup: Setup, code: OwnCode | None) -> list[str]:

@@ -25,7 +25,9 @@ from p2pfl.app.runs.divergence import LossHistory, diverging
 from p2pfl.app.runs.method_results import print_outcome
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.app.terminal.words import command_line
+from p2pfl.errors import CourseError
 from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
 from p2pfl.node.events import CourseEnded, Event, Observer, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics
@@ -151,12 +153,17 @@ def print_saved_report(
     """Print the result of a run again that already had its report when this node was killed; None if there is none.
 
     Such a run needs no other nodes. `course`: consider only a course with this hash.
+
+    Raises CourseError if that run has diverged.
     """
     before = begun(options, peer, course)
     if before is None or not (results := before.report) or CourseShape(before.course).is_endless:
         return None
     with resume_run(display, before).folder as folder:
         _tell(display, folder, results)
+    if divergence := results.get("divergence"):
+        at_last(folder.end)
+        raise CourseError(str(divergence))
     return folder
 
 

@@ -142,7 +142,7 @@ def print_outcome(display: Display, report: Mapping[str, Any], metrics: Mapping[
     print_verdict(display, report)
     shape = CourseShape(object_of(folder / "course.json"))
     keeps_best = shape.settings.keep == "best" and shape.flow != "peers"  # peers measure their final models
-    what = "last round" if keeps_best else "result"
+    what = "last round" if keeps_best or "divergence" in report else "result"
     if shown := measured(metrics):
         display.line(f"{what}: {shown}{'; the final model is that of the best round' * keeps_best}")
     for line in measured_by_group(metrics):

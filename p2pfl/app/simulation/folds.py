@@ -87,6 +87,7 @@ def cross_validation(
             require(sum(each.units for each in held.values()) >= least, _TOO_SMALL)
             course = _with_rows(setup, known)
             outcome = simulate(course, compute, partial(step, name))
+            require(not outcome.divergence, outcome.divergence)
             outcome = outcome if known.keys() == rows.keys() else replace(outcome, own={})  # these seats are others
             value, reason = _measured(course, outcome, held, by, table_model), "its rows or predictions give no value"
         except P2pflError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Generator, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -65,6 +66,9 @@ class Outcome:
     """The number of rounds that all honest nodes have skipped. If these are most, the run has failed."""
     warning: str = ""
     """A sentence if more than a quarter of the rounds brought a node nothing from the others."""
+    divergence: str = field(default="", kw_only=True)
+    """A sentence with the evidence and the likely cause, if training has diverged. The run has then failed, and
+    `params` and `own` are its last sound models."""
     method_result: MethodResult | None = field(default=None, kw_only=True, compare=False)
     """`result` as an object with typed fields; None unless a method of p2pfl has made it."""
     _modules: ModuleMaker | None = field(default=None, kw_only=True, compare=False)
@@ -151,7 +155,8 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         training = SimulatedTraining(setup, compute, told, reached.standing)
     stretch, rounds, skipped = _Stretch(setup, training, ended, told, learned, made), list[Round](), 0
     while True:
-        recorder, vectors, reached = stretch.run(reached)
+        with nullcontext() if training is None else training.soundness.explaining():
+            recorder, vectors, reached = stretch.run(reached)
         rounds, skipped = rounds + recorder.rounds, skipped + recorder.skipped
         if recorder.reason or reached.standing.round >= setup.config.course.rounds:
             break
@@ -159,13 +164,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         if 0 < until <= reached.standing.round:
             break
     standing = reached.standing
-    outcome: Callable[..., Outcome] = _TableOutcome
-    if training is not None:
-        params, attempts = training.model(vectors), training.attempts
-        outcome = partial(
-            Outcome, params, balance=training.balance, hopeless=attempts.hopeless, broken_workers=attempts.broken,
-            own=training.own_models(vectors, params),
-        )  # fmt: skip
+    outcome: Callable[..., Outcome] = _TableOutcome if training is None else _trained(training, vectors, rounds)
     return outcome(
         rounds,
         f"{skipped} of {len(rounds)} rounds were skipped" if 2 * skipped > len(rounds) else recorder.reason,
@@ -180,6 +179,20 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         result="" if setup.algorithm.has_model else str(reached.roles[0][0]["result"]),
         skipped=skipped,
         warning=recorder.warning,
+    )
+
+
+def _trained(training: SimulatedTraining, vectors: Mapping[int, Tensor], rounds: list[Round]) -> Callable[..., Outcome]:
+    """`Outcome`, with the fields about models and their training filled in."""
+    final = training.final_models(vectors, rounds)
+    return partial(
+        Outcome,
+        final.params,
+        own=final.own,
+        divergence=final.divergence,
+        balance=training.balance,
+        hopeless=training.attempts.hopeless,
+        broken_workers=training.attempts.broken,
     )
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import Tensor
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.app.runs.divergence import LossHistory
 from p2pfl.app.simulation.checkpoint import RunTotals
+from p2pfl.app.verdict.soundness import Soundness
 from p2pfl.compute.amending import FormerTiers
 from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.cohort import CohortCompute
@@ -20,13 +22,22 @@ from p2pfl.errors import require
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.server import Server
 from p2pfl.sim.faults.invariants import checked
-from p2pfl.sim.report import NOBODY
+from p2pfl.sim.loop import run_virtual
+from p2pfl.sim.report import NOBODY, Round
 from p2pfl.sim.world import Observer, Seat
 
 if TYPE_CHECKING:
     from p2pfl.sim.balance import Balance
 
-__all__ = ["SimulatedTraining"]
+__all__ = ["FinalModels", "SimulatedTraining"]
+
+
+class FinalModels(NamedTuple):
+    """The fields of the same names in `Outcome`."""
+
+    params: Tensor
+    own: dict[int, Tensor]
+    divergence: str = ""
 
 
 class SimulatedTraining:
@@ -37,6 +48,7 @@ class SimulatedTraining:
         self._setup, self._compute = setup, FormerTiers(compute) if before.former_tiers else compute
         self.balance, self.attempts = _balance(setup, told, before), Attempts()
         self.meter = FlopMeter(before.flops, self._compute)
+        self.soundness = Soundness(setup)
         self.only_asked = setup.algorithm.roles == (Server, Trainer)
         self._writes = setup.model.initial._version  # torch counts them
 
@@ -47,7 +59,7 @@ class SimulatedTraining:
 
     def on(self, seat: int, device: Compute) -> Compute:
         """Wrap the device of a seat, to record and count its trainings."""
-        return self.attempts.on(seat, self.meter.on(device))
+        return self.soundness.on(seat, self.attempts.on(seat, self.meter.on(device)))
 
     def held_by_voters(self, seats: Mapping[int, Seat]) -> dict[int, Tensor]:
         """The committed model of an elected server, as that of no seat, and the results of the honest seats."""
@@ -75,7 +87,25 @@ class SimulatedTraining:
             return held[0] + (torch.stack(held) - held[0]).mean(0)
         return held[0] if self._setup.has_server else torch.stack(held).mean(0)
 
-    def own_models(self, by_seat: Mapping[int, Tensor], params: Tensor) -> dict[int, Tensor]:
+    def final_models(self, by_seat: Mapping[int, Tensor], rounds: Iterable[Round]) -> FinalModels:
+        """The models with which the run ends. If it has diverged, these are the last sound ones."""
+        params = self.model(by_seat)
+        own = self._own_models(by_seat, params)
+        if not self._setup.algorithm.has_model:
+            return FinalModels(params, own)
+        losses = LossHistory()
+        losses.add(done.metrics for done in rounds)
+        models: dict[int | None, Tensor] = {None: params}
+        if self.soundness.is_personal:
+            models |= {seat: each for seat, each in own.items() if seat in self._setup.shards}
+        found = run_virtual(self.soundness.examine(models, losses, self._compute))
+        if found is None:
+            return FinalModels(params, own)
+        if found.models is not models:  # they are rolled back
+            own = {seat: each for seat, each in found.models.items() if seat is not None}
+        return FinalModels(found.models[None], own, found.sentence)
+
+    def _own_models(self, by_seat: Mapping[int, Tensor], params: Tensor) -> dict[int, Tensor]:
         """The models of the seats that end with another than `params`."""
         setup = self._setup
         varied = () if setup.variants is None else setup.variants.seats

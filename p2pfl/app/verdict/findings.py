@@ -81,7 +81,7 @@ class Verdict:
     cause: str = ""
     """The likely cause, if the model is not clearly better than guessing."""
     divergence: str = ""
-    """The evidence that training has diverged, if there is any."""
+    """A sentence, if training has diverged."""
     repeated_share: float | None = None
     """The share of the held-out rows on this host that also occur among its training rows."""
     comparison: Comparison = field(default_factory=Comparison)
@@ -130,8 +130,8 @@ class Verdict:
     def _warnings(self, classes: Sequence[str]) -> Iterator[str]:
         quality = self.quality
         if self.divergence:
-            yield f"{WARNING}training has diverged: {self.divergence}; lower train.lr"
-        if quality is not None and self.cause:
+            yield f"{WARNING}{self.divergence}"
+        elif quality is not None and self.cause:
             how = "not clearly" if quality.lead > -quality.chance * (quality.interval is not None) else "no"
             yield f"{WARNING}the model is {how} better than guessing: {self.cause}"
         elif quality is not None and (recall := quality.metrics.get("rare_recall", 1.0)) < _LOW_RECALL:

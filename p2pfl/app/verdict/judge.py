@@ -72,7 +72,7 @@ class Judge:
     compare: Literal["auto", "always", "never"] = "auto"
     seat: int | None = None  # of this host; None: a simulation
     own: Mapping[int, Tensor] = field(default_factory=dict)  # the models of seats that end with another than `params`
-    divergence: str = ""  # the evidence from the rounds that training has diverged
+    divergence: str = ""  # a sentence, if training has diverged; `params` is then the last sound model
 
     @cached_property
     def predictions(self) -> Predictions | str:
@@ -324,8 +324,10 @@ class Judge:
         quality, config = verdict.quality, self.setup.config
         if quality is None or quality.lead > quality.chance or self._is_undecided(quality):
             return ""
+        if self.divergence:
+            return self.divergence
         on_training, diverged = self._on_training_rows()
-        diverged |= bool(self.divergence) or any(math.isnan(site.alone) for site in verdict.comparison.sites)
+        diverged |= any(math.isnan(site.alone) for site in verdict.comparison.sites)
         pooled = verdict.comparison.pooled_model
         reference = quality if pooled is None else replace(quality, metrics={quality.by: pooled})
         units = len(np.unique(found.clusters)) if isinstance(found := self.predictions, Predictions) else 0

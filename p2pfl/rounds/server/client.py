@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import numpy.typing as npt
 from torch import Tensor
 
+from p2pfl.errors import ComputeError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
@@ -225,17 +226,31 @@ class Trainer:
         return sent if self.elected is None else await self.elected.model(round, sent, peer)
 
     async def made_update(self, node: Node, round: int, params: Tensors, counted: int | None) -> Update:
-        """The update of a round in the clear, which has not left this client. `counted`: see Train."""
+        """The update of a round in the clear, for a client that hides it. `counted`: see Train.
+
+        Raises ComputeError if it is not finite, which no server can check.
+        """
+        update = await self._clear_update(node, round, params, counted)
+        await self._own_vector(update)
+        return update
+
+    async def _clear_update(self, node: Node, round: int, params: Tensors, counted: int | None) -> Update:
         return await self.outbox.update(node, round, params, counted=counted, is_elected=self.elected is not None)
+
+    async def _own_vector(self, update: Update) -> Tensor:
+        try:
+            return await offload(self._strategy.up.numel, self._strategy.up.vector, update.params)
+        except RemoteProtocolError:  # it would count against the server, which has done nothing wrong
+            raise ComputeError("the trained model has NaN or infinite numbers; lower the learning rate") from None
 
     async def update(self, node: Node, request: Train, peer: Peer | None = None) -> Update:
         """Answer the server, which is this very node if there is no `peer`."""
         params = await self._model(request.round, request.params, peer)
-        update = await self.made_update(node, request.round, params, request.counted)
+        update = await self._clear_update(node, request.round, params, request.counted)
         self._last_request = replace(request, params=params) if self._duties.endless else None
         if self.elected is None or not self.elected.withholds:
             return update
-        vector = await offload(self._strategy.up.numel, self._strategy.up.vector, update.params)
+        vector = await self._own_vector(update)
         return replace(update, params=self.elected.withhold(vector.numpy(), await self._learner.digest(vector)))
 
     @Train.handler

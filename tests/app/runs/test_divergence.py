@@ -4,11 +4,15 @@ import doctest
 import math
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from p2pfl.app.commands.main import main
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs import divergence
-from p2pfl.app.runs.divergence import LossHistory, diverging
+from p2pfl.app.runs.divergence import LossHistory, TrainingWatch, diverging
+from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.node.events import RoundEnded, UpdateMissing
 
 
 @pytest.mark.parametrize("loss", [1e7, math.inf, math.nan])
@@ -55,7 +59,7 @@ def test_the_end_tells_of_each_table_and_of_its_divergence(
         f'train.steps = 10\nnodes.2.train.lr = {lr}\ndata.source = "{tmp_path}/data.csv"\n'
         'nodes.2.data.task = "regression"\n'
     )
-    assert main(["simulate", str(tmp_path / "course.toml"), "--runs", str(tmp_path / "runs")]) == 0
+    assert main(["simulate", str(tmp_path / "course.toml"), "--runs", str(tmp_path / "runs")]) == int(warned)
     end = capsys.readouterr().out.partition("rounds are done")[2]
     assert any("diverged" in line and "lower train.lr" in line for line in end.splitlines()) is warned
     assert warned or ("client_rmse@2" in end and "spread" not in end)
@@ -64,4 +68,28 @@ def test_the_end_tells_of_each_table_and_of_its_divergence(
 def sign_in(rounds: list[dict[str, float | None]]) -> str:
     losses = LossHistory()
     losses.add(rounds)
-    return losses.divergence(attacked=False, plain=True)
+    return losses.growth(CourseShape({}), reported=True)
+
+
+def test_a_loss_that_was_never_defined_is_no_sign() -> None:
+    assert not sign_in([{"loss": None}, {"loss": None}])
+
+
+def test_a_model_with_a_negative_variance_is_not_sound() -> None:
+    watch = TrainingWatch(ArrayLayout((("norm.running_var", (2,), (1,)),)))
+    sound, broken = np.float32([1, 0]), np.float32([1, -1e-3])
+    watch.offer(1, sound, 0.5)
+    watch.offer(2, broken, 0.5)
+    assert watch.sound is not None and watch.sound.rounds == 1
+    assert "norm.running_var" in watch.flaw(broken) and not watch.flaw(sound)
+
+
+@pytest.mark.parametrize(("causes", "fails"), [("unusable failed", True), ("failed", False), ("failed lost", False)])
+def test_a_server_fails_if_its_last_round_brought_only_broken_updates(causes: str, fails: bool) -> None:
+    losses = LossHistory()
+    for seat, cause in enumerate(causes.split()):
+        losses.notice(UpdateMissing(1, f"seat {seat}", "a reason", cause))
+    losses.notice(RoundEnded(1, 0, {}))
+    assert bool(losses.rejection(CourseShape({}))) == fails
+    losses.notice(RoundEnded(2, 1, {}))
+    assert not losses.rejection(CourseShape({}))

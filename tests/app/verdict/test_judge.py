@@ -58,7 +58,8 @@ def noisy(x, seat, rng):
 def judged(examples, compare="auto", **tables):
     setup = prepare(config(**tables), data=examples)
     outcome = simulate(setup)
-    judge = Judge(setup, Inline(), outcome.params, outcome.rounds[-1].metrics, compare, own=outcome.own)
+    last = outcome.rounds[-1].metrics
+    judge = Judge(setup, Inline(), outcome.params, last, compare, own=outcome.own, divergence=outcome.divergence)
     return run_virtual(judge.verdict()), setup, outcome
 
 
@@ -115,7 +116,7 @@ def test_a_model_that_is_no_better_than_guessing_gets_a_warning_with_its_cause(l
 
 def test_divergence_in_the_rounds_is_the_cause_of_a_bad_model():
     setup = prepare(config(data={"task": "regression"}), data=sites(lambda x, seat, rng: x[:, 0] * x[:, 1]))
-    for sign in ("", "NaN"):
+    for sign in ("", "training has diverged; lower train.lr"):
         verdict = run_virtual(Judge(setup, Inline(), setup.model.initial, {}, "never", divergence=sign).verdict())
         assert ("lower train.lr" in verdict["cause"]) == bool(sign)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
@@ -317,18 +316,6 @@ async def test_a_peer_gets_no_second_total_over_fewer_sites_and_its_own_result_i
         with pytest.raises(CourseError, match="another set"):
             await fewer.total(b"")
     assert others == [first] * 4 and first.quality.rows == 100
-
-
-@pytest.mark.sockets
-@pytest.mark.parametrize(("lr", "diverges"), [(0.05, False), (1e4, True)])
-async def test_a_host_warns_if_training_has_diverged(tmp_path, capsys, lr, diverges):
-    for seat in range(3):
-        patients(tmp_path / f"{seat}.csv")
-    tables = {"course": {"rounds": 4}, "topology": {"n": 3}, "train": {"lr": lr}}
-    await run_hosts(tmp_path, course(str(tmp_path / "{seat}.csv"), **tables))
-    (report,) = (tmp_path / "0").rglob("report.json")
-    assert bool(json.loads(report.read_text())["verdict"].get("divergence")) == diverges
-    assert ("training has diverged" in capsys.readouterr().out) == diverges
 
 
 async def test_a_site_that_forbids_single_rows_merges_its_rows_and_the_verdict_says_so(tmp_path, monkeypatch):

@@ -17,7 +17,7 @@ from p2pfl.attacks.reconstruction import solve, view
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
 from p2pfl.link.memory import MemoryLink
-from p2pfl.privacy.encoding import Encoding
+from p2pfl.privacy.recorded_sums import mean_of_labelled
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.sim.loop import run_virtual
@@ -65,7 +65,7 @@ def sums(setup: Setup, tap: Wiretap) -> Matrix:
     degree, initial = setup.topology.union.degree(0), setup.model.initial.double().numpy()
     words = [np.frombuffer(heard.message.words["words"], "<u4") for heard in tap.heard]
     totals = [np.sum(words[at : at + degree], axis=0, dtype="<u4") for at in range(0, len(words), degree)]
-    means = [Encoding().decode(total, degree) for total in totals]
+    means = [mean_of_labelled(total, degree) for total in totals]
     return np.stack([(mean.vector - initial) * mean.weight for mean in means])
 
 

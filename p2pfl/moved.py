@@ -201,6 +201,7 @@ MOVED = {
     "data.tables:column_names": "data.tables.cells:column_names",
     "data.tables:{Column,Table,read_columns,read_csv,read_texts,repeated}": "data.tables.features:*",
     "link.websocket:WebSocketTransport": ":WebSocketTransport",
+    "privacy.encoding:Encoding": "privacy.fixed_grid:Encoding",
     "privacy.floors:Floors": "privacy.minimums:SiteMinimums",
     "algorithms.server.fedopt:{Memory,adagrad,adam,momentum_sgd,yogi}": "rounds.server.wrappers.optimized:*",
     "rounds.gossip.assemble:mixing": "algorithms:gossip_algorithm",

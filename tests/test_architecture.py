@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-import statistics
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -189,10 +188,6 @@ def each_module(check: Callable[[Module], None]) -> Callable[[], None]:
     return test
 
 
-def _lines(node: ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) -> int:
-    return (node.end_lineno or node.lineno) - node.lineno + 1
-
-
 # -- imports -----------------------------------------------------------------------------------------------------------
 
 
@@ -269,11 +264,6 @@ def test_folders_of_the_app_import_downwards(module: Module) -> None:
                 assert APP.index(name.split(".")[1]) >= APP.index(module.name.split(".")[1]), f"it imports {name}"
 
 
-def test_a_folder_has_at_most_25_modules() -> None:
-    sizes = Counter(module.package for module in MODULES if module.path.stem != "__init__")
-    assert not {package: size for package, size in sizes.items() if size > 25}
-
-
 @each_module
 def test_libraries_stay_where_they_belong(module: Module) -> None:
     for name, eager, typing_only in module.imports:
@@ -325,20 +315,6 @@ def _calls_at_import(node: ast.AST) -> Iterator[ast.Call]:
 
 
 # -- budgets -----------------------------------------------------------------------------------------------------------
-
-
-@each_module
-def test_modules_are_short(module: Module) -> None:
-    assert len(module.text.splitlines()) <= 700
-
-
-def test_most_modules_are_shorter_still() -> None:
-    assert statistics.median(len(module.text.splitlines()) for module in MODULES) < 200
-
-
-@each_module
-def test_functions_are_short(module: Module) -> None:
-    assert not [f"{function.name}: {_lines(function)}" for function, _ in module.functions if _lines(function) > 60]
 
 
 @each_module

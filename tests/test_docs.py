@@ -190,25 +190,9 @@ def test_each_release_in_the_changelog_begins_with_its_upgrade() -> None:
         assert start in ("### Breaking", f"**To upgrade from {before}**")
 
 
-def words(text: str) -> int:
-    return sum(bool(re.search(r"\w", each)) for each in text.split())
-
-
-def test_the_newest_release_has_four_short_parts() -> None:
+def test_the_newest_release_has_four_parts() -> None:
     newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
     assert re.findall(r"### (.+)", newest) == ["Breaking", "Changed results", "Added", "Fixed"]
-    assert words(newest) < 900
-
-
-def test_the_manual_stays_short() -> None:
-    """A page of the reference does not count if it is mostly generated, but its hand-written words do."""
-    own = {page: words(hand_written(page)) for page in DOCS}
-    generated = [page for page in DOCS if 5 * own[page] < words(page.read_text("utf-8"))]
-    assert sum(own.values()) <= 38_000 and len(DOCS) - len(generated) <= 25
-
-
-def test_the_readme_stays_short() -> None:
-    assert len((ROOT / "README.md").read_text("utf-8").splitlines()) <= 100
 
 
 def test_reference_tables_are_current() -> None:

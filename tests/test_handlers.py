@@ -61,7 +61,7 @@ from p2pfl.rounds.gossip.node import Gossiping
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
-from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden
+from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, MeasureExtents
 from p2pfl.rounds.secure.neighbourhood import SummingMixer
 from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
@@ -97,6 +97,7 @@ OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read
 OF_THE_HUB = (SeatAllocator, SeatRegister, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
+    Reveals.MASKED_EXTENTS,
     Reveals.UPDATE,
     Reveals.OWN_MODEL,
     Reveals.MASKED_UPDATE,
@@ -276,6 +277,11 @@ async def refuses_to_evaluate(setup, seats, seat):
         await server.ask(seat, evaluation(setup))
 
 
+async def refuses_to_measure_its_update(setup, seats, seat):
+    with pytest.raises(RemoteError, match="scale is public"):
+        await server_of(seats, seat).ask(seat, MeasureExtents(bytes(16), [0, 1, 2], []))
+
+
 async def refuses_to_add_its_metrics(setup, seats, seat):
     server = server_of(seats, seat)
     with pytest.raises(RemoteError, match=r"course\.evaluate"):
@@ -366,6 +372,7 @@ REFUSALS = {
     Edge.evaluate: passes_on_that_its_clients_refuse,
     PledgedTrainer.evaluate: refuses_to_evaluate,
     PledgedTrainer.add_metrics: refuses_to_add_its_metrics,
+    PledgedTrainer.measure_extents: refuses_to_measure_its_update,
     PledgedTrainer.train: refuses_to_train_in_the_clear,
     BoostPassiveParty.fetch_bins: refuses_to_send_its_bins,
 }
@@ -373,6 +380,7 @@ REFUSALS = {
 
 CHARGES = {
     Trainer.train: charges_each_update_and_gives_no_further_one,
+    PledgedTrainer.measure_extents: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SecretTrainer.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Slicer.fetch_slice: gives_only_slices_of_charged_updates_and_of_their_sum,
     SummingMixer.give: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),

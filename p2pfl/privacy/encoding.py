@@ -1,40 +1,45 @@
-"""Encodes float vectors as integers that can be added under masks, and decodes their sum as a mean of floats.
+"""Encodes weighted vectors as integers that can be added under masks, and decodes their sum as the weighted mean.
 
-An entry x of an update with weight w in [0, 1] becomes floor((clip(x w) + c) (2^b - 1) / 2c + u), with u uniform in [0,
-1). On average this is exact. Three numbers come before the entries, on a scale from 0 to 1: the weight, the loss times
-the weight, and the share of entries that were clipped. So a sum gives the mean weighted by w, and only the client
-itself knows how many examples it has.
+The scale comes from the data. For each tensor, a member's *extent* is its weight times its largest entry. The total of
+the extents is the tensor's *range*: no entry of the weighted sum can exceed it, so nothing is clipped and nothing wraps
+around. protocols/ranges.py adds the extents without showing them.
 
-The sum of n such integers is at most n (2^b - 1). A larger sum shows that some client encoded its vector in another
-way.
+The integers are signed, so zero is exact. An entry of a large tensor takes one word, and is rounded at random, which is
+exact on average. An entry of a *wide* tensor takes two words, and is rounded up. So the mean change of a variance is
+never below the true one, and the variance cannot become negative.
+
+    weight, loss, clipped share | the first word of each entry | the second words of those that are wide
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.crypto.drg import random_stream
-from p2pfl.errors import RemoteProtocolError, require
+from p2pfl.errors import AggregationAborted, RemoteProtocolError, require
 
-__all__ = ["MAX_BITS", "SCALARS", "Encoding", "Mean", "PartEncoding", "Ring", "Words"]
+__all__ = [
+    "MAX_BITS", "Doubles", "Floats", "Mean", "Ring", "ScaledEncoding", "SumGrid", "TensorSpan", "WeightedVector",
+    "Words", "check_settings", "packed_ranges", "unpacked_ranges",
+]  # fmt: skip
 
 Words = npt.NDArray[np.uint32 | np.uint64]
 Floats = npt.NDArray[np.float32] | npt.NDArray[np.float64]
-_Doubles = npt.NDArray[np.float64]
-SCALARS = 3
-"""Number of entries before those of the vector."""
+Doubles = npt.NDArray[np.float64]
 _BITS = range(8, 25)
 MAX_BITS = _BITS[-1]
-"""The largest number of bits of an entry."""
-_WIDE_BITS = 24  # further bits of a wide entry: 16 for its range, and 8 for its precision
-_WIDE_RANGE = 1 << 16
+"""The largest value of `course.secagg.bits`."""
+_SUM_BITS = 30  # fits the field of Shamir's shares, and leaves room to notice a sum whose masks have not cancelled
+_LONGEST_WIDE = 1 << 16  # entries of a vector that is wide without being asked
+_MAX_RANGES = 4096  # so many fit into the head of a message; further tensors share theirs
+_WEIGHT, _LOSS, _TENSORS = 0, 1, 2  # places among the extents and ranges
+_SCALARS = 3
 _CHUNK = 1 << 16  # entries that are encoded at once, so that they stay in the cache
-_DITHER_BYTES = 4  # random bytes for the rounding of each entry
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,165 +66,260 @@ class Ring:
 
 @dataclass(frozen=True, slots=True)
 class Mean:
-    """The result of a sum. `vector` is the weighted mean, in float64."""
+    """The result of a sum. `vector` is the weighted mean."""
 
-    vector: npt.NDArray[np.float64]
+    vector: Floats
     weight: float
-    """The sum of the clients' weights."""
+    """The sum of the members' weights."""
     loss: float
-    """The clients' weighted mean loss; NaN if unknown."""
+    """The members' weighted mean loss; NaN if unknown."""
     clipped: float
     """The share of entries that were clipped; NaN if unknown."""
 
 
+class TensorSpan(NamedTuple):
+    """A tensor within a flat vector."""
+
+    size: int
+    is_wide: bool
+
+    @classmethod
+    def of(cls, shape: Sequence[int], *, is_statistic: bool = False) -> TensorSpan:
+        """Running statistics are wide, and so are short vectors, which may be such statistics under another name.
+
+        >>> TensorSpan.of((512,)), TensorSpan.of((512, 256))
+        (TensorSpan(size=512, is_wide=True), TensorSpan(size=131072, is_wide=False))
+        """
+        size = math.prod(shape)
+        return cls(size, is_statistic or max(shape, default=1) == size <= _LONGEST_WIDE)
+
+
 @dataclass(frozen=True, slots=True)
-class Encoding:
-    """The bits of an entry, and the bounds that entries and losses are clipped to. Raises ConfigError.
+class WeightedVector:
+    """The contribution of one member to a sum."""
 
-    >>> Encoding(bits=16, clip=4.0).error < 2e-4
-    True
-    """
+    vector: Floats
+    weight: float
+    loss: float = math.nan
 
-    bits: int = 16
-    clip: float = 4.0
-    most_loss: float = 16.0
 
-    def __post_init__(self) -> None:
-        inside = f"{_BITS[0]} to {_BITS[-1]}"
-        require(self.bits in _BITS, f"course.secagg.bits is {self.bits}; it must be one of {inside}")
-        for name in ("clip", "most_loss"):
-            value = getattr(self, name)
-            require(0 < value < math.inf, f"course.secagg.{name} is {value}; it must be a positive number")
+def check_settings(bits: int, clip: float, most_loss: float = 0.0) -> None:
+    """Raise ConfigError unless each of these settings of [course.secagg] is valid, or is 0."""
+    require(not bits or bits in _BITS, f"course.secagg.bits is {bits}; it must be one of {_BITS[0]} to {MAX_BITS}")
+    for name, value in (("clip", clip), ("most_loss", most_loss)):
+        require(0 <= value < math.inf, f"course.secagg.{name} is {value}; it must be a positive number")
+
+
+@dataclass(frozen=True, slots=True)
+class ScaledEncoding:
+    """All that the members of a sum agree on before they know its ranges."""
+
+    spans: tuple[TensorSpan, ...]
+    members: int
+    """The largest number of vectors in a sum."""
+    bits: int = 0
+    """The bits of one member's entry; 0: as many as a word has room for."""
+    clip: float = 0.0
+    """Entries times their weight, in units of `clip_weight`, are cut to this value; 0: nothing is cut."""
+    clip_weight: float = 0.0
+    """The weight that counts as 1 for `clip`; 0: that of all members together."""
+    most_loss: float = 0.0
+    """Losses are cut to this value; 0: nothing is cut."""
 
     @property
-    def top(self) -> int:
-        """The largest integer that an entry can have."""
-        return (1 << self.bits) - 1
+    def sum_bits(self) -> int:
+        """The low bits of a word that hold an entry of the sum, with its sign."""
+        return min(self.bits + (self.members - 1).bit_length(), _SUM_BITS) if self.bits else _SUM_BITS
 
     @property
-    def error(self) -> float:
-        """The largest change to one client's entry x w that rounding can cause."""
-        return 2 * self.clip / self.top
-
-    def spans(self, numel: int) -> Iterator[tuple[str, int, int, float]]:
-        """The name, start, end and bound of each part of a vector. Only a part with a bound of its own has a name."""
-        yield "", 0, numel, self.clip
+    def range_count(self) -> int:
+        """The number of ranges: one for the weights, one for the losses, and those of the tensors."""
+        return _TENSORS + min(len(self.spans), _MAX_RANGES)
 
     def size(self, numel: int) -> int:
-        """Number of entries of an encoded vector of `numel` numbers."""
-        return numel + SCALARS
+        """The words of an encoded vector of `numel` numbers."""
+        return numel + 2 * _SCALARS + sum(span.size for span in self.spans if span.is_wide)
 
     def least(self, listed: int) -> int:
-        """The smallest number of vectors in a sum that the encoding needs, for a list of `listed` clients."""
+        """The smallest number of vectors in a sum that the encoding needs, for a list of `listed` members."""
         return 1
 
     def ring(self, most_clients: int) -> Ring:
-        """The smaller ring in which the sum of `most_clients` does not wrap around."""
-        return Ring(32 if self.top.bit_length() + math.ceil(math.log2(max(most_clients, 1))) <= 32 else 64)
+        """The ring of a sum."""
+        return Ring(32)
 
-    def encode(self, vector: Floats, weight: float, loss: float, ring: Ring, seed: bytes) -> Words:
-        """The integers of a finite vector (d,), of shape (d + 3,).
+    def extents(self, addend: WeightedVector) -> Doubles:
+        """A member's weight, and its weight times its loss and times the largest entry of each tensor."""
+        largest = np.zeros(self.range_count)
+        largest[_WEIGHT] = 1.0
+        largest[_LOSS] = abs(self.counted_loss(addend.loss))
+        start = 0
+        for number, span in enumerate(self.spans):
+            tensor = addend.vector[start : start + span.size]
+            place = _place(number)
+            largest[place] = np.max([largest[place], tensor.max(initial=0), -tensor.min(initial=0)])  # keeps a NaN
+            start += span.size
+        return largest * addend.weight
 
-        `weight` is in [0, 1]. `seed` has 32 bytes, and must not be used again. Raises ValueError for an invalid weight
-        or entry.
-        """
-        words: Words = np.empty(len(vector) + SCALARS, dtype=ring.dtype)
-        for _ in self.encoding(words, vector, weight, loss, seed):
-            pass
-        return words
+    def counted_loss(self, loss: float) -> float:
+        """A loss as it enters the sum. An unknown one counts as 0."""
+        return min(loss, self.most_loss or math.inf) if math.isfinite(loss) else 0.0
 
-    def encoding(self, words: Words, vector: Floats, weight: float, loss: float, seed: bytes) -> Iterator[None]:
-        """Write the result of `encode` into `words`, in steps of a millisecond or two."""
-        if not 0 <= weight <= 1 or not np.isfinite(vector).all():
-            raise ValueError("only a finite vector with a weight between 0 and 1 can be encoded")
-        dither = np.frombuffer(random_stream(seed, _DITHER_BYTES * len(words)), dtype="<u4")
-        clipped: int = 0
-        for _, first, end, bound in self.spans(len(vector)):
-            for start in range(first, end, _CHUNK):
-                scaled = vector[start : min(start + _CHUNK, end)].astype(np.float64) * weight
-                clipped += int(np.count_nonzero(np.abs(scaled) > bound))
-                into = slice(start + SCALARS, start + SCALARS + len(scaled))
-                words[into] = self._integers(np.clip(scaled, -bound, bound), bound, dither[into])
+
+def _place(tensor: int) -> int:
+    """The place of a tensor's range among all ranges."""
+    return _TENSORS + tensor % _MAX_RANGES
+
+
+def packed_ranges(ranges: Doubles) -> bytes:
+    """Round ranges up to bfloat16.
+
+    >>> unpacked_ranges(packed_ranges(np.array([0.0, 3.0, 1001.0])))
+    array([   0.,    3., 1004.])
+    """
+    fractions, exponents = np.frexp(ranges)
+    rounded = np.ldexp(np.ceil(fractions * 256) / 256, exponents).astype("<f4")
+    return bytes((rounded.view("<u4") >> 16).astype("<u2"))
+
+
+def unpacked_ranges(packed: bytes) -> Doubles:
+    """The inverse of `packed_ranges`. A `SumGrid` checks the result."""
+    halves = np.frombuffer(packed, "<u2", len(packed) // 2)
+    with np.errstate(invalid="ignore"):  # a peer may send any bits
+        return (halves.astype("<u4") << 16).view("<f4").astype(np.float64)
+
+
+class _Piece(NamedTuple):
+    """Entries that are encoded at once."""
+
+    entries: slice
+    """Their places in the vector."""
+    first_words: slice
+    second_words: slice | None
+    range: float
+
+
+class SumGrid:
+    """An encoding with the ranges of one sum."""
+
+    def __init__(self, encoding: ScaledEncoding, ranges: Doubles) -> None:
+        """Raises RemoteProtocolError for ranges that no sum can have."""
+        if ranges.shape != (encoding.range_count,) or not (np.isfinite(ranges) & (ranges >= 0)).all():
+            raise RemoteProtocolError("received ranges that do not fit the tensors of the sum")
+        self.encoding = encoding
+        self.total_weight = float(ranges[_WEIGHT])
+        """At least the sum of the members' weights."""
+        self.limit = encoding.clip * (encoding.clip_weight or self.total_weight) or math.inf
+        """Entries times their weight are cut to this value."""
+        self._ranges = ranges.copy()
+        self._ranges[_TENSORS:] = np.minimum(ranges[_TENSORS:], encoding.members * self.limit)
+        self._numel = sum(span.size for span in encoding.spans)
+        self._most = (1 << encoding.sum_bits - 1) - 1  # the largest entry of a sum
+        # Each member may round up once, and float32 is slightly inexact.
+        self._top = self._most - encoding.members - (self._most >> 20)
+        self._fine = self._most // encoding.members  # steps of a second word within one step of the first
+
+    def check(self, extents: Doubles) -> None:
+        """Raise AggregationAborted unless a member's extents lie within the ranges."""
+        cut = extents.copy()
+        cut[_TENSORS:] = np.minimum(extents[_TENSORS:], self.limit)
+        if not (cut <= self._ranges).all():
+            raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
+
+    def excess(self, extents: Doubles) -> float:
+        """A member's largest weighted entry, as a multiple of the value to which it is cut."""
+        return float(extents[_TENSORS:].max(initial=0)) / self.limit
+
+    def encoding_steps(self, words: Words, addend: WeightedVector, seed: bytes) -> Iterator[None]:
+        """Write a member's integers into `words`, in steps of a millisecond or less. `seed`: secret, for rounding."""
+        signed = words.view(f"<i{words.itemsize}")
+        random = np.random.SFC64(int.from_bytes(seed, "little"))
+        clipped = since_pause = 0
+        for piece in self._pieces():
+            entries = addend.vector[piece.entries]
+            if self.limit < math.inf and addend.weight:
+                bound = self.limit / addend.weight
+                clipped += int(np.count_nonzero(np.abs(entries) > bound))
+                entries = entries.clip(-bound, bound)
+            self._encode(signed, piece, entries, addend.weight, random)
+            since_pause += len(entries)
+            if since_pause >= _CHUNK:
+                since_pause = 0
                 yield
-        relative = min(max(loss, 0.0) / self.most_loss, 1.0) if math.isfinite(loss) else 0.0
-        share = clipped / len(vector) if len(vector) else 0.0
-        scalars = np.array([weight, relative * weight, share])
-        words[:SCALARS] = self._round(scalars * self.top, dither[:SCALARS])
+        loss = self.encoding.counted_loss(addend.loss)
+        scalars = np.array([addend.weight, addend.weight * loss, clipped / max(self._numel, 1)])
+        for piece in self._scalar_pieces():
+            self._encode(signed, piece, scalars[piece.entries], 1.0, random)
 
-    def decode(self, total: Words, clients: int) -> Mean:
-        """The mean of `clients` vectors, from the sum (d + 3,) of their integers.
+    def _encode(
+        self, signed: npt.NDArray[np.integer], piece: _Piece, entries: Floats, weight: float, random: np.random.SFC64
+    ) -> None:
+        factor = weight * self._top / piece.range if piece.range else 0.0
+        if piece.second_words is None:
+            steps = entries * factor
+            steps += _dither(random, len(steps))
+            signed[piece.first_words] = np.floor(steps, out=steps)
+        else:
+            exact = entries.astype(np.float64) * factor
+            whole = np.trunc(exact)
+            signed[piece.first_words] = whole
+            signed[piece.second_words] = np.ceil((exact - whole) * self._fine)
 
-        Raises RemoteProtocolError if the sum is too large for this number of clients, or if all weights are 0.
+    def decode(self, total: Words, members: int) -> Mean:
+        """The weighted mean of `members` vectors, in float32, from the sum of their integers.
+
+        An entry that is zero everywhere becomes -0.0, which changes no bit of a number that it is added to. Raises
+        RemoteProtocolError for a sum that valid vectors cannot have, and if all weights are 0.
         """
-        self.check(total, clients)
-        scalars = total[:SCALARS].astype(np.float64) / self.top
-        weight = float(scalars[0])
+        signed = total.astype("<u4", copy=False).view("<i4")
+        if signed.max() > self._most or signed.min() < -self._most:
+            raise RemoteProtocolError(
+                f"the sum of {members} updates exceeds its range; at least one client sent an invalid update"
+            )
+        weight, loss, clipped = (float(self._decode(signed, piece, 1.0)[0]) for piece in self._scalar_pieces())
         if weight <= 0:
             raise RemoteProtocolError("all updates in the sum have the weight 0")
-        vector = self._floats(total[SCALARS:], clients)
-        vector /= weight
-        loss = float(scalars[1]) / weight * self.most_loss or math.nan  # 0: no client has reported one
-        return Mean(vector, weight, loss, float(scalars[2]) / clients)
+        vector = np.empty(self._numel, np.float32)
+        for piece in self._pieces():
+            vector[piece.entries] = self._decode(signed, piece, weight)
+        return Mean(vector, weight, loss / weight or math.nan, abs(clipped) / members)  # 0: no member has a loss
 
-    def check(self, total: Words, clients: int) -> None:
-        """Raise RemoteProtocolError if a sum is larger than `clients` valid vectors can make it."""
-        most = clients * self.top
-        if len(total) and int(total.max()) > most:
-            raise RemoteProtocolError(
-                f"the sum of {clients} updates has entries above {most}; at least one client sent an invalid update"
-            )
+    def _decode(self, signed: npt.NDArray[np.int32], piece: _Piece, weight: float) -> Doubles:
+        negated = np.negative(signed[piece.first_words]).astype(np.float64)
+        if piece.second_words is not None:
+            negated -= signed[piece.second_words] / self._fine
+        negated *= -(piece.range / self._top / weight)
+        return negated
 
-    def _integers(self, entries: _Doubles, bound: float, dither: npt.NDArray[np.uint32]) -> _Doubles:
-        return self._round((entries + bound) * (self.top / (2 * bound)), dither)
+    def errors(self, weight: float) -> Iterator[tuple[slice, float]]:
+        """Places in a mean of this total weight, each with the most that rounding moves its entries."""
+        for piece in self._pieces():
+            step = piece.range / self._top / (1 if piece.second_words is None else self._fine)
+            yield piece.entries, self.encoding.members * step / weight
 
-    def _floats(self, total: Words, clients: int) -> _Doubles:
-        vector = total.astype(np.float64)
-        vector *= 2 * self.clip / self.top
-        vector -= self.clip * clients
-        return vector
+    def _scalar_pieces(self) -> Iterator[_Piece]:
+        ranges = (self._ranges[_WEIGHT], self._ranges[_LOSS], self.encoding.members)
+        for place, range_ in enumerate(ranges):
+            second = _SCALARS + self._numel + place
+            yield _Piece(slice(place, place + 1), slice(place, place + 1), slice(second, second + 1), float(range_))
 
-    def _round(self, shifted: npt.NDArray[np.float64], dither: npt.NDArray[np.uint32]) -> npt.NDArray[np.float64]:
-        """Round up or down at random, so that the mean is exact. The largest integer is never exceeded."""
-        return np.minimum(np.floor(shifted + dither * (1 / 2**32)), self.top)
+    def _pieces(self) -> Iterator[_Piece]:
+        start = 0
+        second = 2 * _SCALARS + self._numel
+        for number, span in enumerate(self.encoding.spans):
+            range_ = float(self._ranges[_place(number)])
+            for size in (min(_CHUNK, span.size - done) for done in range(0, span.size, _CHUNK)):
+                first_words = slice(_SCALARS + start, _SCALARS + start + size)
+                second_words = slice(second, second + size) if span.is_wide else None
+                yield _Piece(slice(start, start + size), first_words, second_words, range_)
+                start += size
+                second += size if span.is_wide else 0
 
 
-@dataclass(frozen=True, slots=True)
-class PartEncoding(Encoding):
-    """An encoding with a bound for each part of a vector. A sum of zeros is exactly zero, so parts may be counts."""
-
-    parts: tuple[tuple[str, int, float], ...] = ()
-    """The name, length and own bound of each part; 0 if it has none."""
-    is_wide: bool = False
-    """Whether entries take words of 64 bits, because the range of a part is not known."""
-
-    @classmethod
-    def of(cls, base: Encoding, sizes: Mapping[str, int], bounds: Mapping[str, float]) -> Encoding:
-        """The encoding for parts of these sizes, of which the first is the model. A model alone keeps `base`."""
-        if len(sizes) == 1 and not bounds:
-            return base
-        parts = tuple((name, size, float(bounds.get(name, 0))) for name, size in sizes.items())
-        is_wide = not all(bound for _, _, bound in parts[1:])
-        return cls(base.bits, base.clip * (_WIDE_RANGE if is_wide else 1), base.most_loss, parts, is_wide)
-
-    @property
-    def top(self) -> int:
-        return (1 << self.bits + _WIDE_BITS * self.is_wide) - 2  # even, so that zero is an integer
-
-    @property
-    def error(self) -> float:
-        return 2 * (self.parts[0][2] or self.clip) / self.top
-
-    def spans(self, numel: int) -> Iterator[tuple[str, int, int, float]]:
-        end = 0
-        for name, size, bound in self.parts:
-            yield name if bound else "", end, (end := end + size), bound or self.clip
-
-    def _integers(self, entries: _Doubles, bound: float, dither: npt.NDArray[np.uint32]) -> _Doubles:
-        zero = self.top // 2
-        return np.minimum(self._round(entries / bound * zero, dither), zero) + zero
-
-    def _floats(self, total: Words, clients: int) -> _Doubles:
-        vector = (total.astype(np.int64) - self.top // 2 * clients).astype(np.float64)
-        for _, start, end, bound in self.spans(len(vector)):
-            vector[start:end] *= 2 * bound / self.top
-        return vector
+def _dither(random: np.random.SFC64, count: int) -> npt.NDArray[np.float32]:
+    """Uniform numbers between 0 and 1, with 16 random bits each."""
+    bits = np.asarray(random.random_raw(-(-count // 4))).view(np.uint16)[:count]
+    dither = bits.astype(np.float32)
+    dither += 0.5
+    dither *= 2.0**-16
+    return dither

@@ -43,6 +43,8 @@ class SiteMinimums:
     """Whether no total may have fewer than `min_rows` rows behind it, even for the node that adds."""
     all_read: bool = False
     """Whether every member gets the sum, as with an elected server. Any of them then stands for the server."""
+    forbids_unequal_sums: bool = False
+    """Whether the site stays out of a sum in which it would have nearly all the weight."""
 
     def __post_init__(self) -> None:
         require(self.min_cohort >= 3, f"min_cohort is {self.min_cohort}; it must be at least 3, or a sum hides nothing")

@@ -11,18 +11,9 @@ import numpy.typing as npt
 
 from p2pfl.privacy.encoding import Ring, Words
 
-__all__ = ["low_bits", "pack", "packed_bytes", "sum_bits", "unpack"]
+__all__ = ["low_bits", "pack", "packed_bytes", "sign_extended", "unpack"]
 
 _CHUNK = 1 << 16  # entries at once; a multiple of 8, so that each chunk fills whole bytes
-
-
-def sum_bits(bits: int, terms: int) -> int:
-    """The bits that hold a sum of so many terms.
-
-    >>> sum_bits(8, 4), sum_bits(8, 5)
-    (10, 11)
-    """
-    return bits + (terms - 1).bit_length()
 
 
 def packed_bytes(size: int, bits: int) -> int:
@@ -34,6 +25,14 @@ def low_bits(words: Words, bits: int) -> Words:
     """The integers modulo 2^bits."""
     low: Words = words & words.dtype.type((1 << bits) - 1)
     return low
+
+
+def sign_extended(words: Words, bits: int) -> Words:
+    """The signed integers whose low bits these words have."""
+    spare = 8 * words.itemsize - bits
+    signed = (words << words.dtype.type(spare)).view(f"<i{words.itemsize}")
+    extended: Words = (signed >> spare).view(words.dtype)
+    return extended
 
 
 def pack(words: Words, bits: int) -> npt.NDArray[np.uint8]:

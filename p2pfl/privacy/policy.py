@@ -58,8 +58,8 @@ class Policy:
     they follow from the course, so a run equals its simulation. `auto`: secret for p2pfl.join, --fit and --flower,
     unless train.function names the same code."""
     unequal_sums: bool = field(default=False, metadata={"example": True})
-    """Accept a secure sum whose members the course makes train differently. Such a sum can be nearly the update of
-    one site."""
+    """Accept a secure sum whose members the course makes train differently, or in which this site has nine tenths
+    of the weight. Such a sum can be nearly the update of one site."""
     site_statistics: bool = field(default=False, metadata={"example": True})
     """Accept `statistics` with course.sites, and regressions with course.site_intercepts or course.by_site. They show
     this site's own counts, means or estimates."""
@@ -110,6 +110,7 @@ class Policy:
             min_rows=self.rows,
             needs_masks=bool(self.sum_rules),
             forbids_single_rows=bool(self.row_rule),
+            forbids_unequal_sums=bool(self.sum_rules) and not self.unequal_sums,
         )
 
     @property

@@ -11,12 +11,14 @@ stages:
     confirm      each signs the set of clients that sent a vector (only with consistency, against a server that lies)
     reveal       each sends shares of the own seeds of clients that sent a vector, and of the mask keys of the others
 
-Deviations. The masks depend on the model that training began with, and on its shape. So a server that sends different
-models to different clients learns only noise (D. Pasquini, D. Francati, G. Ateniese: "Eluding Secure Aggregation in
-Federated Learning via Model Inconsistency", CCS 2022, https://arxiv.org/abs/2111.07380). Each client computes
-neighbours and thresholds from the list itself, and does not rely on the server for them. With its shares, a client
-sends a hash of its own seed. It serves to check the seed that is recovered from the shares; wrong shares are corrected,
-and their senders named.
+Between `share` and `mask`, the clients find the ranges of their vectors; see protocols/ranges.py.
+
+Deviations. The masks depend on the ranges, on the model that training began with, and on its shape. So a server that
+sends different ones to different clients learns only noise (D. Pasquini, D. Francati, G. Ateniese: "Eluding Secure
+Aggregation in Federated Learning via Model Inconsistency", CCS 2022, https://arxiv.org/abs/2111.07380). Each client
+computes neighbours and thresholds from the list itself, and does not rely on the server for them. With its shares, a
+client sends a hash of its own seed. It serves to check the seed that is recovered from the shares; wrong shares are
+corrected, and their senders named.
 
 This module has the data and rules that both sides share. The sides are secagg_client.py and secagg_server.py, without
 I/O.
@@ -36,7 +38,7 @@ import msgspec
 from p2pfl.crypto.masks import Binding
 from p2pfl.errors import AggregationAborted, ConfigError
 from p2pfl.privacy.distributed import Distributed
-from p2pfl.privacy.encoding import Encoding, Ring
+from p2pfl.privacy.encoding import Ring, ScaledEncoding
 from p2pfl.privacy.thresholds import Resilience, ThresholdPlan, plan
 
 __all__ = [
@@ -68,7 +70,7 @@ class SessionTerms:
     Each takes them from the course, never from a message.
     """
 
-    encoding: Encoding | Distributed
+    encoding: ScaledEncoding | Distributed
     """The encoding of an update as integers. `Distributed` also adds noise."""
     resilience: Resilience
     most_clients: int
@@ -194,6 +196,8 @@ class SessionRoster:
         if len(set(keys)) < len(keys):
             raise AggregationAborted("two clients of the list have the same key")
         self.session = session
+        self.ranges = b""
+        """The packed ranges of the sum, once they are known. A sum with shared noise has none."""
         try:
             self.plan: ThresholdPlan = plan(len(self.peers), session.terms.resilience)
         except ConfigError as error:  # the course was checked for lists of another length
@@ -209,9 +213,17 @@ class SessionRoster:
         return hashlib.sha256(session.statement("list", session.model, session.terms.digest, signed)).digest()
 
     @property
+    def sum_id(self) -> bytes:
+        """32 bytes that identify this list with its ranges.
+
+        Masks and shares depend on it. Otherwise a server could give all clients but one a range that rounds them to 0.
+        """
+        return hashlib.sha256(self.sid + self.ranges).digest() if self.ranges else self.sid
+
+    @property
     def binding(self) -> Binding:
         """The values that all masks of the session depend on."""
-        return Binding(self.sid, self.session.model, self.session.terms.schema)
+        return Binding(self.sum_id, self.session.model, self.session.terms.schema)
 
     def __contains__(self, peer: object) -> bool:
         return peer in self._index

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from copy import copy
 from functools import lru_cache
 from itertools import accumulate
@@ -20,6 +20,7 @@ from p2pfl.learn.bfloat16 import narrow, round_into, widen
 from p2pfl.learn.memory import duplicate, empty
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import as_buffer, from_buffer, is_finite
+from p2pfl.privacy.encoding import TensorSpan
 from p2pfl.rounds.messages import MODEL
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, schema_bytes
 
@@ -44,6 +45,8 @@ class Payload:
     """Whether parts are sent as bfloat16."""
     bounds: Mapping[str, float] = MappingProxyType({})
     """The bounds that `bounded` has given to parts."""
+    _tensor_names: Collection[str] | None = None  # see `of_tensors`
+    _spans: tuple[TensorSpan, ...] = ()  # see `laid_out`
 
     def __init__(self, model: Model, /, *, params: int | None = None, **more: int) -> None:
         """`params`: how many parameters are sent, if not all; `more`: the lengths of further parts, by name."""
@@ -60,8 +63,8 @@ class Payload:
     def bounded(self, **bounds: float) -> Self:
         """A copy in which the entries of these parts lie within ± their bounds. Only secure sums use that.
 
-        They send 32 bits for a number if every further part has a bound, and otherwise 64. A bound for `params` is
-        one for the change of the model. Raises ConfigError.
+        They send 64 bits for each number of a long part that is not shaped like the model, unless it has a bound. They
+        take the scale from the data, and clip nothing. Raises ConfigError.
         """
         for name, bound in bounds.items():
             require(name in self.sizes, f"Payload.bounded names {name!r}; use a part: {', '.join(self.sizes)}")
@@ -69,6 +72,37 @@ class Payload:
         found = copy(self)
         found.bounds = {**self.bounds, **bounds}
         return found
+
+    def of_tensors(self, names: Collection[str]) -> Self:
+        """A copy that knows which of the model's tensors its parts consist of."""
+        found = copy(self)
+        found._tensor_names = names
+        return found
+
+    def laid_out(self, spans: tuple[TensorSpan, ...]) -> Self:
+        """A copy with these `spans`."""
+        found = copy(self)
+        found._spans = spans
+        return found
+
+    @property
+    def spans(self) -> tuple[TensorSpan, ...]:
+        """The tensors of the vector, in order. A secure sum finds a scale for each."""
+        return self._spans or tuple(span for name in self.sizes for span in self._spans_of(name))
+
+    def _spans_of(self, part: str) -> Iterator[TensorSpan]:
+        layout, size = self._model.layout, self.sizes[part]
+        tensors = [
+            (TensorSpan.of(entry.shape, is_statistic=number >= layout.trainable), number < layout.trainable)
+            for number, entry in enumerate(layout.entries)
+            if self._tensor_names is None or entry.name in self._tensor_names
+        ]
+        for spans in ([span for span, _ in tensors], [span for span, is_trained in tensors if is_trained]):
+            length = sum(span.size for span in spans)
+            if length and size % length == 0:  # one model, or several
+                yield from spans * (size // length)
+                return
+        yield TensorSpan.of((size,), is_statistic=part != MODEL and part not in self.bounds)
 
     @property
     def nbytes(self) -> float:

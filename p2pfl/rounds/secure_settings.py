@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pfl.bounds import bounded, check_bounds
-from p2pfl.privacy.encoding import MAX_BITS, Encoding
+from p2pfl.privacy.encoding import check_settings
 from p2pfl.privacy.thresholds import Resilience
 from p2pfl.rounds.common_settings import CommonSettings
 
@@ -22,10 +22,9 @@ CONSISTENT = "secagg+consistency"
 ADDITIVE = "additive"
 THRESHOLD = "threshold"
 PRIVACY = ("plain", SECAGG, CONSISTENT, ADDITIVE, THRESHOLD)
-FIXED_BOUNDS: Mapping[str, float] = {"bits": 16, "clip": 4.0, "most_loss": 16.0, "most_examples": 1000}
-"""The bounds of sums with noise, and of those for which the user has set `bits` or `most_examples`. They were the
-defaults up to 0.2.0, and stand for automatic values in the hash of a course."""
-_UNCOUNTED_ROWS = 100_000  # with 24 bits, small sites are still rounded more finely than with FIXED_BOUNDS
+FIXED_BOUNDS: Mapping[str, Any] = {"bits": 16, "clip": 4.0, "most_loss": 16.0, "most_examples": 1000}
+"""The defaults of sums with shared noise. They were those of all sums up to 0.2.0, and stand for automatic values in
+the hash of a course."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,48 +32,30 @@ class SecAggSpec:
     """The table [course.secagg] of a course file, for every `privacy` except plain."""
 
     bits: int = 0
-    """The number of bits for an entry of an update, 8 to 24. With `privacy.mode = "ddp"`, for an entry of the sum. 0:
-    automatic.
+    """The number of bits for an entry of an update, 8 to 24. With `privacy.mode = "ddp"`, for an entry of the sum, by
+    default 16. 0: as many as fit.
     """
     clip: float = 0.0
     """Entries of an update, multiplied by its weight, are clipped to this value. With `ddp`, privacy.clip applies
-    instead. 0: automatic.
+    instead. An update's weight is its examples divided by `most_examples`, or by those of the whole sum. 0: nothing is
+    clipped.
     """
     most_loss: float = 0.0
-    """Losses are clipped to this value. 0: automatic."""
+    """Losses are clipped to this value. 0: nothing is clipped."""
     most_examples: int = bounded(0, least=0)
-    """Clients with more examples count as if they had this many. Sums are most exact if this is close to the real
-    maximum. 0: automatic, from the rows of all sites if they have counted them.
-    """
+    """Clients with more examples count as if they had this many. 0: all examples count."""
     adversaries: float = bounded(0.05, least=0, below=1)
     """The share of clients that may work together with the server. A server that trains is one of them."""
     dropouts: float = bounded(0.1, least=0, below=1)
     """The share of clients that may be lost during a session. With `ddp`, also those that were lost before it."""
 
     def __post_init__(self) -> None:
-        Encoding(self.bits or MAX_BITS, self.clip or 1.0, self.most_loss or 1.0)  # checks those that are set
+        check_settings(self.bits, self.clip, self.most_loss)
         check_bounds(self, "course.secagg")
 
     def with_fixed_bounds(self) -> SecAggSpec:
         """The table with `FIXED_BOUNDS` in place of automatic values."""
-        return self._filled(FIXED_BOUNDS)
-
-    def with_bounds(self, pooled_rows: int, *, weighted: bool) -> SecAggSpec:
-        """The table without automatic values, for sums without noise. All nodes must pass the same arguments.
-
-        `pooled_rows`: the training rows of all sites, or 0; `weighted`: whether updates count by their examples.
-
-        The weights of a sum add up to about 1 or more if they are equal or shares of the pooled rows. Otherwise they
-        may be tiny, which magnifies rounding errors, so the bounds are tighter.
-        """
-        if self.bits or self.most_examples:
-            return self.with_fixed_bounds()
-        clip, most_loss = (16.0, 1024.0) if pooled_rows or not weighted else (4.0, 64.0)
-        most_examples = pooled_rows or _UNCOUNTED_ROWS
-        return self._filled({"bits": MAX_BITS, "clip": clip, "most_loss": most_loss, "most_examples": most_examples})
-
-    def _filled(self, bounds: Mapping[str, Any]) -> SecAggSpec:
-        return replace(self, **{name: getattr(self, name) or value for name, value in bounds.items()})
+        return replace(self, **{name: getattr(self, name) or value for name, value in FIXED_BOUNDS.items()})
 
     def resilience(self, privacy: str) -> Resilience:
         """The faults that a sum of this kind must survive."""
@@ -137,10 +118,10 @@ HOOD = "secagg-hood"
 class HoodSpec:
     """The table [course.secagg] of a gossip course, for `privacy = "secagg-hood"`."""
 
-    bits: int = 16
-    """The number of bits for an entry of a model, 8 to 24."""
-    clip: float = 4.0
-    """Entries of a model, multiplied by its mixing weight, are clipped to this value."""
+    bits: int = 0
+    """The number of bits for an entry of a model, 8 to 24. 0: as many as fit, or 16 with `packed`."""
+    clip: float = 0.0
+    """Entries of a model, multiplied by its mixing weight, are clipped to this value. 0: nothing is clipped."""
     colluders: int = bounded(1, least=1)
     """The number of nodes that may combine their sums without finding out a model; 1: each node has only its own."""
     window: int = bounded(5, least=1)
@@ -150,9 +131,9 @@ class HoodSpec:
     """
     packed: bool = False
     """Whether an entry is sent with only the bits that the sum needs, instead of 32: `bits`, and 2 more for up to four
-    neighbours, or 3 more for up to eight. This does not change the sums.
+    neighbours, or 3 more for up to eight. With the same `bits`, this does not change the sums.
     """
 
     def __post_init__(self) -> None:
-        Encoding(self.bits, self.clip)
+        check_settings(self.bits, self.clip)
         check_bounds(self, "course.secagg")

@@ -30,6 +30,8 @@ class Reveals(Enum):
     OWN_MODEL = "this node's model"
     UPDATE = "model update"
     MASKED_UPDATE = "model update, masked"
+    MASKED_EXTENTS = "the weight of the update and the size of its changes, masked"
+    RANGES = "the total weight of a sum, and the size of its changes"
     OWN_SHARES = "shares of the update, sealed"
     OTHER_SHARES = "shares of other clients, sealed"
     METRICS = "metrics, and the number of examples"

@@ -189,13 +189,14 @@ async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
         await sites.end()
 
 
-async def test_a_node_of_an_earlier_release_is_told_to_upgrade(sites: Sites) -> None:
-    """Its handshake lacks an entry, like that of a bare node."""
+async def test_nodes_of_earlier_releases_are_told_to_upgrade(sites: Sites) -> None:
+    """Their handshakes lack entries, like that of a bare node."""
     await sites.begin(OPEN, sites=1)
     while not (sites.home / "0/runs/run/kept-agreement.safetensors").exists():  # noqa: ASYNC110 - another process
         await asyncio.sleep(0.05)
-    older = Node(transport=WebSocketTransport(Identity.generate(), trust=Open()), peers=sites.author)
-    guard = AccessGuard(older)
-    async with older:
-        assert OUTDATED in str(await guard.barred())
-    assert await sites.running[0].row("event", OUTDATED) and sites.running[0].alive
+    for caps, lacking in (({}, "elections"), ({"elections": 2}, "sums")):
+        older = Node(transport=WebSocketTransport(Identity.generate(), trust=Open(), caps=caps), peers=sites.author)
+        guard = AccessGuard(older)
+        async with older:
+            assert OUTDATED[lacking] in str(await guard.barred())
+        assert await sites.running[0].row("event", OUTDATED[lacking]) and sites.running[0].alive

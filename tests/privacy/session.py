@@ -11,7 +11,8 @@ import numpy as np
 
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.distributed import Distributed
-from p2pfl.privacy.encoding import Encoding, Words
+from p2pfl.privacy.encoding import Words
+from p2pfl.privacy.fixed_grid import Encoding
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.privacy.protocols.secagg_masks import masking
@@ -59,6 +60,7 @@ class Play:
         self.vectors: dict[str, Words] = {
             peer: rng.integers(0, most + 1, encoding.size(SIZE)).astype(dtype) for peer in self.clients
         }
+        self.ranges: dict[str, bytes] = {}  # that each client is told
         self.sent: dict[str, Words] = {}
         self.failed: dict[str, AggregationAborted] = {}
 
@@ -105,7 +107,7 @@ class Play:
         self.survivors = self.server.close_sum()
 
     def masked(self, client: Client) -> tuple[Words, str]:
-        masks = client.receive(self.sharers, self.server.sealed_for(client.me))
+        masks = client.receive(self.sharers, self.server.sealed_for(client.me), self.ranges.get(client.me, b""))
         words = self.vectors[client.me].copy()
         list(masking(words, masks, client.roster.binding))
         return words, client.sign_masked(digest(words))

@@ -228,8 +228,9 @@ def _check(learner: Learner, settings: AtcSettings) -> None:
 def _atc(learner: Learner, settings: AtcSettings) -> Strategy:
     _check(learner, settings)
     model, private, public = learner.model, _kept(learner.model, settings), learner.public
-    stay, go = Pieces(model.layout, private), Pieces(model.layout, {e.name for e in model.layout.entries} - private)
-    down = up = served = Payload(model, params=go.numel)
+    shared = {entry.name for entry in model.layout.entries} - private
+    stay, go = Pieces(model.layout, private), Pieces(model.layout, shared)
+    down = up = served = Payload(model, params=go.numel).of_tensors(shared)
     texts, summary = None, 0
     if settings.contrast:
         assert public is not None, "the algorithm requires them"
@@ -237,7 +238,7 @@ def _atc(learner: Learner, settings: AtcSettings) -> Strategy:
         texts = tokens_of(public.batch(public.indices[:_COMMON]))
         summary = len(texts) * module.width
         down = Payload(model, params=go.numel, summaries=2 * (settings.nearest - 1) * summary)
-        up = Payload(model, params=go.numel, summaries=summary)
+        up = Payload(model, params=go.numel, summaries=summary).of_tensors(shared)
     return Strategy(
         down,
         up,

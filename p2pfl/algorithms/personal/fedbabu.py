@@ -57,8 +57,9 @@ class BodyTraining(Training):
 def _fedbabu(learner: Learner, settings: FedBabuSettings) -> Strategy:
     model = learner.model
     head = head_of(model, settings)
-    shared, body = Pieces(model.layout, {entry.name for entry in model.layout.entries} - head), frozen(model, head)
-    parts = Payload(model, params=shared.numel)
+    names = {entry.name for entry in model.layout.entries} - head
+    shared, body = Pieces(model.layout, names), frozen(model, head)
+    parts = Payload(model, params=shared.numel).of_tensors(names)
     return Strategy(
         parts, parts, lambda: Sharing(shared, Averaging()), lambda: BodyTraining(shared, body), served=parts
     )

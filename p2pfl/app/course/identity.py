@@ -147,9 +147,16 @@ def portable(course: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _has_bounds(course: Mapping[str, Any]) -> bool:
-    """Whether a course has the table [course.secagg] of the algorithms with a server."""
+    """Whether a course has one of our tables [course.secagg]."""
+    return bool(_former_bounds(course))
+
+
+def _former_bounds(course: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Those of `FIXED_BOUNDS` that the course's table [course.secagg] has, with a server or in gossip."""
     table = course["course"].get("secagg") if isinstance(course.get("course"), Mapping) else None
-    return isinstance(table, Mapping) and "adversaries" in table
+    if isinstance(table, Mapping) and "colluders" in table:
+        return {name: FIXED_BOUNDS[name] for name in ("bits", "clip")}
+    return FIXED_BOUNDS if isinstance(table, Mapping) and "adversaries" in table else {}
 
 
 def chooses_bounds(course: Mapping[str, Any]) -> bool:
@@ -204,7 +211,7 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
     agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
     if _has_bounds(agreed):  # automatic bounds count as the former defaults, so that course files keep their hashes
         table = agreed["course"]["secagg"]
-        bounds = {name: table.get(name) or value for name, value in FIXED_BOUNDS.items()}
+        bounds = {name: table.get(name) or value for name, value in _former_bounds(agreed).items()}
         agreed["course"] = {**agreed["course"], "secagg": {**table, **bounds}}
     if "model" in agreed:
         agreed["model"] = {name: value for name, value in agreed["model"].items() if name != "start"}

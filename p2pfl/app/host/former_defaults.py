@@ -15,7 +15,7 @@ from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.secure_settings import HoodSpec, SecAggSpec
 
 __all__ = ["with_stored_defaults"]
 
@@ -67,7 +67,7 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
 
 def _with_stored_bounds(config: Config[Any], stored: Config[Any]) -> Config[Any]:
     """The course with the bounds of the stored one's secure sums. The hash does not show which are automatic."""
-    if not isinstance(stored.course, FedAvgSettings):
+    if not isinstance(getattr(stored.course, "secagg", None), SecAggSpec | HoodSpec):
         return config
     return replace(config, course=replace(config.course, secagg=stored.course.secagg))
 

@@ -31,7 +31,6 @@ from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
 from p2pfl.node.settings import NodeSettings
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.encoding import MAX_BITS
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm, HoldsModel, SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
@@ -41,7 +40,7 @@ from p2pfl.rounds.election.messages import Promised, Stand
 from p2pfl.rounds.election.replica import Snapshot
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.secure_settings import SecAggSpec
+from p2pfl.rounds.secure_settings import FIXED_BOUNDS
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy
@@ -132,9 +131,9 @@ class Trial:
             changes["rounds"] = most
         if common.private:  # the layers of Layered have other names
             changes["private"] = _LAST
-        if common.has_secure_sums and (self.privacy.plain or self.privacy.in_steps):  # rounding would change the marks
-            weighed = {"most_examples": _EXAMPLES} if isinstance(self.settings.secagg, SecAggSpec) else {}
-            changes["secagg"] = replace(self.settings.secagg, bits=MAX_BITS, clip=1.0, **weighed)
+        if common.has_secure_sums and (self.privacy.plain or self.privacy.in_steps):  # bounds would change the marks
+            bounds = {name: 0 for name in FIXED_BOUNDS if hasattr(self.settings.secagg, name)}
+            changes["secagg"] = replace(self.settings.secagg, **bounds)
         object.__setattr__(self, "settings", replace(self.settings, **changes))
 
     @property

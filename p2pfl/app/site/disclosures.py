@@ -55,6 +55,19 @@ def _masked(terms: Terms) -> str:
     return _of_rows(terms) and terms.sums and ("without noise" if terms.noise.plain else "with noise")
 
 
+def _has_ranges(terms: Terms) -> bool:
+    """Whether secure sums take their scale from the updates. With shared noise, the scale is public."""
+    return bool(_masked(terms)) and terms.noise.mode != "ddp"
+
+
+def _extents(terms: Terms) -> str:
+    return "in a masked sum" if _has_ranges(terms) else ""
+
+
+def _ranges(terms: Terms) -> str:
+    return "rounded" if _has_ranges(terms) else _masked(terms) and "only public bounds"
+
+
 def _counts(terms: Terms) -> str:
     if terms.family == "vertical":
         return "only the number"
@@ -169,6 +182,20 @@ UPDATES = (
 
 DISCLOSURES = (
     Disclosure("The number of its rows, and its error in training", "trainer", "{receiver}", (), _counts),
+    Disclosure(
+        "The weight of its update, and for each tensor the power of two above its largest weighted change",
+        "trainer",
+        "{receiver}",
+        (Reveals.MASKED_EXTENTS,),
+        _extents,
+    ),
+    Disclosure(
+        "The total weight of a secure sum, and a bound on each of its tensors",
+        "server",
+        "the members of the sum",
+        (Reveals.RANGES,),
+        _ranges,
+    ),
     Disclosure(
         "Metrics of a model on its rows, such as the accuracy", "trainer", "the server", (Reveals.METRICS,), _metrics
     ),

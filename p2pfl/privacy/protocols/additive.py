@@ -63,7 +63,7 @@ class Splitter(Party):
             while (left := words.nbytes - len(share)) > 0:
                 share += self._signer.draw(min(left, _DRAWN_BYTES))
             np.subtract(words, self.session.terms.ring.array(memoryview(share)), out=words)
-            yield seal(self._agreed(other), self.roster.sid, self.me, other, bytes(share))
+            yield seal(self._agreed(other), self.roster.sum_id, self.me, other, bytes(share))
         self._held = words
 
     def _begin_sharing(self, words: Words) -> None:
@@ -84,7 +84,7 @@ class Splitter(Party):
             raise AggregationAborted("the shares received do not match the list of clients that have shared")
         for other, each in zip(givers, sealed, strict=True):
             try:
-                share = open_sealed(self._agreed(other), self.roster.sid, other, self.me, bytes(each))
+                share = open_sealed(self._agreed(other), self.roster.sum_id, other, self.me, bytes(each))
             except RemoteProtocolError as error:
                 raise AggregationAborted("sent us a share that cannot be decrypted", culprits=(other,)) from error
             if len(share) != self._held.nbytes:

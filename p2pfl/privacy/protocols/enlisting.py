@@ -7,8 +7,10 @@ from collections.abc import Sequence, Sized
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
+from p2pfl.privacy.encoding import Doubles
 from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionRoster, SessionStage, Verifies
+from p2pfl.privacy.protocols.ranges import masked_extents
+from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionRoster, SessionStage, Verifies, digest_of
 
 __all__ = ["ListKeeper", "ListedClient"]
 
@@ -33,9 +35,29 @@ class ListedClient(ABC):
             raise AggregationAborted("there is no list of clients yet")
         return self._roster
 
+    def measure(self, members: Sequence[int], extents: Doubles) -> bytes:
+        """Our extents, under masks that cancel among exactly these members of the list. Raises AggregationAborted."""
+        self._expect(SessionStage.SHARED)
+        roster = self.roster
+        chosen = roster.chosen(members)
+        partners = [peer for peer in self._partners() if peer in chosen]
+        is_enough = self._floors.counted(chosen) >= self._floors.min_cohort
+        if self.me not in chosen or not is_enough or len(partners) + 1 < roster.plan.threshold:
+            raise AggregationAborted(f"the ranges are asked of {len(chosen)} clients, which is too few to hide ours")
+        secrets = {peer: self._agreed(peer) for peer in partners}
+        return masked_extents(extents, self.me, secrets, roster.sid + digest_of(chosen))
+
     @abstractmethod
     def wipe(self) -> None:
         """End the session and erase its secrets."""
+
+    @abstractmethod
+    def _partners(self) -> Sequence[str]:
+        """The clients of the list with which we share a secret."""
+
+    @abstractmethod
+    def _agreed(self, other: str) -> bytes:
+        """The secret that we share with one of `_partners`. Nobody ever reveals it."""
 
     def _expect(self, stage: SessionStage) -> None:
         if self.stage != stage:

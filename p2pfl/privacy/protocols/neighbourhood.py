@@ -25,7 +25,7 @@ import msgspec
 from p2pfl.crypto.masks import Binding
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
-from p2pfl.privacy.encoding import Encoding
+from p2pfl.privacy.encoding import ScaledEncoding
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_masks import SeededMask
 from p2pfl.privacy.protocols.unanimous import Party
@@ -36,7 +36,7 @@ __all__ = ["LeftOutSeats", "Neighbour", "neighbourhood_session"]
 
 
 def neighbourhood_session(
-    run: str, round: int, receiver: str, nonce: str, weights: Mapping[int, float], terms: tuple[Encoding, str]
+    run: str, round: int, receiver: str, nonce: str, weights: Mapping[int, float], terms: tuple[ScaledEncoding, str]
 ) -> AggregationSession:
     """The session in which a node receives the sum of its neighbours. All its parameters are part of every mask.
 

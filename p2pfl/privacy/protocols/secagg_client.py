@@ -39,7 +39,7 @@ class Client(ListedClient):
         self._mask_seed = bytearray(_drawn(signer))
         self._own_seed = bytearray(_drawn(signer))
         self._mask_key = bytearray(mask_key(_number(self._mask_seed)))
-        self._agreed: dict[str, bytearray] = {}  # keys that encrypt shares, by neighbour
+        self._secrets: dict[str, bytearray] = {}  # keys that encrypt shares, by neighbour
         self._held: dict[str, bytearray] = {}  # shares of both seeds of our neighbours and ourselves, by owner
         self._sharers: frozenset[str] = frozenset()
         self._survivors: frozenset[str] = frozenset()
@@ -67,22 +67,25 @@ class Client(ListedClient):
                 self._held[self.me] = bytearray(shares)
             else:
                 secret = agree(self._share_key, roster[holder].parts[0])
-                self._agreed[holder] = bytearray(secret)
+                self._secrets[holder] = bytearray(secret)
                 sealed[holder] = seal(secret, roster.sid, self.me, holder, shares)
         bare = Dealt(commitment(_number(self._own_seed)), sealed, "")
         return Dealt(bare.commitment, sealed, self._sign("share", *bare.body))
 
-    def receive(self, sharers: Sequence[int], sealed: Mapping[str, bytes]) -> tuple[SeededMask, ...]:
+    def receive(
+        self, sharers: Sequence[int], sealed: Mapping[str, bytes], ranges: bytes = b""
+    ) -> tuple[SeededMask, ...]:
         """Accept the encrypted shares of those neighbours that have also shared. Returns the masks for our vector.
 
         `masking` adds them, with `roster.binding`. Raises AggregationAborted, with the client whose shares are
         invalid.
         """
-        asked = msgspec.json.encode([list(sharers), sorted(sealed.items())])
-        return self._once(SessionStage.MASKED, asked, lambda: self._unseal(sharers, sealed))
+        asked = msgspec.json.encode([list(sharers), sorted(sealed.items()), ranges])
+        return self._once(SessionStage.MASKED, asked, lambda: self._unseal(sharers, sealed, ranges))
 
-    def _unseal(self, sharers: Sequence[int], sealed: Mapping[str, bytes]) -> tuple[SeededMask, ...]:
+    def _unseal(self, sharers: Sequence[int], sealed: Mapping[str, bytes], ranges: bytes) -> tuple[SeededMask, ...]:
         roster = self.roster
+        roster.ranges = ranges
         self._sharers = roster.chosen(sharers)
         there = [peer for peer in roster.neighbours(self.me) if peer in self._sharers]
         if self.me not in self._sharers or set(sealed) != set(there):
@@ -90,7 +93,7 @@ class Client(ListedClient):
         self._enough(self._sharers, "have shared")
         for peer in there:
             try:
-                shares = open_sealed(bytes(self._agreed[peer]), roster.sid, peer, self.me, sealed[peer])
+                shares = open_sealed(self._agreed(peer), roster.sid, peer, self.me, sealed[peer])
             except RemoteProtocolError as error:
                 raise AggregationAborted("sent us shares that cannot be decrypted", culprits=(peer,)) from error
             if len(shares) != _SHARES_BYTES:
@@ -162,6 +165,12 @@ class Client(ListedClient):
 
     # -- shared by all stages --------------------------------------------------------------------------------------
 
+    def _partners(self) -> Sequence[str]:
+        return self.roster.neighbours(self.me)
+
+    def _agreed(self, other: str) -> bytes:
+        return bytes(self._secrets[other])
+
     def _once(self, stage: SessionStage, asked: bytes, answer: Callable[[], AnswerT]) -> AnswerT:
         """The answer of a stage. It is computed at the first request, and repeated later."""
         if stage in self._answers:
@@ -209,10 +218,10 @@ class Client(ListedClient):
 
     def _forget(self) -> None:
         keys = (self._share_key, self._mask_key, self._mask_seed, self._own_seed)
-        for secret in (*keys, *self._agreed.values(), *self._held.values()):
+        for secret in (*keys, *self._secrets.values(), *self._held.values()):
             secret[:] = bytes(len(secret))
         self._answers.pop(SessionStage.MASKED, None)  # the secrets of our masks
-        self._agreed.clear()
+        self._secrets.clear()
         self._held.clear()
 
 

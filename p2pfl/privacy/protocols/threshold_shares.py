@@ -22,15 +22,13 @@ import numpy.typing as npt
 from p2pfl.crypto.masks import seal
 from p2pfl.crypto.shares import combine
 from p2pfl.errors import AggregationAborted
-from p2pfl.privacy.encoding import PartEncoding, Words
+from p2pfl.privacy.encoding import Words
 from p2pfl.privacy.protocols.additive import Adder, Splitter
-from p2pfl.privacy.secagg import AggregationSession
 
 __all__ = ["FIELD", "Interpolator", "Sharer"]
 
 FIELD = 2**31 - 1
-"""The prime modulus of shares. Sums of entries of 24 bits from 16 clients are below it."""
-_WIDE_FIELD = 2**53 - 111  # the prime for entries of 48 bits
+"""The prime modulus of shares. Its upper half stands for the negative numbers."""
 _CHUNK = 1 << 16  # entries that are computed at once
 
 Numbers = npt.NDArray[np.uint64]
@@ -42,18 +40,19 @@ class Sharer(Splitter):
     def splitting(self, words: Words) -> Iterator[bytes]:
         """Yields an encrypted share for each of `others`, and empty bytes after steps in between."""
         self._begin_sharing(words)
-        threshold, field = self.roster.plan.threshold, _field(self.session)
-        coefficients = [words, *(uniform(self._signer.draw, len(words), field) for _ in range(threshold - 1))]
+        secret = (words.view("<i4") % FIELD).view("<u4")
+        drawn = (uniform(self._signer.draw, len(words)) for _ in range(self.roster.plan.threshold - 1))
+        coefficients = [secret, *drawn]
         for other in (*self.others, self.me):
             share = np.empty_like(words)
             for start in range(0, len(words), _CHUNK):
                 part = slice(start, start + _CHUNK)
-                share[part] = evaluated([each[part] for each in coefficients], self.roster.place(other), field)
+                share[part] = evaluated([each[part] for each in coefficients], self.roster.place(other))
                 yield b""
             if other == self.me:
                 self._held = share
             else:
-                yield seal(self._agreed(other), self.roster.sid, self.me, other, share.tobytes())
+                yield seal(self._agreed(other), self.roster.sum_id, self.me, other, share.tobytes())
 
     def _givers(self, dealers: Sequence[int]) -> tuple[str, ...]:
         chosen = self.roster.chosen(dealers)
@@ -66,7 +65,7 @@ class Sharer(Splitter):
         return tuple(peer for peer in self.others if peer in chosen)
 
     def _add(self, held: Words, share: Words) -> None:
-        np.remainder(held.astype(np.uint64) + share, _field(self.session), out=held, casting="unsafe")
+        np.remainder(held.astype(np.uint64) + share, FIELD, out=held, casting="unsafe")
 
 
 class Interpolator(Adder):
@@ -92,11 +91,12 @@ class Interpolator(Adder):
         threshold, peers = self.roster.plan.threshold, sorted(self._sums)
         for start in range(0, self.size, _CHUNK):
             part = slice(start, start + _CHUNK)
-            self._sum[part] = self._interpolated(peers[:threshold], part)
-            if not np.array_equal(self._sum[part], self._interpolated(peers[-threshold:], part)):
+            total = self._interpolated(peers[:threshold], part)
+            if not np.array_equal(total, self._interpolated(peers[-threshold:], part)):
                 raise AggregationAborted(
                     "the sums of shares contradict each other; at least one client sent a wrong one"
                 )
+            self._sum[part] = np.where(total > FIELD // 2, total + (2**32 - FIELD), total)
             yield
 
     def total(self) -> Words:
@@ -106,33 +106,25 @@ class Interpolator(Adder):
     def _interpolated(self, peers: Sequence[str], part: slice) -> Numbers:
         """The values of the polynomials at 0."""
         places, total = [self.roster.place(peer) for peer in peers], np.zeros(1, dtype=np.uint64)
-        field = _field(self.session)
         for place, peer in zip(places, peers, strict=True):
-            weight = combine({each: int(each == place) for each in places}, field)
-            share = self._sums[peer][part].astype(np.uint64)
-            digits = [weight] if field == FIELD else list(weight.to_bytes(7, "little"))  # products must fit 64 bits
-            total = total + evaluated([share * np.uint64(digit) for digit in digits], 256, field)
-        return total % np.uint64(field)
+            weight = combine({each: int(each == place) for each in places}, FIELD)
+            total = total + self._sums[peer][part].astype(np.uint64) * np.uint64(weight) % np.uint64(FIELD)
+        return total % np.uint64(FIELD)
 
 
-def _field(session: AggregationSession) -> int:
-    encoding = session.terms.encoding
-    return _WIDE_FIELD if isinstance(encoding, PartEncoding) and encoding.is_wide else FIELD
-
-
-def uniform(draw: Callable[[int], bytes], count: int, field: int = FIELD) -> Words:
+def uniform(draw: Callable[[int], bytes], count: int) -> Words:
     """`count` uniformly random elements of the field."""
-    found: Words = np.full(count, field, dtype="<u4" if field == FIELD else "<u8")
-    while len(left := np.flatnonzero(found >= field)):  # not elements: draw again
-        found[left] = np.frombuffer(draw(found.itemsize * len(left)), found.dtype) & (1 << field.bit_length()) - 1
+    found: Words = np.full(count, FIELD, dtype="<u4")
+    while len(left := np.flatnonzero(found == FIELD)):  # not an element: draw again
+        found[left] = np.frombuffer(draw(found.itemsize * len(left)), found.dtype) & FIELD
     return found
 
 
-def evaluated(coefficients: Sequence[Words], at: int, field: int = FIELD) -> Numbers:
+def evaluated(coefficients: Sequence[Words], at: int) -> Numbers:
     """The values at a small point of one polynomial for each entry. The constant coefficients come first."""
     values: Numbers = np.zeros(len(coefficients[0]), dtype=np.uint64)
     for each in reversed(coefficients):
         values *= np.uint64(at)
         values += each
-        values %= np.uint64(field)
+        values %= np.uint64(FIELD)
     return values

@@ -41,6 +41,12 @@ class Party(ListedClient):
         self._advance(SessionStage.ADVERTISED, SessionStage.SHARED)
         self._accept(adverts)
 
+    def fix_ranges(self, ranges: bytes) -> None:
+        """Accept the packed ranges of the sum. Raises AggregationAborted if we have accepted others."""
+        if self.roster.ranges not in (b"", ranges):
+            raise AggregationAborted("we got a second, different list of ranges")
+        self.roster.ranges = ranges
+
     def sign(self, digest: bytes) -> str:
         """Our signature on the hash of our contribution to the sum."""
         return self._signer.sign(self.session.statement("sum", self.roster.sid, digest))
@@ -50,8 +56,10 @@ class Party(ListedClient):
         self._key[:] = bytes(len(self._key))
         self.stage = SessionStage.OVER
 
+    def _partners(self) -> Sequence[str]:
+        return self.others
+
     def _agreed(self, other: str) -> bytes:
-        """The secret that we share with another client."""
         if self.stage == SessionStage.OVER:
             raise AggregationAborted("the session is over, and its key has been deleted")
         return agree(self._key, self.roster[other].parts[0])

@@ -100,13 +100,14 @@ class Slice:
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """The slices of a sum. For a masked one also its session, and the masks that are left in it with their signs."""
+    """The slices of a sum. For a masked one also its session, the masks left in it with their signs, its ranges."""
 
     slices: tuple[Slice, ...]
     nonce: str = ""
     model: str = ""
     roster: bytes = b""
     masks: tuple[tuple[bytes, bool], ...] = ()
+    ranges: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from p2pfl.rounds.election.council import Council
 from p2pfl.rounds.election.replica import Recipe, Slice
 from p2pfl.rounds.election.slicer import Addend, AddSlice, SliceAdded, Slicer, SlicesAdded, Vector
 from p2pfl.rounds.messages import Train, Update, hash_in
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.secure.masked_server import MaskedAggregation, SessionState
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.session import SecAggContext, unhurried
@@ -206,7 +207,8 @@ class SlicedMasks(MaskedAggregation):
     async def _add_up(self, state: SessionState[Aggregator]) -> Collected:
         collected, aggregator = await super()._add_up(state), state.aggregator
         masks = tuple((mask.secret, mask.added) for mask in aggregator.removed)
-        self.recipe = Recipe(self._slicing.slices, state.nonce, aggregator.session.model, aggregator.roster.sid, masks)
+        roster, model = aggregator.roster, aggregator.session.model
+        self.recipe = Recipe(self._slicing.slices, state.nonce, model, roster.sum_id, masks, roster.ranges)
         return collected
 
     async def mean(self, recipe: Recipe, total: Vector, request: Train, count: int) -> Tensor:
@@ -215,4 +217,5 @@ class SlicedMasks(MaskedAggregation):
         masks = (SeededMask(*each) for each in recipe.masks)
         await unhurried(masking(words, masks, Binding(recipe.roster, recipe.model, secrecy.terms.schema)))
         session = AggregationSession(secrecy.run, request.round, recipe.nonce, recipe.model, secrecy.terms)
-        return self._vector(secrecy.decode(words, count, session), secrecy.strategy.down.vector(request.params))
+        mean = await offload(len(words), secrecy.decode, words, count, session, recipe.ranges)
+        return self._vector(mean, secrecy.strategy.down.vector(request.params))

@@ -34,7 +34,8 @@ class PartialSharing(Adapt):
         self._initial = model.initial
         self._private = Pieces(model.layout, private)
         self._shared = Pieces(model.layout, names.difference(private))
-        super().__init__(Payload(model, **dict.fromkeys(inner.parts.sizes, self._shared.numel)))
+        parts = Payload(model, **dict.fromkeys(inner.parts.sizes, self._shared.numel))
+        super().__init__(parts.of_tensors(names.difference(private)))
         self._own = model.initial  # our own result of `inner.give` in this round
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:

@@ -1,4 +1,4 @@
-"""Warns when a secure sum changes a result: a value is cut to its bound, or the rounding is coarse.
+"""Warns a member of a secure sum if a setting cuts one of its values, or if the sum does not hide it.
 
 This module does not need torch.
 """
@@ -8,18 +8,32 @@ from __future__ import annotations
 import math
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from p2pfl.errors import AggregationAborted
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
-from p2pfl.privacy.encoding import Encoding
+from p2pfl.privacy.encoding import Doubles, ScaledEncoding, SumGrid
+from p2pfl.privacy.minimums import SiteMinimums
 
-if TYPE_CHECKING:
-    from torch import Tensor
+__all__ = ["CutWatch", "SumDistorted", "SumDominated"]
 
-__all__ = ["CutWatch", "SumDistorted"]
+_NEARLY_ALL = 0.9  # of the weight of a sum
+_EVEN_OUT = 'ask for course.weights = "equal", or for a course.secagg.most_examples near the size of the other sites'
 
-_COARSE = 0.01  # a rounding error in the entries of a mean that is comparable to a round's progress
+
+@dataclass(frozen=True, slots=True)
+class SumDominated(Trouble):
+    """This site has nearly all the weight of a secure sum. Rounds count from 1. No peer is told."""
+
+    round: int
+    share: float
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this site has {self.share:.0%} of the weight of the secure sum of round {self.round}, so the "
+            f'sum is nearly its own update; {_EVEN_OUT}. With require = "secure-sum" in its policy, a site stays out '
+            "of such sums unless it sets unequal_sums"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,40 +61,44 @@ class CutWatch:
     def __init__(self) -> None:
         self._times: Counter[str] = Counter()
         self._last: dict[str, int] = {}
+        self._has_dominated = False
 
-    def entries(self, node: Node, round: int, encoding: Encoding, vector: Tensor, weight: float) -> None:
-        """Check the entries of a vector that goes into a sum with this weight, in a round from 0."""
-        for part, start, end, bound in encoding.spans(len(vector)):
-            if start < end and (largest := max(abs(float(x)) for x in vector[start:end].aminmax()) * weight) > bound:
-                cause = f"this node's weighted entries reach {largest:.3g}, and are cut to {bound:g}"
-                limit = f"the bound of {part!r} in Payload.bounded" if part else "course.secagg.clip"
-                self._tell(node, round, "clip", cause, f"scale features and label, or raise {limit}")
+    def weight(self, node: Node, round: int, grid: SumGrid, weight: float, minimums: SiteMinimums) -> None:
+        """Check a node's share of a sum, in a round from 0. Raises AggregationAborted if its policy forbids it."""
+        share = weight / grid.total_weight if weight else 0.0
+        if share < _NEARLY_ALL:
+            return
+        if minimums.forbids_unequal_sums:
+            raise AggregationAborted(
+                f"this site has {share:.0%} of the weight of the sum, which would be nearly its own update, and its "
+                f"policy does not set unequal_sums; {_EVEN_OUT}, or allow it with --unequal-sums"
+            )
+        if not self._has_dominated:
+            self._has_dominated = True
+            node.emit(SumDominated(round + 1, share))
+
+    def entries(self, node: Node, round: int, grid: SumGrid, extents: Doubles) -> None:
+        """Check the extents of a node's vector. Raises AggregationAborted if they do not fit the grid."""
+        grid.check(extents)
+        if (excess := grid.excess(extents)) > 1:
+            clip = grid.encoding.clip
+            cause = f"this node's weighted entries reach {excess * clip:.3g}, and are cut to {clip:g}"
+            self._tell(node, round, "clip", cause, "leave out course.secagg.clip")
 
     def examples(self, node: Node, round: int, most: int, count: int) -> None:
         """Check a node's number of examples. `most`: 0 if all updates have the same weight."""
         if 0 < most < count:
             cause = f"this node's {count} examples count as {most}"
-            self._tell(
-                node, round, "most_examples", cause, "set course.secagg.most_examples to the largest site's number"
-            )
+            self._tell(node, round, "most_examples", cause, "leave out course.secagg.most_examples")
 
-    def loss(self, node: Node, round: int, encoding: Encoding, loss: float | None) -> None:
+    def loss(self, node: Node, round: int, encoding: ScaledEncoding, loss: float | None) -> None:
         """Check a node's loss. A cut changes the reported `train_loss`, but not the model."""
         if loss is None or math.isnan(loss):
             cause = "this node has no loss, which counts as 0 in train_loss if others have one"
             self._tell(node, round, "most_loss", cause, "report the loss of each round")
-        elif loss > encoding.most_loss:
+        elif 0 < encoding.most_loss < loss:
             cause = f"this node's loss of {loss:.3g} counts as {encoding.most_loss:g} in train_loss"
-            self._tell(node, round, "most_loss", cause, "scale the label, or raise course.secagg.most_loss")
-        elif loss < 0:
-            cause = f"this node's loss of {loss:.3g} counts as 0 in train_loss"
-            self._tell(node, round, "most_loss", cause, "add a constant to model.loss")
-
-    def rounding(self, node: Node, round: int, encoding: Encoding, members: int, weight: float) -> None:
-        """Check the precision of a mean of `members` vectors, whose weights add up to `weight`."""
-        if (error := encoding.error * math.sqrt(members) / (2 * weight)) > _COARSE:
-            cause = f"rounding moves each entry of the model by about {error:.2g}"
-            self._tell(node, round, "bits", cause, "raise course.secagg.bits, or lower its clip or most_examples")
+            self._tell(node, round, "most_loss", cause, "leave out course.secagg.most_loss")
 
     def _tell(self, node: Node, round: int, setting: str, cause: str, fix: str) -> None:
         if self._last.get(setting) == round:

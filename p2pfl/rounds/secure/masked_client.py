@@ -17,7 +17,7 @@ from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.encoding import Encoding, Words
+from p2pfl.privacy.encoding import Doubles, ScaledEncoding, Words
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.enlisting import ListedClient
 from p2pfl.privacy.protocols.secagg_client import Client
@@ -27,6 +27,7 @@ from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.clock import wait_while
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import (
     AddMetrics,
@@ -37,6 +38,8 @@ from p2pfl.rounds.secure.messages import (
     Keys,
     Mask,
     Masked,
+    MaskedExtents,
+    MeasureExtents,
     Reveal,
     Seeds,
     Share,
@@ -49,6 +52,7 @@ from p2pfl.rounds.secure.session import (
     SecAggContext,
     SessionInput,
     digest,
+    grid_of,
     signer_of,
     tensors_of,
     unhurried,
@@ -80,6 +84,7 @@ class PledgedUpdate(Generic[ClientT]):
     round: int
     server: str
     """The id of the node that runs the session. Its successor has to begin another one."""
+    extents: Doubles | None = None
 
 
 class PledgedTrainer(Trainer, Generic[ClientT]):
@@ -219,13 +224,26 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         fewest = 0 if self.elected is None else floors.min_cohort + (not floors.counts_server)
         return Keys(client.advert.keys, client.advert.signature, fewest)
 
+    @MeasureExtents.handler
+    async def measure_extents(self, request: MeasureExtents, peer: Peer) -> MaskedExtents:
+        if not isinstance(self._secrecy.terms.encoding, ScaledEncoding):
+            raise AggregationAborted("the server asked for the extents of an update, but this sum's scale is public")
+        pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
+        with self._watched(peer.node, pledge.round):
+            extents = await self._extents(pledge)
+            self._join(pledge.client, request.adverts)
+            return MaskedExtents(pledge.client.measure(request.members, extents))
+
+    def _join(self, client: ClientT, adverts: Sequence[tuple[str, bytes, str]]) -> None:
+        """Accept the list of a session, unless an earlier stage has brought it."""
+
     def _repeats_earlier(self, session: AggregationSession, digest: str) -> bool:
         """Whether an earlier round has given this very update, as training without randomness does after a lost sum.
 
         It needs a shifted model then. With noise it does not, since each round pays for its own.
         """
         earlier = (each.rpartition("/")[2] for each in self._given if each != f"{session.round}/{digest}")
-        return isinstance(session.terms.encoding, Encoding) and digest in earlier
+        return isinstance(session.terms.encoding, ScaledEncoding) and digest in earlier
 
     def _begin(self, server: Peer, session: AggregationSession, update: Update, difference: Tensor, found: str) -> None:
         """Join a session, and leave any earlier one."""
@@ -242,9 +260,8 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         client, weight = self.client_type(session, signer, floors), self._secrecy.weight(update.num_examples)
         given = SessionInput(difference, weight, update.loss, self._secrecy.seed(signer))
         self._pledge = PledgedUpdate(client, given, found, session.round, server.id)
-        if isinstance(encoding := session.terms.encoding, Encoding):  # with noise, clipping is intended
+        if isinstance(encoding := session.terms.encoding, ScaledEncoding):  # with noise, clipping is intended
             self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
-            self._cuts.entries(server.node, session.round, encoding, difference, weight)
             if self._learner.private is None:  # DP-SGD keeps its loss to itself
                 self._cuts.loss(server.node, session.round, encoding, update.loss)
 
@@ -288,10 +305,20 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             raise AggregationAborted("this client does not take part in this session")
         return self._pledge
 
-    async def _encoded(self, pledge: PledgedUpdate[ClientT]) -> Words:
-        """The pledged update, encoded as integers."""
+    async def _extents(self, pledge: PledgedUpdate[ClientT]) -> Doubles:
+        if pledge.extents is None:
+            pledge.extents = await offload(self._secrecy.size, self._secrecy.extents, pledge.given)
+        return pledge.extents
+
+    async def _encoded(self, node: Node, pledge: PledgedUpdate[ClientT]) -> Words:
+        """The pledged update as integers. Raises AggregationAborted if it does not fit, or the policy forbids it."""
+        ranges = pledge.client.roster.ranges
+        if isinstance(encoding := self._secrecy.terms.encoding, ScaledEncoding):
+            grid = grid_of(encoding, ranges)
+            self._cuts.entries(node, pledge.round, grid, await self._extents(pledge))
+            self._cuts.weight(node, pledge.round, grid, pledge.given.weight, self._floors)
         words: Words = np.empty(self._secrecy.size, dtype=self._secrecy.terms.ring.dtype)
-        await unhurried(self._secrecy.encoding(words, pledge.given, pledge.client.session))
+        await unhurried(self._secrecy.encoding(words, pledge.given, pledge.client.session, ranges))
         return words
 
     async def _give(self, pledge: PledgedUpdate[ClientT]) -> None:
@@ -353,9 +380,9 @@ class SecretTrainer(PledgedTrainer[Client]):
     async def mask(self, request: Mask, peer: Peer) -> Masked:
         pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
-            masks, binding = pledge.client.receive(request.sharers, request.sealed), pledge.client.roster.binding
-            words = await self._encoded(pledge)
-            await unhurried(masking(words, masks, binding))
+            masks = pledge.client.receive(request.sharers, request.sealed, request.ranges)
+            words = await self._encoded(peer.node, pledge)
+            await unhurried(masking(words, masks, pledge.client.roster.binding))
             found = await digest(words)
             await self._give(pledge)
             signature = self._pledged(request.session).client.sign_masked(found)

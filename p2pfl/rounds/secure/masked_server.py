@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
@@ -23,15 +23,16 @@ from p2pfl.node.events import AggregationFailed, Event, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
-from p2pfl.privacy.encoding import Encoding, Mean, Words
+from p2pfl.privacy.encoding import Mean, ScaledEncoding, Words
 from p2pfl.privacy.protocols.enlisting import ListKeeper
+from p2pfl.privacy.protocols.ranges import total_ranges
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
 from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import MODEL, Train
-from p2pfl.rounds.secure.cuts import CutWatch
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import (
     Confirm,
@@ -40,6 +41,8 @@ from p2pfl.rounds.secure.messages import (
     Keys,
     Mask,
     Masked,
+    MaskedExtents,
+    MeasureExtents,
     Reveal,
     Seeds,
     Share,
@@ -57,7 +60,7 @@ __all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation", "SessionSta
 
 _NONCE_BYTES = 16
 _SHIFT = 0.05  # the largest relative change of an entry; rounds of the examples move a model by 3 %
-_LEAST_SHIFT = 1e-4  # the largest absolute change, for entries that are 0
+_LEAST_SHIFT = 1e-4  # the largest absolute change, for a tensor that is all 0
 _Take = Callable[[Peer, ReplyT, float], Awaitable[None]]
 """Uses an answer. The last argument is the time that it took, in seconds."""
 
@@ -112,7 +115,6 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         super().__init__(clients)
         self._rules, self._learner = clients.rules, clients.learner
         clients.masked_rating = MaskedScores(clients).rating
-        self._cuts = CutWatch()
         self._secrecy = secrecy
         self._revealing = False  # whether clients have begun to reveal a sum from the current model
         self._refused = False  # whether a client has refused the model of this round
@@ -159,12 +161,19 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         return await self._joined(node, request, [task.result() for task in summing])
 
     def _shifted(self, node: Node, round: int, *salt: str) -> Train:
-        """Ask for updates from a slightly different model. Positive entries, such as variances, stay positive."""
+        """Ask for updates from a slightly different model.
+
+        Entries shrink. So a variance that has not become negative at the clients does not in the server's model either.
+        """
         node.emit(ModelShifted(round + 1))
         rng = torch.Generator().manual_seed(seed_of(self._learner.seed, "shift", round, *salt))
         more = torch.rand(len(self._received), generator=rng)
         more[self._secrecy.strategy.down.sizes[MODEL] or len(more) :] = 0  # further parts may be counts or flags
-        shifted = self._received * (1 + _SHIFT * more) + _LEAST_SHIFT * more
+        shifted = self._received * (1 - _SHIFT * more)
+        sizes = [span.size for span in self._secrecy.strategy.down.spans]
+        for tensor, drawn in zip(shifted.split(sizes), more.split(sizes), strict=True):
+            if not tensor.any():
+                tensor += _LEAST_SHIFT * drawn
         return Train(round, self._secrecy.strategy.down.tensors(shifted))
 
     async def _summed(self, node: Node, cohort: Cohort, request: Train) -> Collected:
@@ -285,21 +294,45 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             willing.pop()
         return bool(willing) and len(willing) >= plan(len(needs), self._secrecy.terms.resilience).threshold
 
+    async def _find_ranges(
+        self, state: SessionState[AggregatorT], members: Collection[str], adverts: list[tuple[str, bytes, str]]
+    ) -> list[Peer]:
+        """Put the ranges of the sum into its roster. Returns those of the members whose updates they cover."""
+        roster = state.aggregator.roster
+        if not isinstance(encoding := self._secrecy.terms.encoding, ScaledEncoding):
+            return state.of(members)
+        summands: dict[str, bytes] = {}
+
+        async def take(peer: Peer, extents: MaskedExtents, _: float) -> None:
+            summands[peer.id] = extents.summand
+
+        while len(members) >= roster.plan.threshold:
+            request = MeasureExtents(state.nonce, roster.indices(members), adverts)
+            await self._ask(state, dict.fromkeys(state.of(members), request), take)
+            if len(summands) == len(members):
+                roster.ranges = total_ranges(summands.values(), encoding.range_count)
+                return state.of(members)
+            members = list(summands)  # their masks cancel only without the lost ones
+            summands.clear()
+        raise AggregationAborted(f"only {len(members)} clients have measured; {roster.plan.threshold} are needed")
+
     def _vector(self, mean: Mean, received: Tensor) -> Tensor:
         """The mean of the updates, from the mean of their differences."""
-        return torch.from_numpy(mean.vector.astype(np.float32)).add_(self._secrecy.strategy.reference(received))
+        difference = torch.from_numpy(mean.vector.astype(np.float32, copy=False))
+        return difference.add_(self._secrecy.strategy.reference(received))
 
-    def _collected(self, state: SessionState[AggregatorT], total: Words, hashes: Mapping[str, bytes]) -> Collected:
+    async def _collected(
+        self, state: SessionState[AggregatorT], total: Words, hashes: Mapping[str, bytes]
+    ) -> Collected:
         """The result of a session. `hashes`: by peer id, the hashes of what each client has sent."""
         secrecy, clients, members = self._secrecy, state.of(hashes), len(state.survivors)
-        mean = secrecy.decode(total, members, state.aggregator.session)
-        if isinstance(encoding := secrecy.terms.encoding, Encoding):
-            self._cuts.rounding(state.node, state.round, encoding, members, mean.weight)
+        session, ranges = state.aggregator.session, state.aggregator.roster.ranges
+        mean = await offload(len(total), secrecy.decode, total, members, session, ranges)
         contributions = (Contribution(seat_of(peer), peer.id, hashes[peer.id].hex(), 1.0) for peer in clients)
         return Collected(
             self._vector(mean, self._received),
             members,
-            round(mean.weight * secrecy.terms.most_examples),
+            round(mean.weight) if secrecy.terms.most_examples else 0,
             mean.loss,
             tuple(contributions) if self._clients.certify else (),
             metrics={"clipped": mean.clipped},
@@ -332,8 +365,9 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
 
     async def _mask(self, state: SessionState[Aggregator]) -> None:
         sharers = state.aggregator.close_shares()
-        asked = state.of(state.aggregator.roster.chosen(sharers))
-        asks = {peer: Mask(state.nonce, sharers, state.aggregator.sealed_for(peer.id)) for peer in asked}
+        roster = state.aggregator.roster
+        asked = await self._find_ranges(state, roster.chosen(sharers), adverts=[])
+        asks = {peer: Mask(state.nonce, sharers, state.aggregator.sealed_for(peer.id), roster.ranges) for peer in asked}
         await self._ask(state, asks, lambda peer, masked, _: self._take_masked(state.aggregator, peer, masked))
         state.survivors = await self._close_sum(state)
 
@@ -372,4 +406,4 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         total = aggregator.unmask()
         for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):
             self._clients.welcome(state.node, peer, state.round)
-        return self._collected(state, total, aggregator.masked)
+        return await self._collected(state, total, aggregator.masked)

@@ -17,6 +17,8 @@ __all__ = [
     "Keys",
     "Mask",
     "Masked",
+    "MaskedExtents",
+    "MeasureExtents",
     "Reveal",
     "Seeds",
     "Share",
@@ -62,6 +64,23 @@ class Share(Request[Shares], reveals=Reveals.NOTHING):
     adverts: list[tuple[str, bytes, str]]
 
 
+class MaskedExtents(Message, reveals=Reveals.MASKED_EXTENTS):
+    """The answer to MeasureExtents; see privacy/protocols/ranges.py."""
+
+    summand: bytes
+
+
+class MeasureExtents(Request[MaskedExtents], reveals=Reveals.NOTHING):
+    """Send the extents of your update, for a sum over these members of the list.
+
+    `adverts`: the list, in a session that has not sent it with an earlier request.
+    """
+
+    session: str
+    members: list[int]
+    adverts: list[tuple[str, bytes, str]]
+
+
 class Masked(Message, reveals=Reveals.MASKED_UPDATE):
     """The answer to Mask: the client's update with all masks applied."""
 
@@ -69,12 +88,14 @@ class Masked(Message, reveals=Reveals.MASKED_UPDATE):
     signature: str
 
 
-class Mask(Request[Masked], reveals=Reveals.NOTHING):
+class Mask(Request[Masked], reveals=Reveals.RANGES):
     """The clients that have shared, as numbers in the list, and the shares that your neighbours have sealed for you."""
 
     session: str
     sharers: list[int]
     sealed: dict[str, bytes]
+    ranges: bytes = b""
+    """The packed ranges of the sum; empty if the clients share noise."""
 
 
 class Confirmation(Message, reveals=Reveals.NOTHING):

@@ -2,8 +2,9 @@
 
 The protocol is that of privacy/protocols/neighbourhood.py. In each round, every node receives one sum and contributes
 to those of its neighbours. After training, a node asks its neighbours for keys, and they answer once they have trained,
-too. Then it asks for their masked models. So a session is short. A neighbour that is lost before the session is left
-out of the sum. If one is lost during the session, the receiver gets no sum in this round; nobody else is affected.
+too. Then it finds the ranges of their models, and asks for the masked models. So a session is short. A neighbour that
+is lost before the session is left out of the sum. If one is lost during the session, the receiver gets no sum in this
+round; nobody else is affected.
 
 If sums are combined, over rounds or by colluders, a missing neighbour could be solved for. Where all are neighbours,
 the others go on without it after a pause; see `LeftOutSeats`. On other graphs they get no sum, and stop if that lasts.
@@ -12,8 +13,8 @@ the others go on without it after a pause; see `LeftOutSeats`. On other graphs t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
@@ -29,13 +30,15 @@ from p2pfl.learn.params import is_finite
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.encoding import Encoding, Words
+from p2pfl.privacy.encoding import Doubles, Mean, ScaledEncoding, SumGrid, WeightedVector, Words
 from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sum_bits, unpack
+from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sign_extended, unpack
 from p2pfl.privacy.protocols.exposure import refuse_exposure, without
 from p2pfl.privacy.protocols.neighbourhood import LeftOutSeats, Neighbour, neighbourhood_session
+from p2pfl.privacy.protocols.ranges import total_ranges
 from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.protocols.unanimous import Collector
+from p2pfl.privacy.recorded_sums import label_of
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.algorithm import RoleState, SeatContext
@@ -43,17 +46,19 @@ from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.secure.cuts import CutWatch
-from p2pfl.rounds.secure.messages import Keys, Masked
+from p2pfl.rounds.secure.messages import Keys, Masked, MaskedExtents, MeasureExtents
 from p2pfl.rounds.secure.session import (
     UNSAVED,
     AggregationLeft,
     digest,
+    grid_of,
     signer_of,
     tensors_of,
     unhurried,
     words_of,
     words_schema,
 )
+from p2pfl.rounds.secure_settings import FIXED_BOUNDS
 from p2pfl.topology.mixing import mixing_matrix
 from p2pfl.topology.schedule import Schedule
 from p2pfl.topology.weights import topology_weights
@@ -66,6 +71,7 @@ __all__ = ["GiveMasked", "HoodSum", "JoinSum", "SummingMixer"]
 _NAME = "sums"  # the name under which the journal keeps which neighbour got our model in a sum, and in which round
 _LEFT_OUT = "left_out"
 _NONCE_BYTES = 16
+_FLOAT_ERROR = 2.0**-22  # relative; from scaling in float32, and from rounding the mean to it
 _ROUNDS_KEPT = 2  # a neighbour that waits for us is at most one round behind
 
 
@@ -79,19 +85,19 @@ class JoinSum(Request[Keys], reveals=Reveals.NOTHING):
     round: int
 
 
-class GiveMasked(Request[Masked], reveals=Reveals.NOTHING):
-    """The complete list of the session's members: ids, keys and signatures. Send your model, weighted and masked."""
+class GiveMasked(Request[Masked], reveals=Reveals.RANGES):
+    """The packed ranges of the sum. Send your model, weighted and masked."""
 
     session: str
-    adverts: list[tuple[str, bytes, str]]
+    ranges: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class HoodSum:
     """The sum of a node's neighbours in a round."""
 
-    vector: Tensor
-    """The sum of w_ij x_j over `seats`."""
+    mean: Tensor
+    """The mean of the models x_j of `seats`, weighted by w_ij."""
     seats: frozenset[int]
     """The neighbours whose models are in the sum."""
     clipped: float
@@ -104,8 +110,9 @@ class _Pledge:
 
     party: Neighbour
     round: int
-    shared: Tensor
-    weight: float
+    addend: WeightedVector
+    encoding: ScaledEncoding
+    extents: Doubles
     seats: Mapping[str, int]
     """By id, the seats of the receiver's neighbours."""
 
@@ -130,8 +137,9 @@ class SummingMixer(Stepping):
         self._record = self._floors.record or SumRecord()
         self._run = context.journal.run if context.journal is not None else ""
         self._numel = steps.parts.numel
-        self._encoding = Encoding(spec.bits, spec.clip)
-        self._terms = self._encoding, f"{context.learner.model.layout.digest}/{self._numel}"
+        self._spans = steps.parts.spans
+        self._bits = spec.bits or (FIXED_BOUNDS["bits"] if spec.packed else 0)
+        self._schema = f"{context.learner.model.layout.digest}/{self._numel}"
         self._packed = spec.packed
         self._cuts = CutWatch()
         self._whole = spec.colluders > 1 or spec.window > 1
@@ -175,7 +183,7 @@ class SummingMixer(Stepping):
         found = await self._gather(node, round, shared)
         self._round = round + 1
         own, _ = self._shares(round, found.seats)
-        mixed = (shared * own).add_(found.vector)
+        mixed = torch.lerp(found.mean, shared, own)  # equal entries keep their bits
         return MixedModel(mixed, {}, len(found.seats) + 1, {"clipped": found.clipped} if found.seats else {})
 
     # -- our own sum -----------------------------------------------------------------------------------------------
@@ -190,15 +198,16 @@ class SummingMixer(Stepping):
         node.notify_change()
         signer = signer_of(node)
         session = self._session(round, self._seat, signer.peer_id, signer.draw(_NONCE_BYTES).hex())
-        collector = Collector(session, self._encoding.size(self._numel), signer.verifies)
+        encoding = self._encoding(round, self._seat)
+        collector = Collector(session, self._size(encoding), signer.verifies)
         node.agree(words_schema(session.terms.ring, collector.size))
         try:
             with node.waiting(f"the sum of round {round + 1}"):
                 self._check_own(round, await self._enlist(node, collector))
-                return await self._add_up(node, collector)
+                return await self._add_up(node, collector, encoding, shared)
         except (AggregationAborted, RemoteProtocolError) as error:
             node.emit(AggregationFailed(round + 1, str(error)))
-            return HoodSum(torch.zeros(self._numel), frozenset(), 0.0)
+            return HoodSum(shared, frozenset(), 0.0)
 
     def _check_own(self, round: int, absent: tuple[int, ...]) -> None:
         """Raise AggregationAborted unless our sum may do without these seats.
@@ -254,28 +263,31 @@ class SummingMixer(Stepping):
             node.emit(UpdateMissing.because(round + 1, f"seat {seat}", reason))
         return tuple(sorted(missing))
 
-    async def _add_up(self, node: Node, collector: Collector) -> HoodSum:
+    async def _add_up(self, node: Node, collector: Collector, encoding: ScaledEncoding, own: Tensor) -> HoodSum:
         """Add up the models of all members.
 
         Raises AggregationAborted if the sum would hide nobody or a member is lost.
         """
-        adverts, session = collector.close_list(), collector.session
+        adverts = [(each.peer, each.keys, each.signature) for each in collector.close_list()]
         self._admitting(node).check(collector.roster)
-        peers = [node.peer(each.peer) for each in adverts]
-        request = GiveMasked(session.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
-        bits = sum_bits(self._encoding.bits, len(peers))
+        peers = [node.peer(peer_id) for peer_id, _, _ in adverts]
+        nonce, bits = collector.session.nonce, encoding.sum_bits
+        async with node.ask_all(peers, MeasureExtents(nonce, list(range(len(peers))), adverts)) as measured:
+            summands = [extents.summand async for _, extents in measured]
+        _require_all(measured.failed)
+        ranges = total_ranges(summands, encoding.range_count)
         if self._packed:
             node.agree(_packed_schema(collector.size, bits))
-        async with node.ask_all(peers, request) as replies:
+        async with node.ask_all(peers, GiveMasked(nonce, ranges)) as replies:
             async for peer, masked in replies:
                 words = await offload(collector.size, self._words, masked.words, collector, bits)
                 collector.add(peer.id, words, await digest(words), masked.signature)
-        for peer, failure in replies.failed.items():
-            raise AggregationAborted(f"{peer.label} has left the session: {failure}") from failure
-        total = collector.total()
-        mean = self._encoding.decode(low_bits(total, bits) if self._packed else total, len(peers))
-        vector = torch.from_numpy((mean.vector * mean.weight).astype(np.float32))
-        return HoodSum(vector, frozenset(require_seat(peer, *self._neighbors) for peer in peers), mean.clipped)
+        _require_all(replies.failed)
+        total = collector.total()[-encoding.size(self._numel) :]
+        grid = grid_of(encoding, ranges)
+        mean = await offload(len(total), grid.decode, sign_extended(total, bits) if self._packed else total, len(peers))
+        seats = frozenset(require_seat(peer, *self._neighbors) for peer in peers)
+        return HoodSum(await offload(len(own), _settled, mean, grid, own), seats, mean.clipped)
 
     def _words(self, tensors: Tensors, collector: Collector, bits: int) -> Words:
         """Read a neighbour's masked integers. Raises RemoteProtocolError for an unexpected shape."""
@@ -315,37 +327,52 @@ class SummingMixer(Stepping):
         party = Neighbour(
             session, signer_of(node), self._admitting(node), members, whole=self._whole and not self._regroups
         )
-        weight = topology_weights(graph, seat)[self._seat]
-        self._pledged[seat] = _Pledge(party, request.round, shared, weight, members)
+        addend = WeightedVector(shared.numpy(), topology_weights(graph, seat)[self._seat])
+        encoding = self._encoding(request.round, seat)
+        self._pledged[seat] = _Pledge(party, request.round, addend, encoding, encoding.extents(addend), members)
         return Keys(party.advert.keys, party.advert.signature)
+
+    @MeasureExtents.handler
+    async def measure(self, request: MeasureExtents, peer: Peer) -> MaskedExtents:
+        with self._taking_part(peer, request.session) as (seat, pledge):
+            pledge.party.join([AdvertisedKeys(*each) for each in request.adverts])
+            if self._regroups:
+                self._attend(seat, pledge)
+            return MaskedExtents(pledge.party.measure(range(len(request.adverts)), pledge.extents))
 
     @GiveMasked.handler
     async def give(self, request: GiveMasked, peer: Peer) -> Masked:
-        seat = require_seat(peer, *self._neighbors)
-        pledge = self._pledged.get(seat)
-        if pledge is None or pledge.party.session.nonce != request.session:
-            raise AggregationAborted("this node does not take part in this session")
-        party, node = pledge.party, peer.node
-        try:
-            party.join([AdvertisedKeys(*each) for each in request.adverts])
-            if self._regroups:
-                self._attend(seat, pledge)
+        with self._taking_part(peer, request.session) as (seat, pledge):
+            party = pledge.party
+            party.fix_ranges(request.ranges)
             masks, binding = party.masks()
-            words = await self._encoded(node, pledge)
+            words = await self._encoded(peer.node, pledge, request.ranges)
             await unhurried(masking(words, masks, binding))
             await self._give(seat, pledge.round)
             tensors = tensors_of(words)
             if self._packed:
-                bits = sum_bits(self._encoding.bits, len(request.adverts))
+                bits = pledge.encoding.sum_bits
                 words = low_bits(words, bits)
                 packed = await offload(len(words), pack, words, bits)
                 tensors = Tensors(_packed_schema(len(words), bits), (packed.data.toreadonly(),))
-            return Masked(tensors, party.sign(await digest(words)))
-        except AggregationAborted as error:
-            node.emit(AggregationLeft.because(pledge.round + 1, error))
-            raise
-        finally:
+            signature = party.sign(await digest(words))
             party.wipe()
+            return Masked(tensors, signature)
+
+    @contextmanager
+    def _taking_part(self, peer: Peer, session: str) -> Iterator[tuple[int, _Pledge]]:
+        """The seat of a receiver, and our part in its session. Any failure of the block ends that part."""
+        seat = require_seat(peer, *self._neighbors)
+        pledge = self._pledged.get(seat)
+        if pledge is None or pledge.party.session.nonce != session:
+            raise AggregationAborted("this node does not take part in this session")
+        try:
+            yield seat, pledge
+        except BaseException as error:
+            pledge.party.wipe()
+            if isinstance(error, AggregationAborted):
+                peer.node.emit(AggregationLeft.because(pledge.round + 1, error))
+            raise
 
     def _attend(self, seat: int, pledge: _Pledge) -> None:
         """Note the seats that a neighbour's list leaves out. Raises AggregationAborted unless that is safe."""
@@ -374,11 +401,13 @@ class SummingMixer(Stepping):
             await node.change()
         return self._shown.get(round)
 
-    async def _encoded(self, node: Node, pledge: _Pledge) -> Words:
-        words: Words = np.empty(self._encoding.size(self._numel), dtype=pledge.party.session.terms.ring.dtype)
-        seed = signer_of(node).draw(SEED_BYTES)
-        self._cuts.entries(node, pledge.round, self._encoding, pledge.shared, pledge.weight)
-        await unhurried(self._encoding.encoding(words, pledge.shared.numpy(), pledge.weight, float("nan"), seed))
+    async def _encoded(self, node: Node, pledge: _Pledge, ranges: bytes) -> Words:
+        grid = grid_of(pledge.encoding, ranges)
+        self._cuts.entries(node, pledge.round, grid, pledge.extents)
+        label = self._label(pledge.encoding, ranges)
+        words: Words = np.empty(len(label) + pledge.encoding.size(self._numel), dtype="<u4")
+        words[: len(label)] = label
+        await unhurried(grid.encoding_steps(words[len(label) :], pledge.addend, signer_of(node).draw(SEED_BYTES)))
         return words
 
     # -- shared parts ----------------------------------------------------------------------------------------------
@@ -390,7 +419,37 @@ class SummingMixer(Stepping):
     def _session(self, round: int, seat: int, receiver: str, nonce: str) -> AggregationSession:
         """The session in which the node in this seat receives a sum."""
         weights = topology_weights(self._schedule.at(round), seat)
-        return neighbourhood_session(self._run, round, receiver, nonce, weights, self._terms)
+        terms = self._encoding(round, seat), self._schema
+        return neighbourhood_session(self._run, round, receiver, nonce, weights, terms)
+
+    def _encoding(self, round: int, seat: int) -> ScaledEncoding:
+        """The encoding of the sum that the node in this seat receives."""
+        members = len(self._schedule.at(round).senders(seat))
+        return ScaledEncoding(self._spans, members, self._bits, self._spec.clip, clip_weight=1.0)
+
+    def _label(self, encoding: ScaledEncoding, ranges: bytes) -> Words:
+        """The words before those of a model. Packed words have no room for a label."""
+        return np.empty(0, "<u4") if self._packed else label_of(encoding, ranges)
+
+    def _size(self, encoding: ScaledEncoding) -> int:
+        return len(self._label(encoding, bytes(2 * encoding.range_count))) + encoding.size(self._numel)
+
+
+def _settled(mean: Mean, grid: SumGrid, own: Tensor) -> Tensor:
+    """The neighbours' mean, with the node's own number wherever the two differ only by rounding.
+
+    So an entry that is equal at all nodes keeps its bits. With few bits, this would swallow real differences.
+    """
+    if not grid.encoding.bits:
+        for places, error in grid.errors(mean.weight):
+            theirs, ours = mean.vector[places], own.numpy()[places]
+            np.copyto(theirs, ours, where=np.abs(theirs - ours) <= error + _FLOAT_ERROR * np.abs(ours))
+    return torch.from_numpy(mean.vector)
+
+
+def _require_all(failed: Mapping[Peer, Exception]) -> None:
+    for peer, failure in failed.items():
+        raise AggregationAborted(f"{peer.label} has left the session: {failure}") from failure
 
 
 def _packed_schema(size: int, bits: int) -> Schema:

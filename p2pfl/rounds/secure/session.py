@@ -8,12 +8,14 @@ part of the sum and are never sent separately. If the sum has differential priva
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from typing import Any
 
+import numpy as np
 from blake3 import blake3
 from torch import Tensor
 
@@ -23,7 +25,7 @@ from p2pfl.errors import ConfigError, JournalError, RemoteProtocolError, require
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.privacy.distributed import Distributed, DistributedGradients
-from p2pfl.privacy.encoding import Encoding, Mean, PartEncoding, Ring, Words
+from p2pfl.privacy.encoding import Doubles, Mean, Ring, ScaledEncoding, SumGrid, WeightedVector, Words, unpacked_ranges
 from p2pfl.privacy.noise import Keyed, Source, source_of
 from p2pfl.privacy.protocols.additive import MAX_CLIENTS
 from p2pfl.privacy.secagg import AggregationSession, SessionTerms
@@ -32,7 +34,6 @@ from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.offload import on_thread_if
-from p2pfl.rounds.private_training import unsealed
 from p2pfl.rounds.secure_settings import ADDITIVE, THRESHOLD, SecAggSpec
 from p2pfl.rounds.server.clients import unseen_seats
 from p2pfl.rounds.server.roll_call import Opening
@@ -41,13 +42,13 @@ from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = [
-    "UNSAVED", "AggregationLeft", "SecAggContext", "SessionInput", "digest", "distributed", "masked_hash", "signer_of",
-    "tensors_of", "unhurried", "words_of", "words_schema",
+    "UNSAVED", "AggregationLeft", "SecAggContext", "SessionInput", "digest", "distributed", "grid_of", "masked_hash",
+    "signer_of", "tensors_of", "unhurried", "words_of", "words_schema",
 ]  # fmt: skip
 
 UNSAVED = "the node sends nothing, because it cannot save a record of it"
 _MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message
-_MAX_OPEN = 256  # per session of an open course; the sum of so many updates of 24 bits fits into 32
+_MAX_OPEN = 256  # per session of an open course
 _LEAST_CLIENTS = 3
 _HASHED_AT_ONCE = 1 << 20  # bytes, which take a millisecond or two
 _STEPS_AT_ONCE = 16
@@ -82,6 +83,11 @@ class SessionInput:
     would reveal something.
     """
 
+    @property
+    def addend(self) -> WeightedVector:
+        """The same numbers for an encoding without noise."""
+        return WeightedVector(self.difference.numpy(), self.weight, math.nan if self.loss is None else self.loss)
+
 
 @dataclass(frozen=True, slots=True)
 class SecAggContext:
@@ -104,12 +110,8 @@ class SecAggContext:
     def of(cls, context: SeatContext, strategy: Strategy, server: int = 0) -> SecAggContext:
         """Derive the parameters for the sums of the seat `server`. Raises ConfigError for settings that conflict."""
         settings, learner = context.settings, context.learner
-        examples = learner.test if learner.shard is None else unsealed(learner.shard)
-        # a site that joins an open course may have more rows than all that were counted
-        pooled_rows = 0 if examples is None or context.least else examples.dataset.pooled_rows
         shares_noise = context.privacy.mode == "ddp"
         spec: SecAggSpec = settings.secagg.with_fixed_bounds() if shares_noise else settings.secagg
-        spec = spec.with_bounds(pooled_rows, weighted=settings.rules.by_examples)
         graph = context.topology.union
         seats = (0,) * settings.server_trains + tuple(graph.children(server) if server else graph.neighbors(0))
         clients, trainers = len(seats), len(seats) - settings.rules.unseen_of(len(seats))
@@ -123,10 +125,11 @@ class SecAggContext:
             opening = Opening.of(least, check, clients)
         else:
             _check_size(settings.rules, resilience, MAX_CLIENTS if few else _MAX_CLIENTS, "n", trainers)
-        weighed = spec.most_examples if settings.rules.by_examples else 0
+        weighed = (spec.most_examples or settings.rules.most_examples) if settings.rules.by_examples else 0
         schema = f"{learner.model.layout.digest if learner.variety is None else 'shared'}/{strategy.up.numel}"
-        base = Encoding(spec.bits, spec.clip, spec.most_loss)
-        encoding: Encoding | Distributed = PartEncoding.of(base, strategy.up.sizes, strategy.up.bounds)
+        clip_weight = spec.most_examples if weighed else 1
+        encoding: ScaledEncoding | Distributed
+        encoding = ScaledEncoding(strategy.up.spans, clients, spec.bits, spec.clip, clip_weight, spec.most_loss)
         noise = None
         if shares_noise:
             assert context.account is not None, "a seat with a privacy mode needs an account"
@@ -163,29 +166,40 @@ class SecAggContext:
         """A seed of 32 bytes for the rounding and the noise of one update."""
         return (self.noise or signer).draw(SEED_BYTES)
 
-    def encoding(self, words: Words, given: SessionInput, session: AggregationSession) -> Iterator[None]:
+    def extents(self, given: SessionInput) -> Doubles:
+        """The extents of an update; none if the clients share noise, whose scale is public."""
+        way = self.terms.encoding
+        return way.extents(given.addend) if isinstance(way, ScaledEncoding) else np.empty(0)
+
+    def encoding(
+        self, words: Words, given: SessionInput, session: AggregationSession, ranges: bytes = b""
+    ) -> Iterator[None]:
         """Encode an update as integers into `words`, step by step."""
         way = self.terms.encoding
         if isinstance(way, DistributedGradients):
             words[-1] = int(given.weight)
         if isinstance(way, Distributed):
             return way.encoding(words, given.difference, session.rotation, Keyed(given.seed))
-        loss = float("nan") if given.loss is None else given.loss
-        return way.encoding(words, given.difference.numpy(), given.weight, loss, given.seed)
+        return grid_of(way, ranges).encoding_steps(words, given.addend, given.seed)
 
-    def decode(self, total: Words, clients: int, session: AggregationSession) -> Mean:
+    def decode(self, total: Words, clients: int, session: AggregationSession, ranges: bytes = b"") -> Mean:
         """Decode the sum of `clients` updates. Raises RemoteProtocolError if it is invalid."""
         way = self.terms.encoding
         if isinstance(way, Distributed):
             return way.mean(total, clients, session.rotation)
-        return way.decode(total, clients)
+        return grid_of(way, ranges).decode(total, clients)
 
     def weight(self, num_examples: int) -> float:
-        """The weight of an update with `num_examples` examples, between 0 and 1; for gradients, their number."""
+        """The weight of an update with `num_examples` examples."""
         if isinstance(self.terms.encoding, DistributedGradients):
             return num_examples
         most = self.terms.most_examples
-        return min(num_examples / most, 1.0) if most else 1.0
+        return min(num_examples, most) if most else 1.0
+
+
+def grid_of(encoding: ScaledEncoding, ranges: bytes) -> SumGrid:
+    """The grid for packed ranges. Raises RemoteProtocolError if they do not fit the encoding."""
+    return SumGrid(encoding, unpacked_ranges(ranges))
 
 
 def words_schema(ring: Ring, size: int) -> Schema:

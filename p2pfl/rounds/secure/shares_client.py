@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.privacy.protocols.additive import Splitter
 from p2pfl.privacy.protocols.threshold_shares import Sharer
-from p2pfl.privacy.secagg import AdvertisedKeys
+from p2pfl.privacy.secagg import AdvertisedKeys, SessionStage
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.session import digest, tensors_of, unhurried
@@ -26,13 +27,18 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
         node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
         await super().run(node)
 
+    def _join(self, client: Splitter, adverts: Sequence[tuple[str, bytes, str]]) -> None:
+        if client.stage == SessionStage.ADVERTISED:
+            client.join([AdvertisedKeys(*each) for each in adverts])
+
     @Split.handler
     async def split(self, request: Split, peer: Peer) -> SplitShares:
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
-            pledge.client.join([AdvertisedKeys(*each) for each in request.adverts])
+            self._join(pledge.client, request.adverts)
+            pledge.client.fix_ranges(request.ranges)
             sealed: list[memoryview] = []
-            for share in pledge.client.splitting(await self._encoded(pledge)):
+            for share in pledge.client.splitting(await self._encoded(peer.node, pledge)):
                 if share:
                     sealed.append(memoryview(share))
                 await asyncio.sleep(0)

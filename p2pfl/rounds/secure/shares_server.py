@@ -31,11 +31,12 @@ class SplitShares(Message, reveals=Reveals.OWN_SHARES):
     sealed: Tensors
 
 
-class Split(Request[SplitShares], reveals=Reveals.NOTHING):
+class Split(Request[SplitShares], reveals=Reveals.RANGES):
     """The complete list of the session's members: ids, keys and signatures. Split your update among them."""
 
     session: str
     adverts: list[tuple[str, bytes, str]]
+    ranges: bytes = b""
 
 
 class AddShares(Request[Masked], reveals=Reveals.OTHER_SHARES):
@@ -76,15 +77,16 @@ class ShareAggregation(SecureAggregation[Adder]):
         for peer in state.of(state.aggregator.added):
             self._clients.welcome(node, peer, request.round)
         await unhurried(state.aggregator.totalling())
-        return self._collected(state, state.aggregator.total(), state.aggregator.added)
+        return await self._collected(state, state.aggregator.total(), state.aggregator.added)
 
     async def _split(self, state: SessionState[Adder]) -> None:
         async def take(peer: Peer, shares: SplitShares, _: float) -> None:
             state.aggregator.deal(peer.id, shares.sealed.buffers)
 
-        adverts = state.aggregator.close_list()
-        request = Split(state.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
-        await self._ask(state, dict.fromkeys(state.of(advert.peer for advert in adverts), request), take)
+        adverts = [(each.peer, each.keys, each.signature) for each in state.aggregator.close_list()]
+        members = await self._find_ranges(state, state.aggregator.roster.peers, adverts)
+        request = Split(state.nonce, adverts, state.aggregator.roster.ranges)
+        await self._ask(state, dict.fromkeys(members, request), take)
         state.survivors = state.aggregator.close_shares()
 
     async def _add(self, state: SessionState[Adder]) -> None:

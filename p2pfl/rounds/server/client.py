@@ -21,7 +21,7 @@ from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Sco
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
-from p2pfl.rounds.server.summed_state import Summand
+from p2pfl.rounds.server.summed_state import SummedState
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import Tensors
 
@@ -42,7 +42,7 @@ class Outbox:
         self.local = strategy.local()
         self._learner = learner
         self._strategy = strategy
-        self._summand = Summand(strategy, self.local)
+        self._summed = SummedState(strategy, self.local)
         held = durable.journal is not None or self.local.stateful
         self._owed = UpdateCache(durable, self._packed, self._unpacked, strategy.up.numel) if held else None
         if self._owed is not None and (kept := self._owed.kept) is not None:
@@ -50,11 +50,11 @@ class Outbox:
 
     def state(self) -> RoleState:
         """The state of the client's half, and what it takes to take back the newest update."""
-        return self._summand.state()
+        return self._summed.state()
 
     def resume(self, state: RoleState) -> None:
         """Restore a state."""
-        self._summand.resume(state)
+        self._summed.resume(state)
 
     async def update(
         self, node: Node, round: int, params: Tensors, *, counted: int | None = None, is_elected: bool = False
@@ -90,7 +90,7 @@ class Outbox:
 
     async def _train(self, round: int, received: Tensor, counted: int | None) -> Update:
         if self._strategy.summed and counted is not None:
-            self._summand.begin(round, counted)
+            self._summed.begin(round, counted)
         trained = await self.local.train(self._learner.at(round), received, round)
         sent = await offload(self._strategy.up.numel, self._strategy.up.tensors, trained.vector)
         return Update(round, sent, trained.num_examples, number(trained.loss))

@@ -21,7 +21,7 @@ from p2pfl.node.events import Event
 from p2pfl.rounds.algorithm import Remembering, RoleState, below, prefixed
 from p2pfl.rounds.server.strategy import Strategy
 
-__all__ = ["ClientsForgotten", "Contributors", "Summand", "restore_summed"]
+__all__ = ["ClientsForgotten", "Contributors", "SummedState", "restore_summed"]
 
 _NO_ROUND = -1
 _TURNS = 3  # that a client may miss before it is forgotten
@@ -53,7 +53,7 @@ def restore_summed(strategy: Strategy, half: Remembering, earlier: RoleState) ->
     half.resume({**rest, **_summed_part(strategy, earlier)})
 
 
-class Summand:
+class SummedState:
     """Keeps the summed state of a client equal to what the server's sum has of it."""
 
     def __init__(self, strategy: Strategy, local: Remembering) -> None:

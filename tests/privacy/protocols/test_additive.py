@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from p2pfl.crypto.masks import open_sealed
 from p2pfl.errors import AggregationAborted
-from p2pfl.privacy.encoding import Encoding, Words
+from p2pfl.privacy.encoding import Words
+from p2pfl.privacy.fixed_grid import Encoding
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.additive import MAX_CLIENTS, Adder, Splitter, sealed_bytes
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionTerms

@@ -11,7 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.errors import AggregationAborted
-from p2pfl.privacy.encoding import Encoding, Words
+from p2pfl.privacy.encoding import Words
+from p2pfl.privacy.fixed_grid import Encoding
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.neighbourhood import Neighbour, neighbourhood_session
 from p2pfl.privacy.protocols.secagg_masks import masking

@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 
 from p2pfl.crypto.shares import evaluate
 from p2pfl.errors import AggregationAborted
-from p2pfl.privacy.encoding import Encoding, Words
+from p2pfl.privacy.encoding import Words
+from p2pfl.privacy.fixed_grid import Encoding
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.additive import MAX_CLIENTS
 from p2pfl.privacy.protocols.threshold_shares import FIELD, Interpolator, Sharer, evaluated, uniform
@@ -35,7 +36,7 @@ class Table:
         self.clients = [Sharer(session, each, SiteMinimums()) for each in signers]
         self.server = Interpolator(session, size, signers[0].verifies)
         rng = np.random.default_rng(n)
-        self.vectors: list[Words] = [rng.integers(0, 1 << 24, size).astype("<u4") for _ in signers]
+        self.vectors: list[Words] = [rng.integers(-(1 << 24), 1 << 24, size).astype("<u4") for _ in signers]
         self.sharers = [seat for seat in range(n) if seat not in silent]
         self.adders = [seat for seat in self.sharers if seat not in lost]
 

@@ -25,7 +25,6 @@ from p2pfl.errors import AggregationAborted, ConfigError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundEnded, Trouble
 from p2pfl.privacy import sum_record
-from p2pfl.privacy.encoding import Encoding, PartEncoding
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.protocols.exact import SumWords
@@ -33,7 +32,6 @@ from p2pfl.rounds.election import sliced
 from p2pfl.rounds.messages import Rating, Score, Update
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure import masked_client
-from p2pfl.rounds.secure.cuts import SumDistorted
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.scores import HiddenRating, mean_rating
 from p2pfl.rounds.sums.messages import MaskedSummand, bytes_of
@@ -85,7 +83,7 @@ def tapped(name: str, tables: Any = None, **course: Any) -> Tapped:
 def compared(name: str, privacy: str = "secagg", tables: Any = None, **course: Any) -> Tapped:
     plain, secure = tapped(name, tables, **course), tapped(name, tables, privacy=privacy, **course)
     assert not secure.troubles
-    torch.testing.assert_close(secure.outcome.params, plain.outcome.params, atol=2e-3, rtol=0)
+    torch.testing.assert_close(secure.outcome.params, plain.outcome.params, atol=2e-5, rtol=0)
     for ours, theirs in zip(secure.outcome.rounds, plain.outcome.rounds, strict=True):
         measured = {key: value for key, value in theirs.metrics.items() if key != "train_loss"}  # that may weigh alike
         assert {key: ours.metrics[key] for key in measured} == pytest.approx(measured, abs=5e-3)
@@ -111,26 +109,14 @@ def test_peers_add_further_parts_by_slices(monkeypatch: pytest.MonkeyPatch) -> N
     compared("scaffold", **ELECTED)
 
 
-@pytest.mark.parametrize(("bounds", "bits", "error"), [({}, 64, 1e-7), ({"more": 1e5}, 32, 0.03)])
-def test_each_part_has_its_range_and_zeros_stay_zeros(bounds: Any, bits: int, error: float) -> None:
-    way = PartEncoding.of(Encoding(24), {"params": 1, "more": 1002}, bounds)
-    vector, ring = np.array([1e-3, 1e5, -1e5, *[0] * 1000]), way.ring(9)
-    words = [way.encode(vector, 1, 1, ring, bytes([seed] * 32)) for seed in range(9)]
-    mean = way.decode(np.sum(words, axis=0, dtype=ring.dtype), 9).vector
-    assert ring.bits == bits and not mean[3:].any()
-    assert mean == pytest.approx(vector, abs=error) and mean[0] == pytest.approx(1e-3, abs=1e-6)
-
-
-def test_a_part_that_is_cut_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bound_on_a_part_cuts_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     def bound(**bounds: float) -> Tapped:
         monkeypatch.setattr(
             "p2pfl.algorithms.server.fednova.Payload", lambda model, **parts: Payload(model, **parts).bounded(**bounds)
         )
-        return tapped("fednova", privacy="secagg", weights="equal")
+        return compared("fednova", weights="equal")
 
-    assert not bound(reach=100).troubles
-    cut = bound(reach=2).troubles
-    assert cut and all(isinstance(each, SumDistorted) and "'reach'" in each.fix for each in cut)
+    bound(reach=2)
     for wrong in ({"reach": 0}, {"other": 1}):
         with pytest.raises(ConfigError, match=r"Payload\.bounded"):
             bound(**wrong)
@@ -144,7 +130,7 @@ def test_parts_that_one_client_may_fill_alone_are_refused(name: str) -> None:
 
 @pytest.mark.parametrize("course", [{}, {**ELECTED, "server_trains": True}], ids=["fixed", "elected"])
 def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
-    found = compared("ditto", rounds=12, secagg={"bits": 24}, **course)
+    found = compared("ditto", rounds=12, **course)
     first, *_, last = (each.metrics["client_accuracy"] for each in found.outcome.rounds)
     assert last > max(first + 0.1, 0.7)
     alone = [SumWords(each.layout, bytes_of(each.words)).total() for each in found.sent(MaskedSummand)]

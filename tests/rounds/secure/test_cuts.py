@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +23,7 @@ from tests.rounds.secure.test_neighbourhood import summed
 Told = list[tuple[int, SumDistorted]]
 
 
-def played(sizes: tuple[int, ...], *, counted: bool = True, scale: float = 1, **settings: Any) -> tuple[Outcome, Told]:
+def played(sizes: tuple[int, ...], *, scale: float = 1, **settings: Any) -> tuple[Outcome, Told]:
     """A regression whose slope is negative at the two smaller sites."""
     inputs = [np.random.default_rng(size).normal(size=(size, 1)).astype("f") for size in sizes]
     targets = [x[:, 0] * slope * scale for x, slope in zip(inputs, (-1, -1, 1), strict=True)]
@@ -38,36 +37,20 @@ def played(sizes: tuple[int, ...], *, counted: bool = True, scale: float = 1, **
     }
     data = {seat: (x, y, x[:9], y[:9]) for seat, (x, y) in enumerate(zip(inputs, targets, strict=True))}
     setup = prepare(from_mapping(tables), data=data)
-    if counted:
-        shards = {
-            seat: replace(shard, dataset=replace(shard.dataset, pooled_rows=sum(sizes)))
-            for seat, shard in setup.shards.items()
-        }
-        setup = replace(setup, shards=shards)
     events: list[tuple[int, Any]] = []
     outcome = simulate(setup, told=lambda _, seat, event: events.append((seat, event)))
     return outcome, [(seat, event) for seat, event in events if isinstance(event, SumDistorted)]
 
 
-@pytest.mark.parametrize(
-    ("privacy", "counted", "weights"),
-    [*((each, True, "examples") for each in PRIVACY[1:]), ("secagg", False, "examples"), ("secagg", False, "equal")],
-)
-def test_sites_of_very_different_sizes_get_the_plain_model(privacy: str, counted: bool, weights: str) -> None:
-    plain, _ = played((300, 3000, 30_000), weights=weights)
-    secure, told = played((300, 3000, 30_000), counted=counted, privacy=privacy, weights=weights)
-    torch.testing.assert_close(secure.params, plain.params, atol=1e-5, rtol=0)
+@pytest.mark.parametrize(("privacy", "weights"), [*((each, "examples") for each in PRIVACY[1:]), ("secagg", "equal")])
+def test_sites_of_very_different_sizes_get_the_plain_model(privacy: str, weights: str) -> None:
+    plain, _ = played((10, 3000, 200_000), weights=weights)
+    secure, told = played((10, 3000, 200_000), privacy=privacy, weights=weights)
+    torch.testing.assert_close(secure.params, plain.params, atol=1e-6, rtol=0)
     assert not told
     if weights == "examples":
         loss = plain.rounds[-1].metrics["train_loss"]
-        assert secure.rounds[-1].metrics["train_loss"] == pytest.approx(loss, abs=1e-3)
-
-
-def test_the_pooled_rows_raise_the_bound_of_the_weights() -> None:
-    sizes = (300, 30_000, 200_000)
-    torch.testing.assert_close(played(sizes, privacy="secagg")[0].params, played(sizes)[0].params, atol=1e-5, rtol=0)
-    _, told = played(sizes, counted=False, privacy="secagg")
-    assert [(seat, event.setting) for seat, event in told] == [(2, "most_examples")]
+        assert secure.rounds[-1].metrics["train_loss"] == pytest.approx(loss, rel=1e-5)
 
 
 @pytest.mark.parametrize("privacy", ["secagg", "additive"])
@@ -75,9 +58,9 @@ def test_the_pooled_rows_raise_the_bound_of_the_weights() -> None:
     ("given", "scale", "warned"),
     [
         ({"most_examples": 1000}, 1, {(1, "most_examples"), (2, "most_examples")}),
-        ({"clip": 0.3, "most_loss": 1e4}, 3, {(2, "clip")}),
+        ({"clip": 0.3}, 3, {(2, "clip")}),
         ({"most_loss": 0.001}, 1, {(0, "most_loss"), (1, "most_loss"), (2, "most_loss")}),
-        ({"bits": 8, "most_examples": 30_000}, 1, {(0, "bits")}),
+        ({"bits": 8, "most_examples": 30_000}, 1, set()),
     ],
 )
 def test_the_site_that_is_cut_warns(privacy: str, given: Any, scale: float, warned: set[tuple[int, str]]) -> None:
@@ -110,3 +93,12 @@ def test_older_hosts_get_automatic_bounds_only_where_they_matter() -> None:
     assert not sent().keys() & FIXED_BOUNDS.keys()
     assert sent(privacy="secagg", secagg={"bits": 20}).keys() & FIXED_BOUNDS.keys() == {"bits"}
     assert sent(privacy="secagg")["bits"] == 0  # which they refuse, instead of rounding in another way
+
+
+def test_gossip_keeps_its_hash_and_the_bounds_of_a_run_that_has_begun(tmp_path: Path) -> None:
+    now = course("dpsgd", privacy="secagg-hood")
+    then = course("dpsgd", privacy="secagg-hood", secagg={"bits": 16, "clip": 4.0})
+    assert now != then and course_hash(now) == course_hash(then)
+    quiet = Display(as_json=False, total=0, quiet=True)
+    assert with_stored_defaults(begun_with(tmp_path, then), "me", now, quiet) == then
+    assert not portable(to_mapping(course("dpsgd")))["course"]["secagg"].keys() & {"bits", "clip"}

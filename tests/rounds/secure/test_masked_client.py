@@ -20,12 +20,13 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import model_hash
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.privacy.protocols.ranges import total_ranges
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
-from p2pfl.rounds.secure.messages import Confirm, Enlist, Mask, Reveal, Share
+from p2pfl.rounds.secure.messages import Confirm, Enlist, Mask, MeasureExtents, Reveal, Share
 from p2pfl.rounds.secure.session import AggregationLeft, SecAggContext, digest
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -74,7 +75,7 @@ class Table:
 
     async def ask(self, seat: int, request: Any) -> Any:
         names = {Enlist: "enlist", Share: "share", Mask: "mask", Confirm: "confirm", Reveal: "reveal", Train: "train",
-                 Evaluate: "evaluate"}  # fmt: skip
+                 Evaluate: "evaluate", MeasureExtents: "measure_extents"}  # fmt: skip
         return await getattr(self.trainers[seat], names[type(request)])(request, self.peers[seat])
 
     def enlist(self, nonce: str, round: int = 0) -> Enlist:
@@ -93,10 +94,13 @@ class Table:
             shares = await self.ask(seat, Share(nonce, self.adverts))
             aggregator.deal(peer.id, Dealt(shares.commitment, shares.sealed, shares.signature))
         self.sharers = aggregator.close_shares()
+        summands = [(await self.ask(seat, MeasureExtents(nonce, self.sharers, []))).summand for seat in self.peers]
+        aggregator.roster.ranges = total_ranges(summands, self.secrecy.terms.encoding.range_count)
         return aggregator
 
     def mask(self, aggregator: Aggregator, seat: int) -> Mask:
-        return Mask(aggregator.session.nonce, self.sharers, aggregator.sealed_for(self.peers[seat].id))
+        sealed = aggregator.sealed_for(self.peers[seat].id)
+        return Mask(aggregator.session.nonce, self.sharers, sealed, aggregator.roster.ranges)
 
     async def to_reveal(self, nonce: str = "first") -> tuple[Aggregator, Callable[[int], Reveal]]:
         """A session up to the reveal, and what each is asked then."""

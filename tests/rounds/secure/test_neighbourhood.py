@@ -248,10 +248,10 @@ async def test_a_node_that_has_given_its_model_gives_it_to_no_second_sum_after_a
 class Choosy(SummingMixer):
     """Passes on a list without one who is on it."""
 
-    async def _add_up(self, node, collector):
+    async def _add_up(self, node, collector, *summed):
         collector.close_list()
         collector._adverts.popitem()
-        return await super()._add_up(node, collector)
+        return await super()._add_up(node, collector, *summed)
 
 
 def test_a_list_that_lacks_somebody_is_refused_where_sums_are_put_together(caplog: pytest.LogCaptureFixture) -> None:

@@ -81,7 +81,7 @@ def test_cohorts_that_cannot_be(n: int, settings: dict[str, object], sentence: s
 def test_terms_are_those_of_the_course() -> None:
     one = secrecy(n=6)
     assert one.terms == secrecy(n=6).terms and one.terms.resilience.active
-    assert one.terms.most_clients == 5 and one.size == one.strategy.up.numel + 3
+    assert one.terms.most_clients == 5 and one.size == one.strategy.up.numel + 10 + 6  # biases, scalars
     others = [secrecy(n=7), secrecy(weights="equal"), secrecy(secagg=SecAggSpec(clip=1.0))]
     assert all(other.terms.digest != one.terms.digest for other in others)
 
@@ -132,9 +132,10 @@ def test_noise_does_not_follow_from_what_a_node_draws_its_keys_from() -> None:
     assert plain.seed(signer) == plain.seed(again)
 
 
-def test_weights_are_between_0_and_1() -> None:
+def test_a_weight_is_the_number_of_examples_up_to_the_courses_bound() -> None:
     one = secrecy(secagg=SecAggSpec(most_examples=10))
-    assert [one.weight(count) for count in (0, 5, 10, 50)] == [0.0, 0.5, 1.0, 1.0]
+    assert [one.weight(count) for count in (0, 5, 10, 50)] == [0, 5, 10, 10]
+    assert secrecy().weight(10_000_000) == 10_000_000
     assert secrecy(weights="equal").weight(3) == 1.0
 
 

@@ -218,8 +218,8 @@ async def fetch_offer(
         )
     course = await _trusted(node, offered, begun(options, node.id, run=offered.run), drafts=drafts)
     check(course)
-    if course.terms.settings.is_elected and (course.run, course.hash) != known:
-        refuse_outdated(node.peer(course.hub))
+    if (course.run, course.hash) != known:
+        refuse_outdated(node.peer(course.hub), course.terms)
     appoint_managers(node, course.hub, course.text, course.run)
     return course
 

@@ -122,7 +122,7 @@ class Narrator(events.Observer):
         if not isinstance(event, (events.PeerUnreached, events.PeerRefused)):
             return False
         may_be_gone = event.address in self._stored or self._facts().shape.settings.is_elected
-        if not (may_be_gone if isinstance(event, events.PeerUnreached) else event.reason == OUTDATED):
+        if not (may_be_gone if isinstance(event, events.PeerUnreached) else event.reason in OUTDATED.values()):
             return False
         where = ends[1] if (ends := through(event.address)) else event.address  # once for all relays
         told = where in self._unreached

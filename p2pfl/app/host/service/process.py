@@ -25,7 +25,7 @@ from p2pfl.app.host.service.logs import Patience, StderrLog
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.host.service.rendezvous import Rendezvous
-from p2pfl.app.host.service.site_access import ELECTIONS, SiteAccess
+from p2pfl.app.host.service.site_access import REVISIONS, SiteAccess
 from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.host.service.version_info import own_software
 from p2pfl.app.runs.run_folder import RunFolder, read_mark
@@ -80,7 +80,7 @@ class NodeProcess:
         quiet = options.logs.log == "json"
         self.display = Display(as_json=options.json, total=0, quiet=quiet, bar=bar, verbose=options.verbose)
         self._twins = TwinGuard()
-        caps = {**self._twins.caps, **ELECTIONS}
+        caps = {**self._twins.caps, **REVISIONS}
         transport, held = make_transport(options, _key_owner(options, data), caps, transport_type)
         with held:  # releases the identity if the node cannot be made
             fresh, who = options.fresh, transport.peer_id

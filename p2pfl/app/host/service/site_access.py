@@ -9,6 +9,7 @@ import secrets
 import time
 from collections import deque
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import msgspec
 
@@ -26,12 +27,17 @@ from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.rounds.common_settings import value_at
+from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 
-__all__ = ["ELECTIONS", "OUTDATED", "SiteAccess", "access_of", "appoint_managers", "new_run", "refuse_outdated"]
+__all__ = ["OUTDATED", "REVISIONS", "SiteAccess", "access_of", "appoint_managers", "new_run", "refuse_outdated"]
 
-ELECTIONS = {"elections": 2}
-"""Part of each host's handshake. Up to 0.3.0, an elected server sent the model; now each voter derives it."""
-OUTDATED = "a run with an elected server cannot mix p2pfl 0.3.0 or older with newer releases; upgrade all its nodes"
+REVISIONS = {"elections": 2, "sums": 2}
+"""Part of each host's handshake: the revisions of those protocols that all nodes of a run must have in common."""
+OUTDATED = {
+    "elections": "a run with an elected server cannot mix p2pfl 0.3.0 or older with newer releases; upgrade all nodes",
+    "sums": "a run with secure sums cannot mix p2pfl 0.4.0 or older with newer releases; upgrade all nodes",
+}
 
 log = logging.getLogger("p2pfl.app")
 _LOOK_SECONDS = 0.25
@@ -51,6 +57,7 @@ class _ToldTopology:
 class _ToldCourse:
     topology: _ToldTopology = field(default_factory=_ToldTopology)
     course: dict[str, object] = field(default_factory=dict)
+    privacy: dict[str, object] = field(default_factory=dict)
 
 
 def new_run() -> str:
@@ -81,14 +88,18 @@ def appoint_managers(node: Node, author: str, course: str, run: str = "") -> Non
         access.appoint(author, told.topology.managers, run, CourseShape(told))
 
 
-def refuse_outdated(peer: Peer) -> None:
-    """Raise CourseError if a linked host is too old for a run with an elected server."""
-    if access_of(peer.node) is not None and peer.connected and _why_outdated(peer.connection().link):
-        raise CourseError(f"{peer.label} has an older p2pfl: {OUTDATED}")
+def refuse_outdated(peer: Peer, shape: CourseShape) -> None:
+    """Raise CourseError if a linked host is too old for a run of this course."""
+    if access_of(peer.node) is not None and peer.connected and (why := _why_outdated(shape, peer.connection().link)):
+        raise CourseError(f"{peer.label} has an older p2pfl: {why}")
 
 
-def _why_outdated(link: Link) -> str:
-    return "" if ELECTIONS.items() <= link.remote_caps.items() else OUTDATED
+def _why_outdated(shape: CourseShape, link: Link) -> str:
+    shares_noise = value_at(shape.tables, "privacy", "mode") == "ddp"  # those sums have not changed
+    has_scaled_sums = shape.settings.privacy in (*PRIVACY[1:], HOOD) and not shares_noise
+    needed = {"elections": shape.settings.is_elected, "sums": has_scaled_sums}
+    lacking = (name for name in REVISIONS if needed[name] and link.remote_caps.get(name) != REVISIONS[name])
+    return next((OUTDATED[name] for name in lacking), "")
 
 
 class SiteAccess:
@@ -146,8 +157,7 @@ class SiteAccess:
             self._check_author(author)
         self._has_course = self._looked = True
         self._since, self.run, self._admits = _number_of(run), run, shape.is_hubless
-        if shape.settings.is_elected:
-            self._guard.objection = _why_outdated
+        self._guard.objection = partial(_why_outdated, shape)
         self._guard.entries.appoint(author, managers)
         self._guard.entries.witness(self._files.read(again=True))  # before any link is judged
         if author == self._node.id:

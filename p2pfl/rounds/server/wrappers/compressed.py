@@ -86,6 +86,7 @@ class Coded(Payload):
         Raises ConfigError if the pipeline does not fit the parts.
         """
         self.sizes = plain.sizes
+        self._spans = plain.spans
         self._pieces = tuple(_pieces(plain, model, pipeline))
         self._schemas = [piece.schema for piece in self._pieces]
         self.schema = tuple(each for schema in self._schemas for each in schema)

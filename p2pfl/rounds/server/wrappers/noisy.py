@@ -25,6 +25,7 @@ tree, since the noise is never stored.
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import replace
 
 import torch
@@ -48,6 +49,7 @@ __all__ = ["check_model", "noised"]
 
 _BOUND = "clip"
 _COUNT_SHARE = 20  # the noise in the count of updates within the bound is a 20th of the cohort, as in the paper
+_STATISTICS = re.compile(r"(running|moving)_var(iance)?(:0)?$|batch_stats.*var$")  # of torch, Keras and Flax
 
 
 def noised(strategy: Strategy, context: SeatContext) -> Strategy:
@@ -78,7 +80,8 @@ def noised(strategy: Strategy, context: SeatContext) -> Strategy:
 def check_model(model: Model, mode: str) -> None:
     """Raise ConfigError if noise would break the model."""
     layout = model.layout
-    if averaged := [entry.name for entry in layout.entries[layout.trainable :]]:
+    arrays = (entry for entry in layout.entries if _STATISTICS.search(entry.name))  # bare arrays all count as trained
+    if averaged := [entry.name for entry in (*layout.entries[layout.trainable :], *arrays)]:
         raise ConfigError(
             f"privacy.mode is {mode!r}, and the model has running statistics, such as {averaged[0]!r}, which noise "
             "would break and which may not be sent without it; replace batch normalisation by group or layer "

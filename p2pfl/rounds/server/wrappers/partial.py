@@ -132,5 +132,5 @@ def shared(
     """
     names = {entry.name for entry in model.layout.entries}
     stay, go = Pieces(model.layout, private), Pieces(model.layout, names.difference(private))
-    parts = Payload(model, params=go.numel)
+    parts = Payload(model, params=go.numel).of_tensors(names.difference(private))
     return Strategy(parts, parts, lambda: _sharing(go, central()), lambda: Partial(go, stay, inner()), served=parts)

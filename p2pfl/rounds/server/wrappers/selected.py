@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.learn.compression.settings import UpSpec
+from p2pfl.privacy.encoding import TensorSpan
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.offload import offload
@@ -47,9 +48,15 @@ class _Selection:
         self.reference = strategy.reference
         self._coded = coded_lengths(strategy.up, learner.model)
         sizes = {name: strategy.up.sizes[name] - coded + spec.count(coded) for name, coded in self._coded.items()}
-        rounds = math.ceil(1 / spec.fraction) if spec.stateful else 1  # whose updates one entry adds up
-        bounds = {name: rounds * bound for name, bound in strategy.up.bounds.items()}
-        self.up = Payload(learner.model, **sizes).bounded(**bounds)
+        spans = (
+            span
+            for name, coded in self._coded.items()
+            for span in (
+                TensorSpan(spec.count(coded), is_wide=False),
+                TensorSpan(strategy.up.sizes[name] - coded, is_wide=True),
+            )
+        )
+        self.up = Payload(learner.model, **sizes).laid_out(tuple(spans))
 
     def at(self, round: int) -> tuple[Tensor, Tensor]:
         """The places of a round's entries, and the sizes of their groups."""

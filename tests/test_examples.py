@@ -80,7 +80,7 @@ def test_an_example_runs(name: str, tmp_path: Path) -> None:
     assert re.search(TELLING[name], done.stdout, re.MULTILINE), done.stdout
     # Development mode tells of steps of a loop that take over 0.1 s, such as the first import of aiohttp.
     said = [line for line in done.stderr.splitlines() if not re.match(r"Executing <.*> took [\d.]+ seconds$", line)]
-    assert not said
+    assert not [line for line in said if not line.startswith("note: ")]
 
 
 @pytest.mark.sockets(patient=True)

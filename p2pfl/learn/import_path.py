@@ -22,8 +22,18 @@ from typing import Any, TypeVar
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "USER_MODULE", "ended_by", "failure", "failure_of", "load_callable", "load_file", "load_instance", "name_object",
-    "named_files", "source_hash", "taken",
+    "USER_MODULE",
+    "ended_by",
+    "failure",
+    "failure_of",
+    "load_callable",
+    "load_file",
+    "load_instance",
+    "name_object",
+    "named_files",
+    "names_object",
+    "source_hash",
+    "taken",
 ]  # fmt: skip
 
 USER_MODULE = "p2pfl_user_"
@@ -94,6 +104,11 @@ def source_hash(module: str) -> str:
     except OSError:  # it is built in, for example
         return ""
     return hashlib.blake2b(source.replace(b"\r\n", b"\n"), digest_size=16).hexdigest()
+
+
+def names_object(path: str) -> bool:
+    """Whether `name_object` has made this path."""
+    return path.rpartition(":")[0] == _IN_PYTHON
 
 
 def name_object(name: str, thing: object) -> str:

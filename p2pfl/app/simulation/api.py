@@ -11,16 +11,27 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.config import Config
 from p2pfl.app.runs.method_results import result_entries, result_of
-from p2pfl.app.simulation.arguments import AlgorithmChoice, Course, ModelChoice, changes_of, config_from
+from p2pfl.app.simulation.arguments import (
+    AlgorithmChoice,
+    Course,
+    ModelChoice,
+    changes_of,
+    config_from,
+    is_module,
+    model_name,
+    setup_from,
+)
+from p2pfl.app.simulation.like_with_like import Contender, made_alike, unlike_courses, unlike_work
 from p2pfl.app.simulation.notebook import plot_rounds, progress_line, round_rows
+from p2pfl.app.simulation.notes import NoteLog, failure_lines, round_lines, start_lines
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.simulation.run import simulate as simulate_setup
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.results import data_frame
+from p2pfl.node.events import Event
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
 
@@ -66,13 +77,14 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     name, an `Algorithm`, a settings object, which replaces the table [course], or a pair of the last two.
     Other arguments are those of p2pfl.app.simulation.run.simulate.
 
-    Raises ConfigError for a course that cannot be run.
+    The notes that the command line prints are warnings of the logger `p2pfl.app`. Raises ConfigError for a course that
+    cannot be run.
     """
     context, changes = copy_context(), changes_of(course, model, data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)
     if not (isinstance(course, Setup) and course.config is config and data is None):
-        course = context.run(prepare, config, data=data)
-    work = partial(context.run, _outcome, course, compute=compute, told=told, start=start, **more)
+        course = context.run(setup_from, config, model, data)
+    work = partial(context.run, _outcome, course, NoteLog(), compute=compute, told=told, start=start, **more)
     return _run(work, ended, config.course.rounds)
 
 
@@ -89,32 +101,69 @@ def sweep(
     """Simulate each algorithm with each seed. All else is as for `simulate`, also the `await` in a notebook.
 
     `algorithms`: a list, or a mapping whose keys are the labels. All settings are checked before the first run.
+
+    With one seed, all algorithms get the same sites, rows and first weights. If some are evaluated by their clients,
+    all are, on rows that nobody trains on. Notes name the settings that this takes, and what still differs.
     """
     for name, given in (("algorithms", algorithms), ("seeds", seeds)):
         require(isinstance(given, Iterable) and not isinstance(given, str), f"{name} is a single value; give a list")
     context, changes = copy_context(), changes_of(course, model, data, settings, rounds)
     require("seed" not in changes, "settings has seed, which a sweep varies; give seeds instead")
-    configs, seeds = dict[str, list[Config[Any]]](), [*dict.fromkeys(seeds)]
+    seeds = [*dict.fromkeys(seeds)]
+    named_model = None if model is None else context.run(model_name, model)
+    contenders: dict[str, Contender] = {}
     for key, choice in algorithms.items() if isinstance(algorithms, Mapping) else (("", each) for each in algorithms):
-        runs = [context.run(config_from, course, choice, model, changes | {"seed": seed}) for seed in seeds]
         named = choice[0] if isinstance(choice, tuple) else choice
         label = key or getattr(named, "name", str(named))
-        require(label not in configs, f"algorithms has {label} twice; give a dict with a label for each")
-        configs[label] = runs
-    require(bool(configs and seeds), "algorithms or seeds is empty; give at least one of each")
+        require(label not in contenders, f"algorithms has {label} twice; give a dict with a label for each")
+        contenders[label] = Contender(course, choice, named_model, data, changes)
+    require(bool(contenders and seeds), "algorithms or seeds is empty; give at least one of each")
+    alike = context.run(made_alike, contenders)
+    configs = {label: context.run(contender.by_seed, alike[label], seeds) for label, contender in contenders.items()}
 
     def work(ended: Callable[[Round], None]) -> Sweep:
-        def by_seed(runs: list[Config[Any]]) -> dict[int, Outcome]:
-            return {each.seed: _outcome(prepare(each, data=data), ended=ended) for each in runs}
+        notes = NoteLog()
+        unlike = [*unlike_courses({label: runs[0] for label, runs in configs.items()}, alike)]
+        if is_module(model) and len(seeds) > 1:
+            unlike.append("model is a module, so all seeds have its first weights; give its class to vary these too")
+        notes.say(f"note: {note}" for note in unlike)
+        outcomes: dict[str, dict[int, Outcome]] = {label: {} for label in configs}
+        for label, runs in configs.items():
+            for config in runs:
+                setup = setup_from(config, model, data)
+                outcomes[label][config.seed] = _outcome(setup, notes, f"{label}, seed {config.seed}", ended=ended)
+        notes.say(f"note: {note}" for note in unlike_work(outcomes))
+        return Sweep(outcomes)
 
-        return Sweep({label: context.run(by_seed, runs) for label, runs in configs.items()})
+    most_rounds = max(runs[0].course.rounds for runs in configs.values())
+    return _run(partial(context.run, work), lambda done: None, most_rounds)
 
-    return _run(work, lambda done: None, max(runs[0].course.rounds for runs in configs.values()))
 
+def _outcome(
+    setup: Setup,
+    notes: NoteLog,
+    run: str = "",
+    *,
+    ended: Callable[[Round], None],
+    told: Observer = lambda seconds, seat, event: None,
+    **options: Any,
+) -> Outcome:
+    """Simulate a course, log its notes, and add the objects that only a program needs. `run`: its name in a sweep."""
 
-def _outcome(setup: Setup, **options: Any) -> Outcome:
-    """Simulate a course, and add the objects that only a program needs."""
-    outcome, name = simulate_setup(setup, **options), setup.config.course.name
+    def after_round(done: Round) -> None:
+        notes.say(round_lines(setup, done), run)
+        ended(done)
+
+    def observe(seconds: float, seat: int, event: Event) -> None:
+        notes.notice(seat, event, run)
+        told(seconds, seat, event)
+
+    notes.say(start_lines(setup))
+    outcome = simulate_setup(setup, ended=after_round, told=observe, **options)
+    if outcome.warning:
+        notes.say([f"WARNING: {outcome.warning}"], run)
+    notes.say(failure_lines(outcome), run)
+    name = setup.config.course.name
     if outcome.result and name in CATALOGUE:
         return replace(outcome, method_result=result_of(result_entries(name, outcome.result.encode())))
     if setup.parts or not setup.algorithm.has_model:

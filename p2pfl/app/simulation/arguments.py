@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Callable, Mapping
-from dataclasses import is_dataclass
+from dataclasses import is_dataclass, replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
-from p2pfl.app.course.build import Setup
+from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import (
     Config,
@@ -20,12 +20,26 @@ from p2pfl.app.course.config import (
     with_settings,
     written_tables,
 )
+from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import require
 from p2pfl.learn.import_path import name_object
 from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["AlgorithmChoice", "Course", "ModelChoice", "changes_of", "config_from"]
+if TYPE_CHECKING:
+    from torch import nn
+
+__all__ = [
+    "AlgorithmChoice",
+    "Course",
+    "ModelChoice",
+    "changes_of",
+    "config_from",
+    "is_module",
+    "model_name",
+    "rounds_for",
+    "setup_from",
+]
 
 
 class _Settings(Protocol):
@@ -73,9 +87,41 @@ def config_from(
         is_unnamed = isinstance(course, Mapping) and "name" not in course.get("model", {})
         of_another = () if is_unnamed else ("hidden", "parameters", "start")
         kept = {key: value for key, value in tables.get("model", {}).items() if key not in of_another}
-        tables["model"] = kept | {"name": _model_name(model)}
+        tables["model"] = kept | {"name": model_name(model)}
     plain = {key: changed_fields(value) if is_dataclass(type(value)) else value for key, value in settings.items()}
     return from_mapping(with_settings(tables, plain))
+
+
+def rounds_for(course: Course, algorithm: AlgorithmChoice) -> dict[str, Any]:
+    """The change that keeps the course's rounds for a settings object that has none. Raises ConfigError."""
+    table = _algorithm(algorithm)[1]
+    if course is None or table is None or "rounds" in table:
+        return {}
+    return {"course.rounds": _loaded(course, "", check=False).course.rounds}
+
+
+def is_module(model: ModelChoice) -> TypeGuard[nn.Module]:
+    """Whether the model is a module with weights, and not a way to make one."""
+    if not callable(model):
+        return False
+    from torch import nn  # noqa: PLC0415 - methods on tables need no torch
+
+    return isinstance(model, nn.Module)
+
+
+def setup_from(config: Config[Any], model: ModelChoice, data: Any) -> Setup:
+    """Prepare a course. A module that an earlier run has trained keeps the scale of that run. Raises ConfigError."""
+    setup = prepare(config, data=data)
+    is_chosen = config.data.standardise != "auto" or bool(config.data.ranges)
+    if is_chosen or not is_module(model) or setup.algorithm.of_tables or setup.variants is not None:
+        return setup
+    from p2pfl.app.inference.trained_model import scales_of  # noqa: PLC0415 - loads torch
+
+    scaling, label_scale = scales_of(model)
+    if scaling is None and label_scale is None:
+        return setup
+    kind = replace(kind_of(setup.dataset), scaling=scaling, label_scale=label_scale)
+    return prepare(config, like=ExpectedSchema(kind, "the model"), data=data)
 
 
 def _loaded(course: Course, algorithm: str, *, check: bool) -> Config[Any]:
@@ -109,13 +155,12 @@ def _algorithm(choice: Any) -> tuple[str, dict[str, Any] | None]:
     return choice.name, changed_fields(choice)
 
 
-def _model_name(model: Any) -> str:
+def model_name(model: Any) -> str:
+    """The value of `model.name` for a model. It holds only in the current context. Raises ConfigError."""
     if isinstance(model, str):
         return model
-    from torch import nn  # noqa: PLC0415 - methods on tables need no torch
-
     from p2pfl.app.inference.trained_model import without_scaling  # noqa: PLC0415 - loads torch
 
     name = getattr(model, "__name__", type(model).__name__)
     require(callable(model), f"model is a {name}; give a torch module, its class, or a function that makes one")
-    return name_object(name, (lambda: without_scaling(model)) if isinstance(model, nn.Module) else model)
+    return name_object(name, (lambda: without_scaling(model)) if is_module(model) else model)

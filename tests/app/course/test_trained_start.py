@@ -68,6 +68,16 @@ def test_weights_that_are_drawn_from_the_seed_are_not_trained_however_well_they_
     assert p2pfl.simulate(model=lucky, data=(X, CLASSES), rounds=1, settings=STILL).rounds[-1].metrics["accuracy"] < 0.6
 
 
+@pytest.mark.parametrize("scheme", ["iid", "own"])
+def test_the_module_of_an_earlier_run_keeps_its_scales_on_other_data(scheme: str) -> None:
+    settings = STILL | {"data.task": "regression"}
+    earlier = p2pfl.simulate(model="mlp", data=(X, 50 * NUMBERS + 900), rounds=1, settings=settings).module()
+    x, y = 2 * X + 7, 20 * NUMBERS
+    data = (x, y) if scheme == "iid" else {seat: (x[seat::3], y[seat::3]) for seat in range(3)}
+    later = p2pfl.simulate(model=earlier, data=data, rounds=1, settings=settings | {"partition.scheme": scheme})
+    torch.testing.assert_close(later.module()(x), earlier(x))
+
+
 def course(source: str, scheme: str) -> str:
     Path("net.py").write_text(NET)
     save_model(exact(), "start.safetensors")

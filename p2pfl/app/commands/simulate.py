@@ -8,21 +8,17 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
-from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from p2pfl.app.commands.main import loading
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes, topology_notes
 from p2pfl.app.course.compute_options import ComputeOptions, device_lines, device_usage, make_compute
 from p2pfl.app.course.config import check_config, check_end, load_config, to_mapping
 from p2pfl.app.course.options import CourseOptions, parse_options
-from p2pfl.app.course.permission import code_notes
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT, REPORT
 from p2pfl.app.course.seal import is_sealed
-from p2pfl.app.runs.divergence import diverging
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.method_results import outcome_line, print_outcome, print_result
 from p2pfl.app.runs.run_folder import RunFolder, set_aside
@@ -31,11 +27,10 @@ from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.missing_lines import MissingLines
 from p2pfl.app.simulation.notebook import round_cells
+from p2pfl.app.simulation.notes import SHOWN, failure_lines, round_lines, start_lines
 from p2pfl.app.simulation.profile import Profile, profile_table, profiling
 from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import Outcome, simulate
-from p2pfl.app.site.exposure import exposure_notes
-from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.console import Display, spread_table, table
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
@@ -51,9 +46,9 @@ from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.node.events import CourseEnded, Event, UpdateMissing
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.election.events import LeaderElected
-from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
+from p2pfl.rounds.finish.events import ModelAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted
-from p2pfl.rounds.vertical.matching import ColumnsRefused, ColumnsSelected, IdsDiffer, RowsMatched
+from p2pfl.rounds.vertical.matching import RowsMatched
 from p2pfl.sim.availability import Availability
 from p2pfl.sim.report import Round, Unbalanced
 from p2pfl.sim.world import Observer
@@ -65,9 +60,7 @@ if TYPE_CHECKING:
 __all__ = ["SimulateOptions", "WorldOptions", "simulate_command"]
 
 
-_SHOWN = (UpdateMissing, ModelRefused, NotAgreed, IdsDiffer, ColumnsRefused, ColumnsSelected)
-"""Events that are printed for every seat."""
-_MAX_NAMED = 5  # failed seats to list by number, and warnings of one kind to print
+_MAX_DISTORTIONS = 5  # warnings about one setting to print
 _MAX_BYTES = 1 << 28  # of the seats' own models that a run folder has
 _SHOWN_OF_FIRST = (ModelAgreed, RowsMatched)
 """Events that are equal for all seats, and printed for seat 0 only or, with an elected server, for the first."""
@@ -268,18 +261,9 @@ def _verdict(options: SimulateOptions, setup: Setup, compute: Compute, outcome: 
 
 def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
     """Print why the run has failed, or else the next command."""
-    for seat, reason in islice(outcome.hopeless.items(), _MAX_NAMED):
-        display.line(f"FAILED: training failed on seat {seat} in every round; the last error: {reason}")
-    if len(outcome.hopeless) > _MAX_NAMED:
-        display.line(f"FAILED: so did training on {len(outcome.hopeless) - _MAX_NAMED} more seats")
-    if outcome.broken_workers and not outcome.hopeless:
-        display.line(f"FAILED: the workers could not train at the end: {outcome.broken_workers}")
-    if outcome.skipped_most:
-        display.line(f"FAILED: {outcome.reason} by all honest nodes; set course.robust if some nodes lie about rounds")
-    if outcome.divergence:
-        display.line(f"FAILED: {outcome.divergence}")
-    unbalanced = outcome.balance is not None and outcome.balance.broken
-    if unbalanced or outcome.hopeless or outcome.broken_workers or outcome.skipped_most or outcome.divergence:
+    failures = failure_lines(outcome)
+    display.lines(failures)
+    if failures or (outcome.balance is not None and outcome.balance.broken):
         return Exit.FAILED
     display.line(f"next: {command_line('view', folder.path)}")
     return Exit.DONE
@@ -289,13 +273,11 @@ def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoi
     config = setup.config
     course = f"{config.course.name} on {counted(setup.topology.n, 'node')} ({setup.graph_name})"
     if setup.algorithm.of_tables:
-        rows, faster = sum(map(len, setup.tables.values())), []
+        rows = sum(map(len, setup.tables.values()))
         display.line(f"{course}; {counted(rows, 'row')} at {counted(len(setup.tables), 'site')}")
         display.detail(repr(setup.topology))
     else:
-        from p2pfl.app.course.building.model_notes import training_notes  # noqa: PLC0415 - loads torch
-
-        data, faster = setup.dataset, training_notes(setup)
+        data = setup.dataset
         parts = f"{len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
         display.line(f"{course}; data {data.name}, {parts}")
         others = {each.dataset.name: each.dataset for each in (setup.variants.different if setup.variants else ())}
@@ -304,10 +286,7 @@ def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoi
         display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
         tier = setup.former_tier if start.standing.former_tiers else setup.tier
         display.detail(f"training tier {tier}, computed by {compute!r}")
-    shown = exposure_notes(Terms(to_mapping(config)))
-    of_config = (code_notes(config), topology_notes(config), privacy_notes(config), shown, attack_notes(config))
-    display.lines(chain(*of_config, compression_notes(config), data_notes(setup), faster), "note: ")
-    display.lines(setup.noise_warnings, "WARNING: ")
+    display.lines(start_lines(setup))
     if start.standing.round:
         display.line(f"resuming after round {start.standing.round}")
 
@@ -424,8 +403,7 @@ def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup, 
     for line in measured_by_group(done.metrics) if setup.variants is not None else ():
         display.progress(f"  of {line}")
     display.step(done.round, f"round {done.round}  {measured(done.metrics, 2)}")
-    if done.metrics and (warning := diverging(done.round, done.metrics, len(setup.dataset.classes))):
-        display.line(warning)
+    display.lines(round_lines(setup, done))
 
 
 def _told(display: Display, folder: RunFolder, missing: MissingLines, setup: Setup) -> Observer:
@@ -450,8 +428,8 @@ def _told(display: Display, folder: RunFolder, missing: MissingLines, setup: Set
         if isinstance(event, SumDistorted):
             distortions[event.setting] += 1
         takes_over = isinstance(event, LeaderElected) and event.seat == seat and event.term > 1
-        is_shown = takes_over or isinstance(event, _SHOWN)
-        if is_shown or (isinstance(event, SumDistorted) and distortions[event.setting] <= _MAX_NAMED):
+        is_shown = takes_over or isinstance(event, SHOWN)
+        if is_shown or (isinstance(event, SumDistorted) and distortions[event.setting] <= _MAX_DISTORTIONS):
             display.line(f"{seconds:.2f} s  seat {seat}: {event}")
         elif isinstance(event, _SHOWN_OF_FIRST) and seat == speakers.setdefault(type(event), seat if elects else 0):
             display.line(str(event))

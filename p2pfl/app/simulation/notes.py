@@ -72,6 +72,8 @@ def failure_lines(outcome: Outcome) -> list[str]:
         reasons.append(f"the workers could not train at the end: {outcome.broken_workers}")
     if outcome.skipped_most:
         reasons.append(f"{outcome.reason} by all honest nodes; set course.robust if some nodes lie about rounds")
+    if outcome.divergence:
+        reasons.append(outcome.divergence)
     return [f"FAILED: {reason}" for reason in reasons]
 
 

@@ -56,3 +56,9 @@ def test_a_warning_of_a_sweep_names_its_run(caplog: pytest.LogCaptureFixture) ->
     settings = {"data.standardise": False, "train.lr": 10.0}
     p2pfl.sweep(algorithms=["fedavg"], seeds=[4], data=(X + 300, Y), rounds=1, settings=settings)
     assert "fedavg, seed 4: WARNING: training diverges" in caplog.text
+
+
+def test_a_run_that_has_diverged_says_so(caplog: pytest.LogCaptureFixture) -> None:
+    outcome = p2pfl.simulate(data=(X, Y), rounds=4, settings={"train.lr": 1e6})
+    assert outcome.divergence
+    assert f"FAILED: {outcome.divergence}" in caplog.messages

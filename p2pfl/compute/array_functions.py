@@ -56,6 +56,7 @@ class Correction(NamedTuple):
     drift: Mapping[str, Floats]  # by name; empty if there is none
     proximal: float
     lr: float | None = None  # the learning rate with which the algorithm calculates, if it does
+    momentum: float = 0.0  # of the SGD that it then assumes
 
 
 @dataclass(frozen=True, slots=True, eq=False)

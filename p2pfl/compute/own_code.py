@@ -86,7 +86,8 @@ class OwnCompute:
         if not self.functions.corrects:
             raise ComputeError("the algorithm corrects every gradient, which needs a torch module in p2pfl.join")
         drift = {} if job.drift is None else self.functions.layout.views(job.drift.numpy())
-        return Correction(drift, job.spec.proximal if self.corrects else 0.0, job.lr if self.by_step_length else None)
+        proximal = job.spec.proximal if self.corrects else 0.0
+        return Correction(drift, proximal, job.lr if self.by_step_length else None, job.spec.momentum)
 
     async def _evaluate(self, job: EvaluateJob) -> Evaluation:
         if not self.functions.evaluates:

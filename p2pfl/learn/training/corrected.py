@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import require
 from p2pfl.learn.arrays import Floats
 
 __all__ = ["CorrectedSteps"]
@@ -25,14 +25,24 @@ class CorrectedSteps:
     """
 
     def __init__(
-        self, tensors: Mapping[str, Tensor], drift: Mapping[str, Floats], proximal: float, lr: float | None
+        self,
+        tensors: Mapping[str, Tensor],
+        drift: Mapping[str, Floats],
+        proximal: float,
+        lr: float | None,
+        momentum: float = 0.0,
     ) -> None:
-        """`tensors`: of the module, by the names in `drift`; `lr`: the rate that each step must have, if any."""
+        """`tensors`: of the module, by the names in `drift`.
+
+        If `lr` is given, each step must be one of SGD with this rate and `momentum`.
+        """
         weights = {name: tensor for name, tensor in tensors.items() if tensor.requires_grad}
         self._drifts = {id(w): torch.tensor(drift[name], device=w.device) for name, w in weights.items() if drift}
         self._starts = {id(w): w.detach().clone() for w in weights.values() if proximal}
         self._steps = dict.fromkeys(map(id, weights.values()), 0)
-        self._proximal, self._lr = proximal, lr
+        self._proximal = proximal
+        self._lr = lr
+        self._momentum = momentum
         self._hook = register_optimizer_step_pre_hook(self._before_step)
 
     @property
@@ -63,15 +73,12 @@ class CorrectedSteps:
         return arguments[:1], {**keywords, "closure": corrected}
 
     def _stepped(self, optimizer: Optimizer) -> list[Tensor]:
-        """Count a step. Returns the weights that it changes; raises ConfigError for another learning rate."""
+        """Count a step. Returns the weights that it changes; raises ConfigError if the algorithm assumes another."""
         found = []
         for group in optimizer.param_groups:
             ours = [weight for weight in group["params"] if id(weight) in self._steps]
-            if ours and self._lr is not None and not math.isclose(float(group["lr"]), self._lr, rel_tol=1e-5):
-                raise ConfigError(
-                    f"the algorithm calculates with train.lr, which is {self._lr:g} in this round, but your optimizer "
-                    f"has {float(group['lr']):g}; set it to round.settings.lr in each round, and use no scheduler"
-                )
+            if ours and self._lr is not None:
+                _require_sgd(optimizer, group, self._lr, self._momentum)
             found += ours
         for weight in found:
             self._steps[id(weight)] += 1
@@ -87,3 +94,31 @@ class CorrectedSteps:
             if self._starts:
                 term = (weight.detach() - self._starts[key]).mul_(self._proximal).add_(term)
             weight.grad = weight.grad.to_dense() + (term if scale is None else term * scale)
+
+
+def _require_sgd(optimizer: Optimizer, group: Mapping[str, Any], lr: float, momentum: float) -> None:
+    """Raise ConfigError unless a group of weights moves as with the built-in SGD.
+
+    Some algorithms infer the gradients from how far the model has moved, and diverge if it moves further.
+    """
+    require(
+        isinstance(optimizer, SGD),
+        f"the algorithm calculates with the steps of train.optimizer, which is sgd, but your optimizer is "
+        f"{type(optimizer).__name__}; use torch.optim.SGD, or an algorithm such as fedavg or fedprox",
+    )
+    require(
+        math.isclose(float(group["lr"]), lr, rel_tol=1e-5),
+        f"the algorithm calculates with train.lr, which is {lr:g} in this round, but your optimizer has "
+        f"{float(group['lr']):g}; set it to round.settings.lr in each round, and use no scheduler",
+    )
+    require(
+        math.isclose(group["momentum"], momentum, rel_tol=1e-5),
+        f"the algorithm calculates with train.momentum, which is {momentum:g}, but your optimizer has "
+        f"{group['momentum']:g}; set it to round.settings.momentum, or use an algorithm such as fedavg or fedprox",
+    )
+    for variant in ("nesterov", "dampening") if momentum else ():
+        require(
+            not group[variant],
+            f"the algorithm calculates with train.momentum as a heavy ball, but your optimizer has {variant}; "
+            "leave that out",
+        )

@@ -45,6 +45,10 @@ async def test_a_cell_that_runs(kind: str, name: str, tmp_path: Path) -> None:
     await agrees(course(name), tmp_path, in_step=ALGORITHMS[name].in_step, arrays=kind == "arrays")
 
 
+async def test_an_optimizer_may_have_the_momentum_with_which_the_algorithm_calculates(tmp_path: Path) -> None:
+    await agrees(course("fednova", {"train": {"momentum": 0.5}}), tmp_path)
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_the_other_cells_are_refused(name: str) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.optim import SGD, AdamW, Optimizer
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.training.corrected import CorrectedSteps
@@ -44,12 +47,27 @@ def test_the_term_is_added_once_in_each_step(closure: bool) -> None:
     assert steps.steps == 4
 
 
-def test_another_learning_rate_than_the_algorithm_assumes_is_refused() -> None:
+@pytest.mark.parametrize(
+    ("momentum", "other", "field"),
+    [
+        (0.0, partial(SGD, lr=0.1), "lr"),
+        (0.0, partial(SGD, lr=0.5, momentum=0.9), "momentum"),
+        (0.0, partial(AdamW, lr=0.5), "optimizer"),
+        (0.9, partial(SGD, lr=0.5), "momentum"),
+        (0.9, partial(SGD, lr=0.5, momentum=0.9, nesterov=True), "momentum"),
+        (0.9, partial(SGD, lr=0.5, momentum=0.9, dampening=0.5), "momentum"),
+    ],
+)
+def test_other_steps_than_the_algorithm_assumes_are_refused(
+    momentum: float, other: Callable[..., Optimizer], field: str
+) -> None:
     module = nn.Linear(1, 1)
-    steps = CorrectedSteps(dict(module.named_parameters()), {}, 0.0, 0.5)
+    steps = CorrectedSteps(dict(module.named_parameters()), {}, 0.0, 0.5, momentum)
     try:
-        torch.optim.SGD(module.parameters(), lr=0.5).step()
-        with pytest.raises(ConfigError, match=r"train\.lr"):
-            torch.optim.SGD(module.parameters(), lr=0.1).step()
+        SGD(module.parameters(), lr=0.5, momentum=momentum, weight_decay=0.1).step()
+        other(nn.Linear(1, 1).parameters()).step()  # another module may train as it likes
+        with pytest.raises(ConfigError, match=rf"train\.{field}"):
+            other(module.parameters()).step()
     finally:
         steps.remove()
+    assert steps.steps == 1

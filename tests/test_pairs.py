@@ -1,5 +1,9 @@
-"""Each pair of features works, leaves the traces of both and learns, or is refused when the course is read."""
+"""Each pair of features works, leaves the traces of both and learns, or is refused when the course is read.
 
+Each pair also runs on top of the course of `init --peers`, where it must deliver a good model although a peer dies.
+"""
+
+from collections import Counter
 from functools import cache
 from itertools import combinations
 
@@ -7,11 +11,24 @@ import pytest
 import torch
 
 import p2pfl
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.errors import ConfigError
+from p2pfl.node.events import RoundEnded
 from tests.matrix.features import FEATURES, refusal, tables
+from tests.matrix.peers import OF_PEERS, peer_tables
 from tests.sweeps import sweep
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 PAIRS = [pair for pair in combinations(FEATURES, 2) if tables(*pair)]
+PEER_PAIRS = [pair for pair in PAIRS if set(pair) <= set(OF_PEERS)]
+USUAL_AMONG_PEERS = [
+    ("elected server", "secure sums"),  # the course as it is written
+    ("`scaffold`", "compression"),
+    ("server optimizer", "compression"),
+    ("clients' metrics", "early stopping"),
+    ("`dpsgd`", "robust rule"),
+]
 
 
 @cache
@@ -49,6 +66,34 @@ def test_a_pair_works_or_is_refused(pair):
     assert outcome.rounds[-1].metrics["accuracy"] > 0.4  # guessing gives 0.1
     for name, other in (pair, pair[::-1]):
         assert tables(name, other) == tables(other) or has_trace(name, other), f"{name} is ignored"
+
+
+@pytest.mark.parametrize("pair", sweep(PEER_PAIRS, USUAL_AMONG_PEERS), ids=" + ".join)
+def test_among_peers_a_pair_outlasts_a_death_or_is_refused(pair, tmp_path):
+    try:
+        config = from_mapping(peer_tables(*pair, folder=tmp_path))
+    except ConfigError:
+        assert is_refused_among_peers(pair)
+        return
+    setup = prepare(config)
+    ends = Counter()
+    outcome = p2pfl.simulate(setup, told=lambda _, seat, event: ends.update({seat: isinstance(event, RoundEnded)}))
+    assert ends[0] <= 2 < len(outcome.rounds), "the run must outlast the death"
+    assert all(each.participants for each in outcome.rounds)
+    least = 0.5 if set(pair) & {"DP-SGD", "early stopping"} else 0.75  # guessing gives 0.1
+    assert accuracy(outcome.module(), setup.dataset, setup.dataset.test_indices) > least
+    assert accuracy(outcome.module(seat=1), setup.dataset, setup.shards[1].indices) > least, "a survivor's own model"
+
+
+@torch.no_grad()
+def accuracy(module, dataset, rows):
+    return (module(dataset.x[rows]).argmax(1) == dataset.y[rows]).float().mean().item()
+
+
+def is_refused_among_peers(pair):
+    """Whether the manual's grid has a "no" for two of these features and those of peers."""
+    names = {*pair, "elected server", "secure sums"}
+    return any(refusal(*two) for two in combinations(names, 2) if tables(*two))
 
 
 @pytest.mark.parametrize("name", sweep(FEATURES, ["distributed noise"]))

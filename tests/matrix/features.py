@@ -50,6 +50,12 @@ _BASE = {"course.name": "fedavg", "course.rounds": 12, "topology.n": 10, "train.
 
 def tables(*names: str, **more: Any) -> dict[str, Any] | None:
     """The course with these features. None: they are alternatives for one setting."""
+    chosen = chosen_settings(*names)
+    return None if chosen is None else nested(_BASE | chosen | more)
+
+
+def chosen_settings(*names: str) -> dict[str, Any] | None:
+    """The settings of these features. None: they are alternatives for one setting."""
     chosen: dict[str, Any] = {}
     for feature in (FEATURES[name] for name in names):
         own = (feature.in_gossip if {"`dpsgd`", "`choco`"} & set(names) else None) or feature.settings
@@ -57,8 +63,13 @@ def tables(*names: str, **more: Any) -> dict[str, Any] | None:
             return None
     if chosen.get("course.privacy") == "secagg" and "robust rule" in names:
         chosen["course.robust.groups"] = 3
+    return chosen
+
+
+def nested(settings: dict[str, Any]) -> dict[str, Any]:
+    """The tables of a course file with these settings."""
     found: dict[str, Any] = {}
-    for name, value in (_BASE | chosen | more).items():
+    for name, value in settings.items():
         *path, last = name.split(".")
         table = found
         for part in path:

@@ -114,7 +114,10 @@ class LinkRefused(LinkError):
 
 
 class LinkToSelf(LinkRefused):
-    """The dialled address is that of this node."""
+    """The dialled address is that of this node, or of another process with its identity."""
+
+    is_twin = False
+    """Whether it is known to be another process."""
 
 
 class HandshakeFailed(LinkError):

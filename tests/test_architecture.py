@@ -20,6 +20,7 @@ LAYERS = (
     ("wire", "crypto", "topology"),
     ("link", "data"),
     ("node", "learn", "aggregators", "privacy", "compute", "journal"),
+    ("group",),
     ("rounds",),
     ("algorithms",),
     ("attacks",),

@@ -41,6 +41,7 @@ from p2pfl.app.studies.training_links import LinkCarrier
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteError
+from p2pfl.group.founding import Founding
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.guard import AccessGuard
@@ -88,6 +89,7 @@ OF_EVERY_HOST = (
     OwnAddresses,
     Probed,
     TwinGuard,
+    Founding,
     AccessGuard,
     DiskReports,
     CourseServer,

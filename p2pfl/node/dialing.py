@@ -69,6 +69,11 @@ class Dialler:
         self._owners: dict[str, str] = {}
         self.answered: dict[str, str] = {}
         """The peer id that was proven at each address that the user gave, if a peer answered there."""
+        self.own: set[str] = set()
+        """The wanted addresses that lead to this node itself."""
+        self.twins: set[str] = set()
+        """Those at which another process has this node's identity."""
+        self._pauses: set[asyncio.Timeout] = set()  # see `hurry`
 
     @cached_property
     def _rng(self) -> random.Random:
@@ -84,7 +89,9 @@ class Dialler:
         """
         if owner and self._addresses.get(address, True):  # the user's own addresses are always dialled
             self._owners[address] = owner
-        if address not in self._node.addresses:
+        if address in self._node.addresses:
+            self.own.add(address)
+        else:
             self._addresses.setdefault(address, heard)
             self._want(address, lambda: (address,), None, heard=heard)
 
@@ -97,6 +104,13 @@ class Dialler:
 
         if member.addresses or isinstance(self._node.transport, Tunnelling):
             self._want(member.id, addresses, member.id, heard=True)
+
+    def hurry(self) -> None:
+        """Dial all addresses again at once that have not answered yet, because their nodes may have started."""
+        now = asyncio.get_running_loop().time()
+        while self._pauses:
+            if not (pause := self._pauses.pop()).expired():
+                pause.reschedule(now)
 
     async def dial_once(self, member: Member) -> None:
         """Try once to link to a member. A failure is reported as an event."""
@@ -202,7 +216,7 @@ class Dialler:
             if link is None:
                 if math.isinf(pause := self._failed(errors, expect, backoff, turn)):
                     return
-                await asyncio.sleep(pause)
+                await (self._pause(pause) if peer_id is None else asyncio.sleep(pause))
                 turn += 1
                 continue
             self._report(errors)
@@ -213,13 +227,29 @@ class Dialler:
             if not self._node.peer(peer_id).connected:
                 await asyncio.sleep(backoff.next())  # the link was rejected after all
 
+    async def _pause(self, seconds: float) -> None:
+        """Sleep, unless `hurry` is called."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as pause:
+                self._pauses.add(pause)
+                try:
+                    await asyncio.sleep(seconds)
+                finally:
+                    self._pauses.discard(pause)
+
     def _failed(self, errors: dict[str, P2pflError], peer_id: str | None, backoff: Backoff, turn: int) -> float:
         """Report one of the errors, each in its turn. Gives the pause; infinite for this node's own address."""
         if not errors:  # there was no address to dial
             return backoff.next()
         address, error = [*errors.items()][turn % len(errors)]
-        if peer_id is None:
-            pause = math.inf if isinstance(error, LinkToSelf) else backoff.next()
+        if peer_id is None and isinstance(error, LinkToSelf):
+            (self.twins if error.is_twin else self.own).add(address)
+            self._node.notify_change()
+            if not error.is_twin and len(self._addresses) > 1:  # as expected in a list that all hosts share
+                return math.inf
+            pause = math.inf
+        elif peer_id is None:
+            pause = backoff.next()
         else:
             pause = max(backoff.next(), self._node.peer(peer_id).quarantine_seconds)
         if not (backoff.quiet and isinstance(error, PeerUnreachable)):

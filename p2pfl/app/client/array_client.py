@@ -46,6 +46,7 @@ from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
 
 if TYPE_CHECKING:
+    from p2pfl.app.host.listed_hosts import ListedHosts
     from p2pfl.app.host.trainer_node import TrainerNode
 
 __all__ = ["ArrayClient", "JoinedCourse", "Script"]
@@ -169,15 +170,30 @@ class ArrayClient:
         return None
 
     async def _offer(self) -> Offered:
-        return await self._joiner.offer(begun(self._options, self.node.id), chosen=self._has_course)
+        return await self._joiner.offer(begun(self._options, self.node.id))
 
     async def _with_roles(self, left: StoredRun | None) -> TrainerNode:
         """The ordinary node that continues from here. `left`: the unfinished run of this client."""
         require(_has_torch(), "course needs torch, because this node then has the roles of a hub; install torch")
         offered = None
         if self._has_course and self._options.peers:
-            offered = left.mark.course if left and has_first(left) else (await self._offer()).course.hash
+            offered = left.mark.course if left and has_first(left) else await self._offered_hash(left)
         return await asyncio.to_thread(self._trainer_node, offered)
+
+    async def _offered_hash(self, left: StoredRun | None) -> str | None:
+        """The hash of the course that a peer offers; None if this script is to start the course."""
+        listed = await asyncio.to_thread(self._listed_hosts)
+        offered = await listed.offer(left)
+        return None if offered is None else offered.course.hash
+
+    def _listed_hosts(self) -> ListedHosts:
+        from p2pfl.app.client.script_course import script_course  # noqa: PLC0415 - loads torch
+        from p2pfl.app.host.listed_hosts import ListedHosts  # noqa: PLC0415 - only scripts with a course need it
+
+        script = self._script
+        assert script is not None, "only a script has a course"
+        config = script_course(script.file, script.nodes, self._options.code, None, warns=False)
+        return ListedHosts(self._joiner, config)
 
     def _trainer_node(self, offered: str | None) -> TrainerNode:
         from p2pfl.app.client.script_course import script_course  # noqa: PLC0415 - loads torch

@@ -19,12 +19,14 @@ __all__ = ["script_course"]
 log = logging.getLogger("p2pfl.app")
 
 
-def script_course(file: Path | None, nodes: int, code: tuple[str, ...], offered: str | None) -> Config[Any]:
+def script_course(
+    file: Path | None, nodes: int, code: tuple[str, ...], offered: str | None, *, warns: bool = True
+) -> Config[Any]:
     """The course that a script starts: with the script's model and data, and a server that trains too if it can.
 
     `file`: None for fedavg with its defaults; `nodes`: replaces topology.n, unless it is 0; `code`: see `load_config`.
     `offered`: the hash of the peers' course. If that is the file as it is written, a command is the hub, and nothing is
-    changed. Raises ConfigError.
+    changed. `warns`: whether to name the tables that are not used. Raises ConfigError.
     """
     written = from_mapping({"course": {"name": "fedavg"}}) if file is None else load_config(file, code=code)
     if course_hash(written) == offered:
@@ -38,7 +40,7 @@ def script_course(file: Path | None, nodes: int, code: tuple[str, ...], offered:
     )
     tables = {} if file is None else written_tables(file)
     replaced = (name for name in ("model", "data", "partition") if getattr(written, name) != getattr(config, name))
-    if unused := [f"[{name}]" for name in replaced if name in tables]:
+    if warns and (unused := [f"[{name}]" for name in replaced if name in tables]):
         log.warning("the script brings the model and the data, so it does not use %s of %s", ", ".join(unused), file)
     hub_only_adds = config.shape.settings.is_elected or not config.privacy.plain  # so that released runs resume
     chosen = CourseShape(tables).settings.names_server_trains or hub_only_adds

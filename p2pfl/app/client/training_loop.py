@@ -61,7 +61,8 @@ def join(
     `evaluate`: called with the model between rounds, if the course lets clients evaluate; it returns the number of
     examples and the metrics by name. If it has a parameter `round`, it gets the number of the last round, from 1.
     `options`: those of `p2pfl client`, such as `network_key="network.key"`. With `course="course.toml"` and `listen`,
-    but no other peers, this script starts the course. With peers, it takes part only in the course of that file.
+    but no other peers, this script starts the course. With peers, it takes part only in the course of that file. If
+    they include its own address, all sites can run the same script: they agree on which of them starts the course.
 
     Raises ConfigError for invalid options. The block raises P2pflError if the client cannot take part or continue.
     """
@@ -73,8 +74,8 @@ def join(
     process, course = process_options(peers or (), keywords), keywords.get("course")
     require(isinstance(course, (str, Path, NoneType)), f"course is {course!r}; give the path of a course file")
     file = Path(course) if isinstance(course, (str, Path)) else None
-    if file is not None:
-        process = replace(process, peers=tuple(peer for peer in process.peers if not _is_own(peer, process)))
+    if file is not None and all(_is_own(peer, process) for peer in process.peers):
+        process = replace(process, peers=())
     has_course = file is not None or (launched is not None and not process.peers)
     has_peers = bool(process.peers) or process.finds_peers
     require(

@@ -21,7 +21,7 @@ from p2pfl.rounds.secure_settings import FIXED_BOUNDS
 from p2pfl.rounds.server.optimizer_settings import DEFAULTS
 
 __all__ = [
-    "ADDED", "FORMER", "agreed_hash", "as_released", "check_names", "chooses_bounds", "differences",
+    "ADDED", "FORMER", "agreed_hash", "agreed_settings", "as_released", "check_names", "chooses_bounds", "differences",
     "has_former_split", "is_local_source", "own_table", "portable", "short_name",
 ]  # fmt: skip
 
@@ -207,6 +207,25 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
     dates, and the time between checkpoints. It treats "auto" in `data.standardise` like `false`, and leaves out
     `data.prepare`, because the hub decides both.
     """
+    encoded = msgspec.json.encode(_agreed(course), order="sorted")
+    return hashlib.blake2b(encoded, digest_size=16, person=b"p2pfl-course").hexdigest()
+
+
+def agreed_settings(course: Mapping[str, Any]) -> dict[str, str]:
+    """The settings that the hash of a course covers, by their full names, each value as JSON."""
+    return dict(_flattened(_agreed(course), ""))
+
+
+def _flattened(table: Mapping[str, Any], where: str) -> Iterator[tuple[str, str]]:
+    for name, value in table.items():
+        if isinstance(value, Mapping):
+            yield from _flattened(value, f"{where}{name}.")
+        else:
+            yield f"{where}{name}", msgspec.json.encode(value, order="sorted").decode()
+
+
+def _agreed(course: Mapping[str, Any]) -> dict[str, Any]:
+    """The tables of a course, as they are hashed."""
     course = portable(course)
     agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
     if _has_bounds(agreed):  # automatic bounds count as the former defaults, so that course files keep their hashes
@@ -225,8 +244,7 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
         agreed["data"].pop(name, None)
     if is_local_source(agreed["data"]["source"]):
         agreed["data"]["source"] = "local files"
-    encoded = msgspec.json.encode(agreed, order="sorted")
-    return hashlib.blake2b(encoded, digest_size=16, person=b"p2pfl-course").hexdigest()
+    return agreed
 
 
 def _agreed_node(table: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,10 +11,11 @@ from typing import Any
 import msgspec
 
 from p2pfl.app.course.config import Config, config_of, course_hash, seat_tables, to_mapping
-from p2pfl.app.course.identity import differences
+from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.course.references import GUARDED, HARMLESS, Reach, references, refuse, refuse_references_of
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec
 from p2pfl.errors import ConfigError, require
+from p2pfl.group.settings import disagreement
 
 __all__ = [
     "GUARDED", "HARMLESS", "NEEDS_DATA", "NO_FILE", "Reach", "bare_part", "code_notes", "host_part", "reaches",
@@ -78,9 +79,9 @@ def refuse_other_course(own: Config[Any], theirs: str, text: str = "") -> None:
     """
     if (ours := course_hash(own)) != theirs:
         said = ""
-        with suppress(msgspec.DecodeError):
+        with suppress(msgspec.DecodeError, AttributeError, KeyError, TypeError):  # no course has such tables
             tables = msgspec.json.decode(text, type=dict[str, Any])
-            said = differences(tables, msgspec.json.decode(msgspec.json.encode(to_mapping(own))))[:300]
+            said = disagreement(agreed_settings(to_mapping(own)), agreed_settings(tables))
         raise ConfigError(
             f"--course has the hash {ours[:8]}, but the peers' course has {theirs[:8]}; use the same file and options, "
             f"or leave --course out to use theirs{said and f' ({said})'}"

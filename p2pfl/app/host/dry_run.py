@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import ConfigError
+from p2pfl.group.founding import SETTLE_SECONDS
 from p2pfl.rounds.secure_settings import absence_notes, server_notes, stranger_notes
 
 __all__ = ["Review", "review_course"]
@@ -38,14 +40,14 @@ async def review_course(enrolment: Enrolment) -> Review:
     """Review this host's own course, or that of its peers. Raises UserError if its own cannot work."""
     options, site, config = enrolment.options, enrolment.site, enrolment.config
     if config is not None and not options.peers:
-        seat = enrolment.founder.first_seat(config)
-        facts = site.before_reading(config, seat)
-        more: list[Breach] = []
-        if not site.is_absent(config, seat):
-            setup = await site.read(config, seat, ExpectedSchema.unknown())
-            facts, more = site.facts(setup, seat, describes=True), enrolment.opener.budget_breaches(setup, seat)
-        return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
-    course = (await enrolment.opener.offer(begun(options, enrolment.node.id), chosen=config is not None)).course
+        return await _review_own(enrolment, config)
+    may_found = config is not None and len(options.peers) > 1
+    try:
+        async with asyncio.timeout(SETTLE_SECONDS if may_found else None):
+            course = (await enrolment.opener.offer(begun(options, enrolment.node.id), chosen=config is not None)).course
+    except TimeoutError:
+        assert config is not None, "there is no limit otherwise"
+        return await _review_own(enrolment, config)
     await load_training(course.terms)
     try:
         config = enrolment.opener.own_part(course)
@@ -77,6 +79,18 @@ async def review_course(enrolment: Enrolment) -> Review:
         except ConfigError as error:
             more.append(Breach("fitting data", f"the data of this site do not fit the course: {error}"))
     return Review(terms, facts, more, _notes(enrolment, config, options.seat))
+
+
+async def _review_own(enrolment: Enrolment, config: Config[Any]) -> Review:
+    """Review the course of this host's file, as its hub."""
+    site = enrolment.site
+    seat = enrolment.founder.first_seat(config)
+    facts = site.before_reading(config, seat)
+    more: list[Breach] = []
+    if not site.is_absent(config, seat):
+        setup = await site.read(config, seat, ExpectedSchema.unknown())
+        facts, more = site.facts(setup, seat, describes=True), enrolment.opener.budget_breaches(setup, seat)
+    return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
 
 
 def _notes(enrolment: Enrolment, config: Config[Any], seat: int | None) -> list[str]:

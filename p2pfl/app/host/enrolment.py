@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -20,14 +21,17 @@ from p2pfl.app.host.course_text import first_model, withheld_start
 from p2pfl.app.host.founding import Founder
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.first_model import FirstModelServer, has_first, stored_first
+from p2pfl.app.host.joining.offers import CourseText
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import StoredRun, begun, concluded
 from p2pfl.app.host.joining.steps import Offered
 from p2pfl.app.host.joining_sites import joining_site
+from p2pfl.app.host.listed_hosts import ListedHosts
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun, load_training
 from p2pfl.app.host.service.contact import remembering
+from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.site_data import SiteData
 from p2pfl.app.host.source_files import SourceServer, sources_of
@@ -61,6 +65,7 @@ class Enrolment:
         self.site = SiteData(options, data, display, own_course=is_own, own_code=code is not None)
         self.opener = RunOpener(self.policy, self.site, config, code)
         self.founder = Founder(self.opener)
+        self.listed = ListedHosts(self.opener, config) if config is not None and is_own and options.peers else None
 
     async def enrol(self) -> Enrolled:
         """Become the hub of a course, or join or resume a run. Raises UserError, CourseError.
@@ -69,6 +74,8 @@ class Enrolment:
         """
         try:
             enrolled = await self._enrol()
+            if self.listed is not None:
+                await self.listed.forget_vote()
             setup, allocator = enrolled.setup, self.founder.seat_allocator
             if setup.config.shape.is_hubless or setup.config.shape.settings.is_elected:  # no link may need the author
                 await open_port(self.node, self.options, enrolled.kept.journal, self.display.line)
@@ -80,6 +87,10 @@ class Enrolment:
             self.opener.files.close()
             raise
         return enrolled
+
+    def unless_outvoted(self) -> AbstractAsyncContextManager[None]:
+        """Raise RunReplaced in the block if most listed hosts are in another run than this node."""
+        return interrupted_by() if self.listed is None else interrupted_by(self.listed.outvoted)
 
     async def completed(self, enrolled: Enrolled) -> Enrolled:
         """Exchange FedGCN's sums with the other hosts, if the course has them. Raises UserError, CourseError."""
@@ -121,14 +132,24 @@ class Enrolment:
         has_rounds = left is not None and await asyncio.to_thread(left.journal.last) is not None
         try:
             async with asyncio.timeout(_ALONE_SECONDS if has_rounds else None):
-                course = (await self.opener.offer(left, chosen=self.config is not None)).course
+                course = await self._offered_course(left)
         except TimeoutError:
             assert left is not None, "there is no limit otherwise"
             self.display.line("no peer offers the course; this node resumes its own run")
             return await self.founder.found(self._stored(left))
+        if course is None:
+            assert self.config is not None, "only a host with the course can found a run"
+            return await self.founder.found(self.config)
         await load_training(course.terms)
         offered = Offered(course, begun(self.options, self.node.id, course.hash, course.run))
         return await self.opener.join(offered, partial(joining_site, self.opener))
+
+    async def _offered_course(self, left: StoredRun | None) -> CourseText | None:
+        """Wait until a peer offers the course; None if the listed hosts have made this one their hub."""
+        if self.listed is None:
+            return (await self.opener.offer(left, chosen=self.config is not None)).course
+        offered = await self.listed.offer(left)
+        return None if offered is None else offered.course
 
     async def _conclude(self, before: StoredRun) -> Enrolled:
         """Resume a run that had finished its last round before this node was killed."""

@@ -1,7 +1,8 @@
 """`python -m p2pfl.node`: runs one node of a course on this host.
 
 The hub has the course file and gives seats. Other nodes get its address, or that of any other node, and ask
-there for the course. Data and model code always come from this host itself.
+there for the course. Hosts that all have the file vote for their hub. Data and model code always come from
+this host itself.
 """
 
 from __future__ import annotations
@@ -92,14 +93,16 @@ class TrainerNode:
                     if (told := print_saved_report(self._options, node.id, self._display, course)) is not None:
                         return told
                     self._show_command()
-                    enrolled = await (enrolment := self._enrolment(config)).enrol()
-                    held.callback(enrolled.close)
-                    held.enter_context(tracked(enrolled.kept.folder.path, self._options.track, self._display.line))
-                    enrolled = await enrolment.completed(enrolled)
-                    seat_run = self._seat_run(enrolled)
-                    await seat_run.prepare()
-                    self._begin_status(enrolled, seat_run.roles)
-                    ran = await seat_run.run(enrolment.site)
+                    enrolment = self._enrolment(config)
+                    async with enrolment.unless_outvoted():
+                        enrolled = await enrolment.enrol()
+                        held.callback(enrolled.close)
+                        held.enter_context(tracked(enrolled.kept.folder.path, self._options.track, self._display.line))
+                        enrolled = await enrolment.completed(enrolled)
+                        seat_run = self._seat_run(enrolled)
+                        await seat_run.prepare()
+                        self._begin_status(enrolled, seat_run.roles)
+                        ran = await seat_run.run(enrolment.site)
                 await seat_run.judge()
             except NoUpdates:
                 if self._options.trial is None:

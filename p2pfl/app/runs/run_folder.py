@@ -59,8 +59,8 @@ from p2pfl.node.records import Grant
 from p2pfl.text import one_line
 
 __all__ = [
-    "RunFolder", "RunMark", "all_unfinished", "finished_trials", "name_aside", "read_mark", "reserved", "set_aside",
-    "unfinished", "write_mark",
+    "RunFolder", "RunMark", "all_unfinished", "finished_trials", "name_aside", "read_mark", "reported_runs",
+    "reserved", "set_aside", "unfinished", "write_mark",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.app")
@@ -141,6 +141,12 @@ def finished_trials(base: Path, search: str, peer: str | None = None) -> list[tu
         for path, mark in marks
         if mark and mark.ended and mark.search == search and peer in (None, mark.peer)
     ]
+
+
+def reported_runs(base: Path, peer: str) -> set[str]:
+    """The names of the runs that a node has ended with a report."""
+    marks = (read_mark(path) for path in _folders(base) if (path / REPORT).exists())
+    return {mark.run for mark in marks if mark and mark.ended and mark.peer == peer}
 
 
 def all_unfinished(base: Path, peer: str | None, name: str = "") -> Iterator[tuple[Path, RunMark]]:

@@ -187,6 +187,8 @@ class Handshake:
         self._label = label
         self._messages = 0  # number of completed messages, of three
         self._channel: SecureChannel | None = None
+        self.opening = b""
+        """Message 1, once it is known. It has a new key each time, so it tells this handshake from all others."""
         pattern, psks = ("XXpsk0+psk3", settings.network_key.psks) if settings.network_key else ("XX", ())
         suite = f"Noise_{pattern}_25519_{aead.name}_SHA256"
         self._noise = HandshakeState(
@@ -212,9 +214,9 @@ class Handshake:
 
     def begin(self) -> bytes:
         """Create message 1 at the dialling end."""
-        message = self._noise.write_message()
+        self.opening = self._noise.write_message()
         self._messages = 1
-        return message
+        return self.opening
 
     def receive(self, message: Buffer) -> bytes:
         """Handle the next message of the other end. Gives the answer to send, or b"" if there is none.
@@ -231,6 +233,7 @@ class Handshake:
         payload = self._read(bytes(message), index)
         self._messages = index + 1
         if index == 0:
+            self.opening = bytes(message)
             self._messages = 2
             return self._noise.write_message(self._introduce)
         remote, caps = self._recognise(payload)
@@ -288,9 +291,11 @@ class Handshake:
             raise HandshakeFailed("the other end did not prove its identity: its signature is wrong")
         remote = peer_id_of(public_key)
         if public_key == self._settings.identity.public_key:
-            raise LinkToSelf(
+            error = LinkToSelf(
                 "the other end is this node itself, or has the same identity; give each node a key file of its own"
             )
+            error.is_twin = caps != self._settings.caps_json  # those of a host have a random word for its process
+            raise error
         if self._expect is not None and remote != self._expect:
             raise HandshakeFailed(
                 f"{short_id(remote)} answers, but {short_id(self._expect)} was expected; if that is right, restart "

@@ -72,6 +72,7 @@ from p2pfl.wire.frame import MAX_RECORD, max_agreed
 __all__ = ["WebSocketListener", "WebSocketTransport"]
 
 log = logging.getLogger(__name__)
+_RECENT_DIALS = 256
 
 Accept = Callable[[Link], None]
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -115,6 +116,7 @@ class WebSocketTransport:
         self._sure = 0.0  # memory that is certainly available, in bytes; see _room
         self._revocation = Revocation(trust, lambda: self._links)
         self._doorkeeper: Doorkeeper | None = None  # made on first use, because it needs the loop's clock
+        self._openings: deque[bytes] = deque(maxlen=_RECENT_DIALS)  # to know a visitor that is this node itself
 
     def admits(self, peer_id: str) -> bool:
         """Whether the trust policy admits a peer that dials this node; see Transport."""
@@ -188,7 +190,8 @@ class WebSocketTransport:
             handshake = Handshake(
                 security, initiator=True, offered=offered, chosen=ws.protocol, expect=expect, label=label
             )
-            link = await self._shake(wire, handshake, handshake.begin(), here=is_loopback(target.host))
+            self._openings.append(handshake.begin())
+            link = await self._shake(wire, handshake, handshake.opening, here=is_loopback(target.host))
         except BaseException:
             await upgrade.session.close()
             raise
@@ -258,11 +261,12 @@ class WebSocketTransport:
             check_visitor(visitor.headers, visitor.peer, self._security.at_the_door)
             chosen = choose_subprotocol(visitor.offered, self.versions)
             wire = await visitor.upgrade(chosen)
+            handshake = Handshake(self._security, initiator=False, offered=visitor.offered, chosen=chosen)
             try:
-                handshake = Handshake(self._security, initiator=False, offered=visitor.offered, chosen=chosen)
                 link = await self._shake(wire, handshake, here=not why_foreign(visitor.headers, visitor.peer))
             except LinkError as error:
-                self._tell_refused(visitor, error)
+                if handshake.opening not in self._openings:
+                    self._tell_refused(visitor, error)
                 return None
         self._doors.trusted(visitor.name)
         if isinstance(wire, BinarySocket) and not proxy_header(visitor.headers):

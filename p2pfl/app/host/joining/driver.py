@@ -72,9 +72,18 @@ class Joiner:
         self.files = RunFiles()
         self._kept: OpenRun | None = None
 
-    async def offer(self, left: StoredRun | None, *, flower: bool = False, chosen: bool = False) -> Offered:
+    async def offer(
+        self,
+        left: StoredRun | None,
+        *,
+        flower: bool = False,
+        chosen: bool = False,
+        is_wanted: Callable[[str], bool] = lambda run: True,
+    ) -> Offered:
         """Wait until a peer offers a course; see `fetch_offer`."""
-        course = await fetch_offer(self.node, self.options, self.display.line, left, flower=flower, chosen=chosen)
+        course = await fetch_offer(
+            self.node, self.options, self.display.line, left, flower=flower, chosen=chosen, is_wanted=is_wanted
+        )
         return Offered(course, begun(self.options, self.node.id, run=course.run))
 
     async def join(self, offered: Offered, read: Callable[[Offered], JoiningSite[ReadyT_co]]) -> ReadyT_co:

@@ -188,8 +188,9 @@ async def fetch_offer(
     *,
     flower: bool = False,
     chosen: bool = False,
+    is_wanted: Callable[[str], bool] = lambda run: True,
 ) -> CourseText:
-    """Wait until a peer offers a course. `left`: this node's unfinished run.
+    """Wait until a peer offers a course, of a run that `is_wanted`. `left`: this node's unfinished run.
 
     The course must suit this node's invitation, unless the user has `chosen` it by its file, or it is that of `left`.
     The offer of a run that this node has begun only shows that the run goes on. Raises CourseError. Raises
@@ -207,9 +208,11 @@ async def fetch_offer(
         if not chosen and (course.run, course.hash) != accepted and (access := access_of(node)) is not None:
             access.check(course.hub, course.run, sender)
 
-    over = [mark.run for mark in trials]
+    over = [mark.run for mark in trials]  # a slower hub may still offer them
     named = _ANY if options.discover or node.relay.doors else options.peers
-    offered = await fetch_course(node, say, named, known, drafts=drafts, over=over, check=check)
+    offered = await fetch_course(
+        node, say, named, known, drafts=drafts, is_wanted=lambda run: run not in over and is_wanted(run), check=check
+    )
     if offered.terms.is_flower_app != flower:
         raise ConfigError(
             "the hub runs a course of p2pfl, not a whole Flower app; join with p2pfl join, or p2pfl client --flower"
@@ -231,17 +234,18 @@ async def fetch_course(
     begun: tuple[str, str] | None = None,
     *,
     drafts: bool = False,
-    over: Collection[str] = (),
+    is_wanted: Callable[[str], bool] = lambda run: True,
     check: Callable[[CourseText, str], None] = lambda course, sender: None,
 ) -> CourseText:
     """Ask the linked peers for the course until one sends it. `say` prints a line if a peer does not.
 
     `drafts`: also accept the draft of a course whose hub waits for a description of data. A draft that has the outline
-    of the data is always accepted. `over`: runs that this node has finished, but a slower hub may still offer.
+    of the data is always accepted. `is_wanted`: gets the name of an offered run, which is passed over if not.
 
     Only peers at the addresses `named` may choose the course, by default those at all addresses that the node was
     given. Any peer may send the course of the run that this host has `begun`, given by its name and the hash of its
     course. `check` raises CourseError for an unfit course. That error is passed on once all `named` have sent one.
+    Raises ConfigError if all `named` are this node itself.
     """
     refusals: dict[str, str] = {}  # the last one of each peer, which is printed once
     unfit: set[str] = set()
@@ -251,6 +255,8 @@ async def fetch_course(
     with node.waiting(f"a peer that has the course{advice}"):
         while True:
             looked = node.changes
+            is_alone = bool(named) and begun is None and node.dialler.own.issuperset(named or ())
+            require(not is_alone, "--peers names only this node itself; name another one, or give --course to begin")
             chosen = {peer for address, peer in node.dialler.answered.items() if named is None or address in named}
             chosen |= {peer.id for peer in node.peers if named is _ANY}
             early = begun is not None and clock() < others_at
@@ -259,7 +265,7 @@ async def fetch_course(
                     continue
                 try:
                     course = await _asked(peer, drafts=drafts)
-                    if course.run not in over and (peer.id in chosen or begun == (course.run, course.hash)):
+                    if is_wanted(course.run) and (peer.id in chosen or begun == (course.run, course.hash)):
                         check(course, peer.id)
                         return course
                 except (RemoteError, LinkError, CourseError) as error:

@@ -11,7 +11,6 @@ two peers meet them in different orders.
 from __future__ import annotations
 
 import asyncio
-import math
 import secrets
 import time
 from collections.abc import Collection
@@ -21,7 +20,7 @@ from p2pfl.errors import IdentityError, P2pflError
 from p2pfl.link.base import Link
 from p2pfl.link.tcp.endpoints import endpoints_of
 from p2pfl.node.connection import Connection
-from p2pfl.node.events import PeerUnreached, Trouble
+from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.text import plain
@@ -143,23 +142,17 @@ class TwinGuard:
         return await self._errors.get()
 
     @staticmethod
-    async def dialled(node: Node, peers: Collection[str]) -> IdentityError | None:
-        """Wait until the node finds its own identity at one of the addresses `peers`; if it listens, at all of them.
+    async def dialled(node: Node, peers: Collection[str]) -> IdentityError:
+        """Wait until the node finds a twin at one of the addresses `peers`; if it listens, no other peer at any.
 
-        A node that listens may have dialled itself, because all hosts share one list.
+        Another peer would tell which of the twins has started later.
         """
-        others = set(peers) - set(node.addresses)
-        with node.events() as events:
-            async for event in events:
-                final = isinstance(event, PeerUnreached) and event.retry_seconds == math.inf and event
-                if final and final.address in peers and final.address not in node.dialler.answered:
-                    others.discard(final.address)
-                    same = f"the node at {final.address} has the same identity as this host"
-                    if not node.addresses:
-                        return IdentityError(f"{same}; {_FIX}")
-                    if not others:
-                        return IdentityError(f"{same}; if it is this node itself, correct --peers; otherwise {_FIX}")
-        return None
+        dialler = node.dialler
+        while True:
+            twins = [address for address in peers if address in dialler.twins]
+            if twins and (not node.addresses or set(peers) <= dialler.twins | dialler.own):
+                return IdentityError(f"the node at {twins[0]} has the same identity as this host; {_FIX}")
+            await node.change()
 
 
 def _denial(word: str) -> bytes:

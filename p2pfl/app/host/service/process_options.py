@@ -24,8 +24,8 @@ class ProcessOptions(IdentityOptions):
     """Options of every node on a host: addresses, identity, trust, run folder and output."""
 
     listen: tuple[str, ...] = ()
-    """Addresses to listen on, such as :7700 (this host only) or 0.0.0.0:7700. Without one, the node only dials
-    out; in an open course among peers, it listens on a free port."""
+    """Addresses to listen on, such as :7700 (this host only) or 0.0.0.0:7700. Without one, a node with the course
+    file takes this host's port in a list of --peers. Others only dial out, or among peers listen on a free port."""
     dial_only: bool = field(default=False, kw_only=True)
     """Open no port, even in an open course among peers. Nobody can then join through this node."""
     advertise: tuple[str, ...] = ()
@@ -35,7 +35,8 @@ class ProcessOptions(IdentityOptions):
     """Try to replace relayed links by direct ones through NAT. The other end then learns this host's outside
     address."""
     peers: tuple[str, ...] = ()
-    """Addresses of nodes to connect to, such as hub:7700. One is enough: it tells this node about the others."""
+    """Addresses of nodes to connect to, such as hub:7700. One is enough: it tells this node about the others. Hosts
+    that all have the course file can share one list of all their addresses; a majority of it begins the run."""
     relay: tuple[str, ...] = field(default=(), kw_only=True)
     """Addresses at which `p2pfl relay` runs. Nodes find and reach each other there, so none needs a public address.
     This node's invitations name them. A node also uses those of its own invitation."""

@@ -1,0 +1,49 @@
+"""Finds the port for a node that has no --listen, in a list of peers that all hosts share."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+
+from p2pfl.errors import ListenFailed
+from p2pfl.link.address import PATH, Address, is_loopback, parse_address
+from p2pfl.node.node import Node
+
+__all__ = ["listen_as_listed"]
+
+_LOOKUP_SECONDS = 5.0
+
+
+async def listen_as_listed(node: Node, listed: Sequence[str], seats: int) -> None:
+    """Listen at the first free address of this host in the list, if there is one. Raises ConfigError.
+
+    `seats`: those of the course. A list with an address for each of them must mean this node too.
+    """
+    is_complete = len(listed) >= seats
+    addresses = [each for each in map(parse_address, listed) if not each.tls and each.path == PATH]  # not by a proxy
+    async with asyncio.TaskGroup() as group:
+        is_here = {each: group.create_task(_is_this_host(each.host)) for each in addresses}
+    own = [each for each in addresses if is_here[each].result()]
+    if not is_complete:  # the port may be that of a hub on this host, which has yet to start
+        own = [each for each in own if not is_loopback(each.host)]
+    elif not own and len({each.port for each in addresses}) == 1:  # a router has this host's address
+        own = addresses[:1]
+    for address in own:
+        with suppress(ListenFailed):  # another node of this host has the port
+            await node.listen(address.label if is_loopback(address.host) else Address("0.0.0.0", address.port).label)
+            return
+
+
+async def _is_this_host(host: str) -> bool:
+    """Whether a name or an IP address belongs to an interface of this host. Only those can be bound."""
+    found = []
+    with suppress(OSError, UnicodeError):  # the dialler reports names that do not resolve
+        async with asyncio.timeout(_LOOKUP_SECONDS):
+            found = await asyncio.get_running_loop().getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    for family, kind, _, _, place in found:
+        with suppress(OSError), socket.socket(family, kind) as probe:
+            probe.bind(place)
+            return True
+    return False

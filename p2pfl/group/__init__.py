@@ -1,0 +1,1 @@
+"""Equal peers that agree without a server. Nothing here knows of courses or training."""

@@ -1,0 +1,60 @@
+"""The list of addresses that all hosts of a group are given, and the identities that have answered there."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+
+__all__ = ["HostList"]
+
+
+class HostList:
+    """Tells hosts apart by their identities, so the spelling of an address does not matter. The node must dial them."""
+
+    def __init__(self, node: Node, addresses: Iterable[str]) -> None:
+        self.node = node
+        self.addresses = tuple(dict.fromkeys(addresses))
+        self._found_at: set[str] = set()
+
+    def found_at(self, address: str) -> None:
+        """Note that a peer has reached this node at an address. Behind some routers, a node cannot dial itself."""
+        if address in self.addresses:
+            self._found_at.add(address)
+
+    def id_at(self, address: str) -> str | None:
+        """The id of the host at an address; None if it has not answered yet."""
+        dialler = self.node.dialler
+        if address in dialler.answered:
+            return dialler.answered[address]
+        return self.node.id if address in dialler.own or address in self._found_at else None
+
+    @property
+    def position(self) -> int | None:
+        """The place of this node in the list; None unless it has found itself there."""
+        return next((place for place, each in enumerate(self.addresses) if self.id_at(each) == self.node.id), None)
+
+    @property
+    def size(self) -> int:
+        """The number of hosts. It is never too low: two addresses count as one only after one id answered at both."""
+        return len({self.id_at(address) or address for address in self.addresses})
+
+    @property
+    def majority(self) -> int:
+        """The least number of hosts that are more than half."""
+        return self.size // 2 + 1
+
+    @property
+    def linked(self) -> dict[Peer, str]:
+        """The other listed hosts that are linked now, each with an address."""
+        addresses = {self.id_at(address): address for address in self.addresses}
+        return {peer: addresses[peer.id] for peer in self.node.peers if peer.id in addresses}
+
+    @property
+    def run_of_majority(self) -> str:
+        """The run in which linked peers take part that are a majority of the list; empty if there is none."""
+        members = (self.node.members.get(peer.id) for peer in self.linked)
+        runs = Counter(member.run for member in members if member is not None)
+        return next((run for run, hosts in runs.items() if hosts >= self.majority), "")

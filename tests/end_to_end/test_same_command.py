@@ -1,0 +1,100 @@
+"""Processes and scripts that all get the same course file and list of peers, and no address to listen on."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from torch import nn
+
+import p2pfl
+from p2pfl.crypto.identity import Identity, NetworkKey
+from tests.end_to_end.process import free_port, node
+
+pytestmark = [pytest.mark.sockets, pytest.mark.timeout(200)]
+
+PEERS = """\
+[course]
+name = "fedavg"
+rounds = 12
+coordinator = "elect"
+server_trains = true
+privacy = "secagg+consistency"
+
+[topology]
+n = 3
+"""
+ELECTED = '[course]\nname = "fedavg"\nrounds = 3\ncoordinator = "elect"\nserver_trains = true\n[topology]\nn = 3\n'
+GOSSIP = '[course]\nname = "dpsgd"\nrounds = 3\nfinish = "agree"\n[topology]\nn = 3\n'
+
+
+def three_addresses() -> list[str]:
+    return [f"{host}:{free_port()}" for host in ("127.0.0.1", "localhost", "127.0.0.1")]
+
+
+async def test_one_command_founds_one_run_and_brings_the_killed_founder_back(tmp_path: Path) -> None:
+    (course := tmp_path / "course.toml").write_text(PEERS + '[model]\nname = "logistic"\n')
+    NetworkKey.generate().save(key := tmp_path / "network.key")
+    command = ("--course", str(course), "--network-key", str(key), "--peers", *three_addresses())
+    async with AsyncExitStack() as stack:
+        hosts = {name: await stack.enter_async_context(node(tmp_path / name, *command)) for name in "abc"}
+        for host in hosts.values():
+            await host.row("round", round=2)
+        (founder,) = (name for name, host in hosts.items() if all(row["kind"] != "course" for row in host.rows))
+        await hosts[founder].stop()
+        hosts[founder] = await stack.enter_async_context(node(tmp_path / founder, *command))
+        resumed = await hosts[founder].row("resumed")
+        for host in hosts.values():
+            assert await host.end() == 0, host.stderr
+        reports = [await host.row("report") for host in hosts.values()]
+    assert {report["run"] for report in reports} == {resumed["run"]}
+    assert len({report["model_hash"] for report in reports}) == 1
+    events = [row for host in hosts.values() for row in host.rows if row["kind"] == "event"]
+    assert not [row for row in events if "itself" in row["text"] or "rejected the handshake" in row["text"]]
+
+
+async def test_hosts_with_one_copied_identity_found_nothing(tmp_path: Path) -> None:
+    (course := tmp_path / "course.toml").write_text(PEERS)
+    Identity.load_or_create(key := tmp_path / "identity.key")
+    command = ("--course", str(course), "--peers", *three_addresses()[:2], "--topology.n", "2")
+    command += ("--course.coordinator", "fixed", "--course.privacy", "plain")
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+        ends = {}
+        for name in "ab":
+            (tmp_path / name).mkdir()
+            shutil.copy(key, tmp_path / name)
+            host = await stack.enter_async_context(node(tmp_path / name, *command))
+            ends[group.create_task(host.end())] = host
+        ended, waiting = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        assert "has the same identity as this host" in ends[ended.pop()].stderr
+        for task in waiting:
+            await ends[task].stop()
+    assert not any((tmp_path / name / "runs/run").exists() for name in "ab")
+
+
+@pytest.mark.parametrize("text", [ELECTED, GOSSIP], ids=["peers", "gossip"])
+async def test_one_script_trains_on_each_host(tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (course := tmp_path / "course.toml").write_text(text)
+    peers = three_addresses()
+
+    def train(model: nn.Linear, round: Any) -> tuple[int, dict[str, float]]:
+        model.bias.data += 1
+        return 20, {}
+
+    async with AsyncExitStack() as stack:
+        sites = []
+        for name in "abc":
+            nn.init.zeros_((model := nn.Linear(1, 1)).bias)
+            site = p2pfl.TrainingNode(
+                peers, model, train, folder=name, course=course, privacy_ledgers=f"{name}/ledgers"
+            )
+            sites.append(await stack.enter_async_context(site))
+        for site in sites:
+            await site.finished()
+    assert len({site.model.weight.item() for site in sites}) == 1, "all begin with the founder's weights"
+    assert [site.model.bias.item() for site in sites] == pytest.approx([3, 3, 3])

@@ -18,7 +18,7 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.learn.import_path import names_object
 from p2pfl.node.events import Event, UpdateMissing
 from p2pfl.rounds.finish.events import ModelRefused, NotAgreed
-from p2pfl.rounds.secure.cuts import SumDistorted
+from p2pfl.rounds.secure.cuts import SumDistorted, SumDominated
 from p2pfl.rounds.vertical.matching import ColumnsRefused, ColumnsSelected, IdsDiffer
 from p2pfl.sim.report import Round, Unbalanced
 from p2pfl.text import one_line
@@ -27,7 +27,7 @@ __all__ = ["SHOWN", "NoteLog", "failure_lines", "round_lines", "start_lines"]
 
 log = logging.getLogger("p2pfl.app")
 
-SHOWN = (UpdateMissing, ModelRefused, NotAgreed, IdsDiffer, ColumnsRefused, ColumnsSelected)
+SHOWN = (UpdateMissing, ModelRefused, NotAgreed, SumDominated, IdsDiffer, ColumnsRefused, ColumnsSelected)
 """Events that the user hears of, whichever seat has them."""
 _MAX_NAMED = 5  # failed seats to list by number
 

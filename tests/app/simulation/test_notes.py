@@ -11,6 +11,8 @@ from torch import nn
 
 import p2pfl
 from p2pfl.app.commands.main import main
+from p2pfl.node.events import Event
+from p2pfl.rounds.secure.cuts import SumDominated
 
 X = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -62,3 +64,24 @@ def test_a_run_that_has_diverged_says_so(caplog: pytest.LogCaptureFixture) -> No
     outcome = p2pfl.simulate(data=(X, Y), rounds=4, settings={"train.lr": 1e6})
     assert outcome.divergence
     assert f"FAILED: {outcome.divergence}" in caplog.messages
+
+
+def test_a_site_that_is_nearly_the_whole_secure_sum_is_named(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for seat, copies in enumerate((1, 1, 1, 57)):
+        np.savez(f"{seat}.npz", x=X[:20].repeat(copies, 1).numpy(), y=Y[:20].repeat(copies).numpy())
+    Path("course.toml").write_text(
+        '[course]\nname = "fedavg"\nrounds = 2\nprivacy = "secagg"\n[topology]\nn = 4\n'
+        '[data]\nsource = "{seat}.npz"\n[partition]\nscheme = "own"\n'
+    )
+    events: list[Event] = []
+    p2pfl.simulate("course.toml", told=lambda seconds, seat, event: events.append(event))
+    (warning,) = (f"seat 3: {event}" for event in events if isinstance(event, SumDominated))
+    assert caplog.messages.count(warning) == 1
+    assert main(["simulate", "course.toml", "--compare-alone", "never"]) == 0
+    assert capsys.readouterr().out.count(warning) == 1

@@ -58,13 +58,19 @@ class Balancing(Averaging):
         """`size`: the number of trainable parameters, which come first."""
         self._alpha = alpha
         self._memory = torch.zeros(size)  # h
+        self._takes_turns = False
 
     def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
         size = len(self._memory)
-        self._memory = torch.sub(self._memory, (mean - params)[:size], alpha=self._alpha * share)
+        change = (mean - params)[:size]
+        self._memory = torch.sub(self._memory, change, alpha=self._alpha * share)
+        due = self._memory * (change != 0) if self._takes_turns else self._memory
         absorbed = mean.clone()
-        absorbed[:size].sub_(self._memory, alpha=1 / self._alpha)
+        absorbed[:size].sub_(due, alpha=1 / self._alpha)
         return absorbed
+
+    def take_turns(self) -> None:
+        self._takes_turns = True
 
     def rescale(self, factor: float) -> None:
         self._memory = self._memory * factor

@@ -168,6 +168,12 @@ class ErrorFeedback(_Feedback):
         error = wanted - self.inner.decode(payload)
         return Encoded(payload, {_ERROR: error, **{_INNER + name: value for name, value in after.items()}})
 
+    @staticmethod
+    def unsent(state: Mapping[str, object]) -> Tensor | None:
+        """The error that a state holds; None before the first vector."""
+        error = state.get(_ERROR)
+        return error if isinstance(error, Tensor) else None
+
 
 class Ef21(_Feedback):
     """EF21: sends the difference between each vector and an estimate that the receiver has too.

@@ -144,6 +144,13 @@ class Averaging(Remembering):
         """
         return mean
 
+    def take_turns(self) -> None:
+        """Learn that each round updates only some entries, and leaves the others exactly as they are.
+
+        A half with momentum then moves an entry only in its turn. Otherwise it would go on for many rounds without
+        correction, and overshoot.
+        """
+
     def serve(self, params: Tensor) -> Tensor:
         """The vector that clients evaluate with and end with, given the model `params`."""
         return params
@@ -164,6 +171,9 @@ class WrappedAveraging(Averaging):
 
     def rescale(self, factor: float) -> None:
         rescale(self._inner, factor)
+
+    def take_turns(self) -> None:
+        self._inner.take_turns()
 
     def serve(self, params: Tensor) -> Tensor:
         return self._inner.serve(params)

@@ -5,6 +5,7 @@ initial model, which all clients know. So it does not matter which rounds a clie
 running statistics of normalisation layers are sent uncompressed.
 
 Each client keeps its own error feedback. If an update arrives too late, it is lost, as without compression.
+With random-k, a client trains from the model plus what it has not sent yet; selected.py says why.
 
 With `compress.up.memory = "ef21"`, the server keeps a mean h of what it knows of all N clients. The clients of the
 cohort S send only changes c_i, and h <- h + (1/N) sum over S of c_i replaces the mean of the updates. This is EF21-PP
@@ -25,7 +26,7 @@ from torch import Tensor
 
 from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.compression.entropy import ByteCount, Codec, EntropyCoder, codec
-from p2pfl.learn.compression.pipeline import Transform
+from p2pfl.learn.compression.pipeline import ErrorFeedback, Transform
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Layout, as_buffer, is_finite
@@ -261,6 +262,16 @@ class _Codec:
             self._first = self.down.of_coded(strategy.central().broadcast(model.initial, 0))
         alike = strategy.up.sizes[MODEL] == strategy.down.sizes[MODEL] and not strategy.relative
         self.subtracted = self.up.coded if isinstance(self.up, Coded) and alike else 0
+        self._looks_ahead = spec.up.select == "random-k" and strategy.up.sizes[MODEL] == strategy.down.sizes[MODEL]
+
+    def ahead(self, received: Tensor, state: RoleState) -> Tensor:
+        """The vector from which a client with this state trains."""
+        unsent = ErrorFeedback.unsent(below(f"{MODEL}.", state)) if self._looks_ahead else None
+        if unsent is None:
+            return received
+        start = received.clone()
+        start[: len(unsent)] += unsent
+        return start
 
     def reference(self, received: Tensor) -> Tensor:
         """The vector from which the difference of an update is taken. Do not write to it."""
@@ -341,8 +352,9 @@ class _Replier(WrappedTraining):
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         received = await offload(len(received), self._codec.received, received)
-        trained = await self._inner.train(learner, received, round)
-        packed, self._state = await self._codec.upward(trained.vector, received, round, self._state)
+        start = await offload(len(received), self._codec.ahead, received, self._state)
+        trained = await self._inner.train(learner, start, round)
+        packed, self._state = await self._codec.upward(trained.vector, start, round, self._state)
         return trained._replace(vector=packed)
 
     def state(self) -> RoleState:

@@ -72,6 +72,17 @@ def _adaptive(momentum: float, tau: float, grown: Callable[[Tensor, Tensor], Ten
     return step
 
 
+def _in_turns(optimizer: Optimizer) -> Optimizer:
+    """The optimizer for entries that have a gradient. The others stay, and so does their state."""
+
+    def step(gradient: Tensor, memory: Memory) -> tuple[Tensor, Memory]:
+        is_due = gradient != 0
+        direction, after = optimizer(gradient, memory)
+        return direction * is_due, {name: new.where(is_due, memory.get(name, new)) for name, new in after.items()}
+
+    return step
+
+
 def optimizer_of(spec: OptimizerSpec) -> Optimizer:
     """The optimizer that the settings name."""
     return {
@@ -104,6 +115,9 @@ class ServerDescent(Averaging):
         torch.add(before, direction, alpha=-self._rate(round), out=after[..., : self._trainable])
         return after
 
+    def take_turns(self) -> None:
+        self._optimizer = _in_turns(self._optimizer)
+
     def state(self) -> RoleState:
         return dict(self._memory)
 
@@ -124,6 +138,10 @@ class _Optimizing(WrappedAveraging):
             moved = self._descent.absorb(sent, mean.view_as(sent), share, round)
             return self._inner.absorb(params, moved.flatten(), share, round)
         return self._descent.absorb(params, self._inner.absorb(params, mean, share, round), share, round)
+
+    def take_turns(self) -> None:
+        self._inner.take_turns()
+        self._descent.take_turns()
 
     def state(self) -> RoleState:
         return {**self._inner.state(), **prefixed(_PREFIX, self._descent.state())}

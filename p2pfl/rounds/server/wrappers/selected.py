@@ -1,8 +1,11 @@
 """Compression for sums: all clients of a round send the same entries of their updates, so masks and noise still work.
 
 The entries form groups of about 1 / `compress.up.fraction`. A round takes one of each group, in turn from a random
-start, so no entry waits long. With feedback, a client adds up what it has not sent yet. Without, the server scales
-what it gets, which is right in the mean.
+start, so no entry waits long. Without feedback, the server scales what it gets, which is right in the mean.
+
+With feedback, a client adds up what it has not sent yet, and trains from the server's model plus this sum. From the
+server's model alone, it would make the same correction in each round until an entry's turn, and all of them together
+would overshoot. For the same reason, the server's momentum moves an entry only in its turn.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.privacy.encoding import TensorSpan
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
@@ -46,6 +50,8 @@ class _Selection:
     def __init__(self, strategy: Strategy, learner: Learner, spec: UpSpec) -> None:
         self.spec, self._strategy, self._seed = spec, strategy, seed_of(learner.seed, "selection")
         self.reference = strategy.reference
+        is_alike = strategy.up.sizes[MODEL] == strategy.down.sizes[MODEL]
+        self._model_numel = strategy.up.sizes[MODEL] if is_alike else 0
         self._coded = coded_lengths(strategy.up, learner.model)
         sizes = {name: strategy.up.sizes[name] - coded + spec.count(coded) for name, coded in self._coded.items()}
         spans = (
@@ -68,6 +74,14 @@ class _Selection:
         drawn = (np.random.PCG64(self._seed).random_raw(len(sizes)) >> 2).astype(np.int64)
         return torch.from_numpy(sizes.cumsum() - sizes + (drawn + round) % sizes), torch.from_numpy(sizes)
 
+    def ahead(self, received: Tensor, unsent: Tensor) -> Tensor:
+        """What the server has sent, with a client's unsent changes in the model."""
+        if len(unsent) != self._strategy.up.numel:  # nothing is kept yet
+            return received
+        start = received.clone()
+        start[: self._model_numel] += unsent[: self._model_numel]
+        return start
+
 
 class _Spreading(WrappedAveraging):
     """The server's half: puts the mean into its places."""
@@ -77,6 +91,8 @@ class _Spreading(WrappedAveraging):
     def __init__(self, inner: Averaging, selection: _Selection) -> None:
         super().__init__(inner)
         self._selection = selection
+        if selection.spec.stateful:
+            inner.take_turns()
 
     def broadcast(self, params: Tensor, round: int) -> Tensor:
         self._sent = self._inner.broadcast(params, round)
@@ -97,12 +113,14 @@ class _Selecting(WrappedTraining):
         self.stateful |= selection.spec.stateful
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
-        trained = await self._inner.train(learner, received, round)
-        sent, self._unsent = await offload(len(received), self._split, trained.vector, received, round)
+        start = await offload(len(received), self._selection.ahead, received, self._unsent)
+        trained = await self._inner.train(learner, start, round)
+        sent, self._unsent = await offload(len(received), self._split, trained.vector, start, round)
         return trained._replace(vector=sent)
 
-    def _split(self, update: Tensor, received: Tensor, round: int) -> tuple[Tensor, Tensor]:
-        owed, (places, _) = update - self._selection.reference(received) + self._unsent, self._selection.at(round)
+    def _split(self, update: Tensor, start: Tensor, round: int) -> tuple[Tensor, Tensor]:
+        owed = update - self._selection.reference(start) + self._unsent
+        places, _ = self._selection.at(round)
         remembers = self._selection.spec.stateful and math.isfinite(owed.sum())
         return owed[places], owed.index_fill_(0, places, 0) if remembers else self._unsent
 

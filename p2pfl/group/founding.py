@@ -156,7 +156,8 @@ class Founding:
 
     async def _tell(self, peer: Peer, request: SwapStances) -> None:
         try:
-            self._hear(peer, await peer.ask(request))
+            answer = await peer.ask(request)
+            self._hear(peer, answer)
         except RemoteError:  # it does not vote, or not yet; then it will ask this node
             return
         except LinkError:

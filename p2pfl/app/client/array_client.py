@@ -29,6 +29,7 @@ from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.host.running import RunResult, print_saved_report, report, run_roles
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import SiteOptions
+from p2pfl.app.runs.divergence import TrainingWatch
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.tracker_processes import tracked
 from p2pfl.app.site.rules import Breach, SiteFacts, columns_of, protection_of
@@ -37,7 +38,7 @@ from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require
-from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.state_entries import StateEntry
@@ -140,20 +141,36 @@ class ArrayClient:
                 trainer = self.trainer = self._trainer(course, kept)
                 self._display.line(f"seat {kept.mark.seat}")
                 self._process.board.begin(CourseFacts.of_client(checked_tables(course), kept.mark.seat), kept.folder)
-                stopped = partial(self._report_newest, kept, trainer)
+                watch = TrainingWatch(trainer.layout)
+                trainer.observe(watch.observe)
+                reporting = partial(self._report, kept, watch, course.terms)
+                stopped = partial(self._report_newest, trainer, reporting)
                 ran = await run_roles(node, kept, self._display, (ready.courier, trainer), stopped=stopped)
             if trainer.params is None:
                 raise CourseError("this node stopped before the course had a result; start it again")
-            report(kept, self._display, ran, trainer.layout, trainer.params)
+            failure = reporting(ran, trainer.params)
             if trainer.failure is not None:
+                failure = f"training failed on this node in every round; the last error: {trainer.failure}"
+            if failure:
                 at_last(kept.folder.end)
-                raise CourseError(f"training failed on this node in every round; the last error: {trainer.failure}")
+                raise CourseError(failure)
         return kept.folder
 
-    async def _report_newest(self, kept: OpenRun, trainer: ArrayTrainer, ran: RunResult) -> None:
+    def _report(
+        self, kept: OpenRun, watch: TrainingWatch, shape: CourseShape, ran: RunResult, params: Floats, **more: object
+    ) -> str:
+        """Report the final model or, if training has diverged, the last sound one. Returns the sentence about that."""
+        params, divergence = watch.examine(params, ran.losses, shape)
+        if divergence:
+            more["divergence"] = divergence
+        report(kept, self._display, ran, watch.layout, params, **more)
+        return divergence
+
+    async def _report_newest(self, trainer: ArrayTrainer, reporting: Callable[..., str], ran: RunResult) -> None:
         if trainer.newest is not None:
             rounds, params = trainer.newest
-            report(kept, self._display, ran, trainer.layout, params, stopped_after=rounds)
+            if divergence := reporting(ran, params, stopped_after=rounds):
+                self._display.line(f"WARNING: {divergence}")
 
     async def _conclude(self) -> Ready | None:
         """Resume a run that had finished its last round before this node was killed."""

@@ -316,14 +316,14 @@ class Rounds:
 
 
 def _numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """Metrics as plain numbers, without those that are not finite. Raises ConfigError."""
+    """Metrics as plain numbers. Raises ConfigError."""
     found = {}
     for name, value in metrics.items():
         try:
             found[str(name)] = float(value.item() if hasattr(value, "item") else value)
         except (TypeError, ValueError, RuntimeError):  # torch raises the last one for a tensor with several elements
             raise ConfigError(f"the metric {name!r} is {value!r}; it must be a number") from None
-    return {name: value for name, value in found.items() if np.isfinite(value)}
+    return found
 
 
 def _rating(found: object) -> tuple[int, Metrics]:

@@ -137,6 +137,7 @@ class TrainingWatch:
         self.sound: SoundModel | None = None
         self._variances = [name for name in layout.shapes if name.endswith("running_var")]
         self._first_loss: float | None = None
+        self._broken_losses = 0  # in a row, of the site's own code
         self._seats: set[int] = set()
         self._finite_round = -1  # the last one with a finite training
         self._spoiled: set[tuple[int, int]] = set()  # the rounds and seats of broken trainings since then
@@ -163,11 +164,31 @@ class TrainingWatch:
 
     def observe(self, job: ArrayJob, result: ArrayResult) -> None:
         """Take a training of the site's own code."""
-        has_lost_loss = result.has_broken_loss and self._first_loss is not None  # NaN from the start stands for none
-        is_finite = _is_finite(result.params) and not has_lost_loss
+        is_finite = _is_finite(result.params)
         self.count(job.seat or 0, job.round, is_finite=is_finite)
-        if is_finite:
+        if not is_finite:
+            return
+        if result.has_broken_loss and self._first_loss is not None:  # NaN from the start stands for no loss
+            self._broken_losses += 1
+        else:
+            self._broken_losses = 0
             self.offer(job.round, job.params, result.loss)
+
+    def broken_loss(self) -> str:
+        """Words if the site's own code has reported no finite loss at the end, although its weights were finite."""
+        if self._broken_losses < _REPEATED:
+            return ""
+        return f"the loss was not finite in the last {self._broken_losses} trainings"
+
+    def examine(self, params: Floats, losses: LossHistory, shape: CourseShape) -> tuple[Floats, str]:
+        """The model with which a client without torch ends, and a sentence if its training has diverged."""
+        if shape.attack:  # the damage is the result of such an experiment
+            return params, ""
+        evidence = self.flaw(params) or self.broken_loss() or losses.growth(shape, reported=True)
+        if evidence and self.sound is not None:
+            return self.sound.params, failure_sentence(evidence, shape, self.sound.rounds, own_code=True)
+        evidence = evidence or self.spoiled()
+        return params, evidence and failure_sentence(evidence, shape, None, own_code=True)
 
     def spoiled(self) -> str:
         """Words for the last trainings, if they were all broken; else empty. One sick site among others is no sign."""

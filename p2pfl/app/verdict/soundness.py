@@ -80,7 +80,7 @@ class Soundness:
                 evidence = flaw if owner is None else f"at seat {owner}, {flaw}"
                 break
         is_tested = any(map(self._batches, owners))
-        evidence = evidence or losses.growth(self._shape, reported=not is_tested)
+        evidence = evidence or self.watch.broken_loss() or losses.growth(self._shape, reported=not is_tested)
         if evidence:
             return await self._rolled_back(evidence, models, compute)
         if evidence := self.watch.spoiled():

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.compute.array_functions import ArrayFunctions, ArrayJob
+from p2pfl.compute.array_functions import ArrayFunctions, ArrayJob, ArrayResult
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.state import State
@@ -95,6 +95,10 @@ class ArrayTrainer:
     def weights(self) -> dict[str, Floats] | None:
         """The course's result as arrays, by name."""
         return None if self.params is None else self.layout.views(self.params)
+
+    def observe(self, observed: Callable[[ArrayJob, ArrayResult], None]) -> None:
+        """Call this after each training that has returned a result."""
+        self._functions.observed = observed
 
     async def run(self, node: Node) -> None:
         node.agree(self._schema)

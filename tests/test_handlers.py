@@ -385,6 +385,7 @@ CHARGES = {
     PledgedTrainer.measure_extents: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SecretTrainer.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Slicer.fetch_slice: gives_only_slices_of_charged_updates_and_of_their_sum,
+    SummingMixer.measure: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SummingMixer.give: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Gossiping.pull: gives_only_a_mean_of_models_that_have_left,
     **dict.fromkeys((Agreeing.gather, Agreeing.agreed, Agreeing.last_model), agrees_only_on_models_that_have_left),

@@ -44,9 +44,16 @@ def attack_notes(config: Config[Any]) -> list[str]:
 
 
 def compression_notes(config: Config[Any]) -> list[str]:
-    """A note if an algorithm for compressed messages has no compression."""
+    """A note if an algorithm for compressed messages has no compression, or if a run is too short for random-k."""
+    up = config.compress.up
+    rounds = config.course.rounds
+    if config.shape.flow == "server" and up.select == "random-k" and up.feedback and rounds * up.fraction < 2:
+        return [
+            f"compress.up.fraction is {up.fraction:g}, so in {rounds} rounds random-k sends most weights once or "
+            "never, and the model learns little; raise compress.up.fraction or course.rounds"
+        ]
     idle = config.shape.settings.uncompressed
-    return [idle] if idle and config.compress.up.plain else []
+    return [idle] if idle and up.plain else []
 
 
 def data_notes(setup: Setup) -> list[str]:

@@ -13,7 +13,7 @@ from p2pfl.rounds.common_settings import CommonSettings
 
 __all__ = [
     "ADDITIVE", "CONSISTENT", "FIXED_BOUNDS", "HOOD", "MASKED", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec",
-    "SecAggSpec", "absence_notes", "server_notes", "stranger_notes",
+    "SecAggSpec", "absence_notes", "plain_notes", "server_notes", "stranger_notes",
 ]  # fmt: skip
 
 MASKED = "masked"  # the exact sums of a method on tables
@@ -62,6 +62,12 @@ class SecAggSpec:
         if privacy == ADDITIVE:  # nobody may be lost, and keys are not shared
             return Resilience(0.0, 0.0, active=False)
         return Resilience(self.adversaries, self.dropouts, active=privacy in (CONSISTENT, THRESHOLD))
+
+
+def plain_notes(course: CommonSettings) -> list[str]:
+    """Notes for a course that hides updates neither by sums nor by noise."""
+    usual = "privacy is plain: links are encrypted, but anyone who receives an update can infer training data"
+    return [*(course.exposed or usual).splitlines(), *course.exposed_selection]
 
 
 def absence_notes(settings: Any, mode: str, *, is_open: bool = False) -> list[str]:

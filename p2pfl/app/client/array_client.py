@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +33,7 @@ from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.divergence import TrainingWatch
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.tracker_processes import tracked
+from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.rules import Breach, SiteFacts, columns_of, protection_of
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.facts import CourseFacts
@@ -43,6 +45,7 @@ from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.state_entries import StateEntry
 from p2pfl.rounds.open_seats import OpenSeats
+from p2pfl.rounds.secure_settings import plain_notes
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
 
@@ -251,11 +254,18 @@ class ArrayClient:
         trainer = role(code.fit, layout, terms.trains, seed=terms.seed, score=code.score, journal=kept.journal)
         facts = replace(_facts(course, self._options), seat=seat, without_torch=True)  # this role uses none in any case
         self._policy.check(terms, facts)
+        self._show_notes(terms)
         trainer.check_rows = lambda rows: self._policy.check(terms, replace(facts, rows=rows or None))
         trainer.duties = AllowedRequests.of(terms.algorithm, terms.settings.rounds, terms.settings.evaluate)
         named = bool(code.path) and code.path == terms.trains[seat].function
         trainer.secret = self._policy.secret(kept.mark, named_by_course=named)
         return trainer
+
+    def _show_notes(self, terms: Terms) -> None:
+        """Print what this site exposes, as the ordinary node does."""
+        of_updates = plain_notes(terms.settings) if terms.noise.plain else terms.noise.notes
+        of_rows = filterfalse(self._policy.has_warned, exposure_notes(terms))
+        self._display.lines((*of_updates, *of_rows), "note: ")
 
 
 class _NeedsRoles(Exception):

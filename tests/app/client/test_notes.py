@@ -52,8 +52,8 @@ async def play(home: Path, course: str, *sites: Site) -> None:
 
 @pytest.mark.parametrize(
     ("course", "more"),
-    [('privacy = "secagg"\nquorum = 0.9', ""), ("", '[privacy]\nmode = "cdp"\nepsilon = 8.0')],
-    ids=["masked", "noise"],
+    [("", ""), ('privacy = "secagg"\nquorum = 0.9', ""), ("", '[privacy]\nmode = "cdp"\nepsilon = 8.0')],
+    ids=["plain", "masked", "noise"],
 )
 async def test_each_site_gets_the_notes_on_privacy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], course: str, more: str

@@ -8,7 +8,7 @@ from p2pfl.app.course.config import Config
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.described import reading_notes
 from p2pfl.learn.specs import ModelSpec, TrainSpec
-from p2pfl.rounds.secure_settings import MASKED, absence_notes, server_notes
+from p2pfl.rounds.secure_settings import MASKED, absence_notes, plain_notes, server_notes
 from p2pfl.topology.file import loads
 
 if TYPE_CHECKING:
@@ -31,9 +31,7 @@ def privacy_notes(config: Config[Any]) -> list[str]:
     if not config.privacy.plain or config.shape.settings.privacy not in ("plain", MASKED):
         absences = absence_notes(config.course, config.privacy.mode, is_open=config.topology.open)
         return [*config.privacy.notes, *server_notes(config.course), *absences]
-    usual = "privacy is plain: links are encrypted, but anyone who receives an update can infer training data"
-    settings = config.shape.settings
-    return [*(settings.exposed or usual).splitlines(), *settings.exposed_selection]
+    return plain_notes(config.shape.settings)
 
 
 def attack_notes(config: Config[Any]) -> list[str]:

@@ -82,7 +82,8 @@ def test_among_peers_a_pair_outlasts_a_death_or_is_refused(pair, tmp_path):
     assert all(each.participants for each in outcome.rounds)
     least = 0.5 if set(pair) & {"DP-SGD", "early stopping"} else 0.75  # guessing gives 0.1
     assert accuracy(outcome.module(), setup.dataset, setup.dataset.test_indices) > least
-    assert accuracy(outcome.module(seat=1), setup.dataset, setup.shards[1].indices) > least, "a survivor's own model"
+    if outcome.own:  # in gossip, and with personal models
+        assert accuracy(outcome.module(seat=1), setup.dataset, setup.shards[1].indices) > least
 
 
 @torch.no_grad()

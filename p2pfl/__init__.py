@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from p2pfl.app.course.catalogue import ALGORITHMS
     from p2pfl.app.course.config import Config, TopologySpec, from_mapping, load_config
     from p2pfl.app.inference.trained_model import load_run
-    from p2pfl.app.simulation.api import Sweep, simulate, sweep
+    from p2pfl.app.simulation.api import Diverged, Sweep, simulate, sweep
     from p2pfl.app.simulation.run import Outcome
     from p2pfl.app.studies.study import Study, study
     from p2pfl.crypto.identity import Identity, NetworkKey
@@ -74,13 +74,13 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
-    "ALGORITHMS", "Config", "ConfigError", "CourseEnded", "CourseError", "Event", "HandlerFailed", "HandshakeFailed",
-    "Identity", "IdentityError", "LinkClosed", "LinkError", "Listening", "MemoryNetwork", "Message", "MessageError",
-    "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings", "Outcome",
-    "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached",
-    "PolicyError", "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted",
-    "Setup", "Stream", "Study", "Sweep", "TensorSpec", "Tensors", "Topology", "TopologySpec", "TrainingNode",
-    "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting",
+    "ALGORITHMS", "Config", "ConfigError", "CourseEnded", "CourseError", "Diverged", "Event", "HandlerFailed",
+    "HandshakeFailed", "Identity", "IdentityError", "LinkClosed", "LinkError", "Listening", "MemoryNetwork", "Message",
+    "MessageError", "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings",
+    "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable",
+    "PeerUnreached", "PolicyError", "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded",
+    "RoundStarted", "Setup", "Stream", "Study", "Sweep", "TensorSpec", "Tensors", "Topology", "TopologySpec",
+    "TrainingNode", "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting",
     "WebSocketTransport", "from_mapping", "join", "load_config", "load_run", "mount", "prepare", "simulate", "study",
     "sweep",
 ]  # fmt: skip
@@ -92,7 +92,7 @@ _HOMES = {
     "app.course.catalogue": "ALGORITHMS",
     "app.course.config": "Config TopologySpec from_mapping load_config",
     "app.inference.trained_model": "load_run",
-    "app.simulation.api": "Sweep simulate sweep",
+    "app.simulation.api": "Diverged Sweep simulate sweep",
     "app.simulation.run": "Outcome",
     "app.studies.study": "Study study",
     "crypto.identity": "Identity NetworkKey",

@@ -43,9 +43,15 @@ if TYPE_CHECKING:
     from p2pfl.app.simulation.run import Outcome
     from p2pfl.compute.job import Compute
 
-__all__ = ["Sweep", "simulate", "sweep"]
+__all__ = ["Diverged", "Sweep", "simulate", "sweep"]
 
 ResultT = TypeVar("ResultT")
+
+
+class Diverged(CourseError):
+    """The training of a simulation has diverged. `outcome` has its rounds, and its last sound model."""
+
+    outcome: Outcome
 
 
 def simulate(  # noqa: PLR0913 - a public function, which has grown by options
@@ -78,13 +84,13 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     Other arguments are those of p2pfl.app.simulation.run.simulate.
 
     The notes that the command line prints are warnings of the logger `p2pfl.app`. Raises ConfigError for a course that
-    cannot be run.
+    cannot be run, and Diverged if its training has diverged.
     """
     context, changes = copy_context(), changes_of(course, model, data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)
     if not (isinstance(course, Setup) and course.config is config and data is None):
         course = context.run(setup_from, config, model, data)
-    work = partial(context.run, _outcome, course, NoteLog(), compute=compute, told=told, start=start, **more)
+    work = partial(context.run, _sound_outcome, course, compute=compute, told=told, start=start, **more)
     return _run(work, ended, config.course.rounds)
 
 
@@ -137,6 +143,16 @@ def sweep(
 
     most_rounds = max(runs[0].course.rounds for runs in configs.values())
     return _run(partial(context.run, work), lambda done: None, most_rounds)
+
+
+def _sound_outcome(setup: Setup, **options: Any) -> Outcome:
+    """The outcome of a single run. Raises Diverged."""
+    outcome = _outcome(setup, NoteLog(), **options)
+    if outcome.divergence:
+        error = Diverged(outcome.divergence)
+        error.outcome = outcome
+        raise error
+    return outcome
 
 
 def _outcome(

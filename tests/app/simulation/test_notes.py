@@ -61,9 +61,17 @@ def test_a_warning_of_a_sweep_names_its_run(caplog: pytest.LogCaptureFixture) ->
 
 
 def test_a_run_that_has_diverged_says_so(caplog: pytest.LogCaptureFixture) -> None:
-    outcome = p2pfl.simulate(data=(X, Y), rounds=4, settings={"train.lr": 1e6})
-    assert outcome.divergence
+    with pytest.raises(p2pfl.Diverged, match=r"train\.lr") as raised:
+        p2pfl.simulate(data=(X, Y), rounds=4, settings={"train.lr": 1e6})
+    outcome = raised.value.outcome
     assert f"FAILED: {outcome.divergence}" in caplog.messages
+    assert all(each.abs().max() < 1 for each in outcome.module().parameters())
+
+
+def test_a_sweep_goes_on_after_a_run_that_has_diverged(caplog: pytest.LogCaptureFixture) -> None:
+    found = p2pfl.sweep(data=(X, Y), algorithms=["fedavg"], seeds=[0, 1], rounds=4, settings={"train.lr": 1e6})
+    assert [bool(each.divergence) for each in found.outcomes["fedavg"].values()] == [True, True]
+    assert "fedavg, seed 1: FAILED: training has diverged" in caplog.text
 
 
 def test_a_site_that_is_nearly_the_whole_secure_sum_is_named(

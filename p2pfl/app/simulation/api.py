@@ -142,7 +142,7 @@ def sweep(
         return Sweep(outcomes)
 
     most_rounds = max(runs[0].course.rounds for runs in configs.values())
-    return _run(partial(context.run, work), lambda done: None, most_rounds)
+    return _run(lambda ended: context.run(work, ended), lambda done: None, most_rounds)
 
 
 def _sound_outcome(setup: Setup, **options: Any) -> Outcome:

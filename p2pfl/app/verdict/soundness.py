@@ -71,7 +71,7 @@ class Soundness:
         """The failure of a run that has ended with these models; None if there is none."""
         if self._shape.attack:  # the damage is the result of such an experiment
             return None
-        owners = [*models]
+        owners: Sequence[int | None] = [*models]
         if self.is_personal:  # the common model may be trained only in part
             owners = [owner for owner in owners if owner is not None][:_MAX_MODELS]
         evidence = ""

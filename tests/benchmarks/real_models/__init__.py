@@ -1,0 +1,1 @@
+"""Five kinds of real model, each trained masked, unmasked and pooled: `python -m tests.benchmarks.real_models`."""

@@ -1,0 +1,196 @@
+"""Trains one workload masked, unmasked and pooled, and says which bounds are missed."""
+
+from __future__ import annotations
+
+import io
+import random
+import tomllib
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import redirect_stdout
+from copy import deepcopy
+from dataclasses import dataclass
+from itertools import accumulate, count, islice, pairwise
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from p2pfl.app.commands.init import init_command
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import from_mapping, with_settings, with_topology
+from p2pfl.app.simulation.api import simulate
+from p2pfl.compute.around import Watched
+from p2pfl.compute.inline import Inline
+from p2pfl.compute.job import FitJob, Job
+from p2pfl.learn.training.train import FitResult
+from tests.benchmarks.real_models.workloads import Workload
+
+MOST_ERROR = 1e-4
+"""Of a round's mean update, relative to its length."""
+MOST_ACCURACY_BEHIND = 0.03
+MOST_LOSS_BEHIND = 0.05
+"""As a share of the pooled loss."""
+LEAST_ACCURACY_GAIN = 0.3
+MOST_LOSS_LEFT = 0.5
+"""As a share of the untrained loss."""
+
+Progress = Callable[[str], None]
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The metric of four models on the test examples, and the largest error of a round's mean in both courses."""
+
+    metric: str
+    untrained: float
+    pooled: float
+    unmasked: float
+    masked: float
+    unmasked_error: float
+    masked_error: float
+
+    def misses(self) -> Iterator[str]:
+        """A sentence for each bound that is missed. NaN misses every bound."""
+        if not self._has_learnt():
+            yield f"the pooled run has not clearly learnt: {self.metric} {self.untrained:.3f}, then {self.pooled:.3f}"
+        for name, score in (("unmasked", self.unmasked), ("masked", self.masked)):
+            if not self._keeps_up(score):
+                yield f"the {name} run is too far behind: {self.metric} {score:.3f}, pooled {self.pooled:.3f}"
+        if not self.masked_error <= MOST_ERROR:
+            yield f"a masked mean is off by {self.masked_error:.1e} of its length"
+
+    def _has_learnt(self) -> bool:
+        if self.metric == "loss":
+            return self.pooled <= MOST_LOSS_LEFT * self.untrained
+        return self.pooled >= self.untrained + LEAST_ACCURACY_GAIN
+
+    def _keeps_up(self, score: float) -> bool:
+        if self.metric == "loss":
+            return score <= (1 + MOST_LOSS_BEHIND) * self.pooled
+        return score >= self.pooled - MOST_ACCURACY_BEHIND
+
+
+class MeanCheck:
+    """Compares the result of each round with the float64 weighted mean of what the sites have trained in it."""
+
+    def __init__(self, setup: Setup, progress: Progress) -> None:
+        self.errors: list[float] = []
+        """Of each round, relative to the length of the mean update."""
+        self.steps = 0
+        """Of all sites in all rounds."""
+        self._setup = setup
+        self._progress = progress
+        self._before = setup.model.initial.double()
+        self._trained: defaultdict[int, list[tuple[int, Tensor]]] = defaultdict(list)
+
+    async def computed(self, jobs: Sequence[tuple[Job[Any], Any]]) -> None:
+        for job, result in jobs:
+            if isinstance(job, FitJob) and isinstance(result, FitResult):
+                self._trained[job.round + 1].append((len(job.shard), result.params.clone()))
+                self.steps += result.steps
+
+    def learned(self, round: int, params: Tensor) -> None:
+        trained = self._trained.pop(round)
+        assert len(trained) == len(self._setup.shards), "each site trains once in a round"
+        examples = sum(rows for rows, _ in trained)
+        mean = torch.zeros_like(self._before)
+        for rows, own in trained:
+            mean.add_(own, alpha=rows / examples)
+        after = params.double()
+        self.errors.append(float(after.dist(mean) / mean.dist(self._before)))
+        self._before = after
+        self._progress(f"round {round} of {self._setup.config.course.rounds}, error {self.errors[-1]:.1e}")
+
+
+def compare(workload: Workload, folder: Path, progress: Progress = lambda line: None) -> Comparison:
+    """Run the course of `p2pfl init --peers`, the same without masks, and a plain loop. `folder` gets their files."""
+    *sites, test_source = _write_data(workload, folder)
+    course = _course(workload, sites, folder)
+
+    def prepared(changes: Mapping[str, Any]) -> Setup:
+        return prepare(with_topology(from_mapping(with_settings(course, changes))))
+
+    tests = prepared({"data.files": [], "data.source": test_source}).dataset
+    x, y = tests.batch(torch.cat([tests.train_indices, tests.test_indices]))
+
+    def score(module: nn.Module) -> float:
+        with torch.no_grad():
+            logits = torch.cat([module.eval()(rows) for rows in x.split(256)])
+        if workload.metric == "loss":
+            return float(functional.cross_entropy(logits, y))
+        return float(logits.argmax(1).eq(y).float().mean()) if logits.isfinite().all() else torch.nan
+
+    setup = prepared({})
+    assert setup.config.shape.settings.has_secure_sums, "init --peers writes a masked course"
+    untrained = deepcopy(setup.model.module)
+    masked, masked_check = _federated(setup, lambda line: progress(f"masked, {line}"))
+    setup = prepared({"course.privacy": "plain"})
+    unmasked, unmasked_check = _federated(setup, lambda line: progress(f"unmasked, {line}"))
+    pooled = _pooled(deepcopy(untrained), setup, unmasked_check.steps, lambda line: progress(f"pooled, {line}"))
+    return Comparison(
+        workload.metric,
+        untrained=score(untrained),
+        pooled=score(pooled),
+        unmasked=score(unmasked),
+        masked=score(masked),
+        unmasked_error=_largest(unmasked_check.errors),
+        masked_error=_largest(masked_check.errors),
+    )
+
+
+def _write_data(workload: Workload, folder: Path) -> list[str]:
+    """The source of each site, and last that of the test examples."""
+    sizes = (*workload.sites, workload.tests)
+    examples = random.Random(0).sample(workload.examples(), sum(sizes))
+    parts = pairwise((0, *accumulate(sizes)))
+    return [workload.write(folder / f"part{number}", examples[begin:end]) for number, (begin, end) in enumerate(parts)]
+
+
+def _course(workload: Workload, sites: Sequence[str], folder: Path) -> dict[str, Any]:
+    """The tables that `p2pfl init --peers` writes, with the user's data, model and optimizer."""
+    options = ["--peers", "--nodes", str(len(sites))]
+    if workload.encoder:
+        options += ["--data.text", "text", "--data.tokenizer", workload.encoder, "--data.window", "32"]
+        options += ["--data", *sites]
+    with redirect_stdout(io.StringIO()):
+        init_command([str(folder), *options])
+    written = tomllib.loads((folder / "course.toml").read_text())
+    data = {"data.source": sites[0], "data.files": list(sites), "partition.scheme": "own"}
+    return with_settings(written, {**data, **workload.settings})
+
+
+def _federated(setup: Setup, progress: Progress) -> tuple[nn.Module, MeanCheck]:
+    """The model that a simulation delivers."""
+    check = MeanCheck(setup, progress)
+    outcome = simulate(setup, Watched(Inline(), check.computed), learned=check.learned)
+    assert len(check.errors) == setup.config.course.rounds, "each round has a mean"
+    return outcome.module(), check
+
+
+def _pooled(module: nn.Module, setup: Setup, steps: int, progress: Progress) -> nn.Module:
+    """Train in plain torch on the rows of all sites, with their optimizer and as many steps as they took together."""
+    train = setup.config.train
+    x, y = setup.dataset.batch(torch.cat([shard.indices for shard in setup.shards.values()]))
+    module.train()
+    weights = [weight for weight in module.parameters() if weight.requires_grad]
+    optimizer = getattr(torch.optim, train.optimizer)(
+        weights, lr=train.lr, weight_decay=train.weight_decay, **train.optimizer_parameters
+    )
+    torch.manual_seed(0)
+    size = train.batch_size
+    batches = (rows for _ in count() for rows in torch.randperm(len(x))[: len(x) // size * size].view(-1, size))
+    for step, rows in enumerate(islice(batches, steps), 1):
+        optimizer.zero_grad()
+        functional.cross_entropy(module(x[rows]), y[rows]).backward()
+        optimizer.step()
+        if step % 100 == 0:
+            progress(f"step {step} of {steps}")
+    return module
+
+
+def _largest(errors: Sequence[float]) -> float:
+    """Unlike `max`, it gives NaN if any error is NaN."""
+    return float(torch.tensor(errors).max())

@@ -1,0 +1,112 @@
+"""The five kinds of model in tiny, without downloads: masks change nothing, and peers keep up with pooled training."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from tests.benchmarks.real_models import __main__ as command
+from tests.benchmarks.real_models.comparison import Comparison, compare
+from tests.benchmarks.real_models.workloads import WORKLOADS, Labelled, Workload, images
+from tests.learn.kit import WORDS, save_encoder
+
+SOUND = Comparison("accuracy", 0.25, pooled=0.9, unmasked=0.88, masked=0.88, unmasked_error=0, masked_error=9e-5)
+SOUND_LOSS = replace(SOUND, metric="loss", untrained=5.0, pooled=2.0, unmasked=2.09, masked=2.09)
+
+
+def messages() -> list[Labelled]:
+    """Texts of one to six words. Each of the two classes has two words of its own."""
+    draw = random.Random(0)
+    classes = {"first": WORDS[:2], "second": WORDS[2:4]}
+    return [
+        (" ".join(draw.choices(words, k=draw.randint(1, 6))), name)
+        for _ in range(300)
+        for name, words in classes.items()
+    ]
+
+
+def prose() -> list[str]:
+    draw = random.Random(0)
+    return [" ".join(draw.choices("aeiou", k=50)) for _ in range(100)]
+
+
+def changed(name: str, settings: dict[str, Any], **fields: Any) -> Workload:
+    return replace(WORKLOADS[name], settings={**WORKLOADS[name].settings, **settings}, **fields)
+
+
+def resnet(folder: Path) -> Workload:
+    """It has dead channels without any variance, as pretrained ones do."""
+    from transformers import ResNetConfig, ResNetForImageClassification
+
+    torch.manual_seed(0)
+    model = ResNetForImageClassification(ResNetConfig(embedding_size=32, hidden_sizes=[32], depths=[1]))
+    stem = model.resnet.embedder.embedder
+    for tensor in (stem.convolution.weight, stem.normalization.weight, stem.normalization.running_var):
+        tensor.data[:4] = 0
+    model.save_pretrained(folder)
+    (folder / "preprocessor_config.json").write_text('{"image_mean": 0.3, "image_std": 0.4}')
+    settings = {"model.parameters": {"pretrained": str(folder), "rank": 0}, "train.lr": 0.005, "course.rounds": 10}
+    return changed("resnet", settings, examples=partial(images, "digits"), sites=(400, 200, 100), tests=700)
+
+
+def minilm(folder: Path) -> Workload:
+    encoder = str(save_encoder(folder))
+    settings = {"model.parameters": {"pretrained": encoder, "rank": 0}, "train.lr": 0.003, "course.rounds": 3}
+    return changed("minilm", settings, examples=messages, tests=200, encoder=encoder)
+
+
+def lora(folder: Path) -> Workload:
+    settings = {"train.lr": 0.006, "course.rounds": 5}
+    return changed("lora", settings, examples=messages, tests=200, encoder=str(save_encoder(folder)))
+
+
+def gpt(folder: Path) -> Workload:
+    sizes = {"layers": 1, "heads": 2, "width": 16}
+    settings = {"model.parameters": sizes, "data.window": 8, "train.lr": 0.02, "train.steps": 10, "course.rounds": 5}
+    return changed("gpt", settings, examples=prose, sites=(24, 12, 6), tests=10)
+
+
+def lstm(folder: Path) -> Workload:
+    return changed("lstm", {"course.rounds": 4}, examples=messages, sites=(160, 80, 40), tests=200)
+
+
+@pytest.mark.parametrize("tiny", [resnet, minilm, lora, gpt, lstm])
+def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Workload], tmp_path: Path) -> None:
+    found = compare(tiny(tmp_path / "pretrained"), tmp_path)
+    assert list(found.misses()) == [], found
+
+
+@pytest.mark.parametrize(
+    "found",
+    [
+        replace(SOUND, untrained=0.7),
+        replace(SOUND, unmasked=0.86),
+        replace(SOUND, masked=0.86),
+        replace(SOUND, masked=math.nan),
+        replace(SOUND, masked_error=2e-4),
+        replace(SOUND, masked_error=math.nan),
+        replace(SOUND_LOSS, untrained=3.0),
+        replace(SOUND_LOSS, masked=2.11),
+        replace(SOUND_LOSS, masked=math.nan),
+    ],
+)
+def test_a_missed_bound_fails_the_command(found: Comparison, monkeypatch: pytest.MonkeyPatch) -> None:
+    results = iter([SOUND, SOUND_LOSS, found])
+    monkeypatch.setattr(command, "compare", lambda *_: next(results))
+    assert command.main(["lstm", "gpt"]) == 0
+    assert command.main(["lstm"]) == 1
+
+
+def test_the_error_of_a_coarse_grid_is_noticed(tmp_path: Path) -> None:
+    workload = lstm(tmp_path)
+    coarse = {**workload.settings, "course.rounds": 1, "course.secagg.bits": 12}
+    found = compare(replace(workload, settings=coarse), tmp_path)
+    assert found.unmasked_error < 1e-4 < found.masked_error

@@ -216,7 +216,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             if self._pledge is None or self._pledge.client.session != session:
                 difference = strategy.up.vector(update.params) - strategy.reference(received)
                 found = await self._learner.digest(difference)
-                if self._repeats_earlier(session, found):
+                if self._repeats_earlier(session, found) and difference.any():  # zeros have hidden nobody before
                     return Keys(b"", "")
                 self._begin(peer, session, update, difference, f"{request.round}/{found}")
             client = self._pledged(request.session).client

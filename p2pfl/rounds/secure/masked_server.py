@@ -171,7 +171,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         more[self._secrecy.strategy.down.sizes[MODEL] or len(more) :] = 0  # further parts may be counts or flags
         shifted = self._received * (1 - _SHIFT * more)
         sizes = [span.size for span in self._secrecy.strategy.down.spans]
-        for tensor, drawn in zip(shifted.split(sizes), more.split(sizes), strict=True):
+        for tensor, drawn in zip(torch.split(shifted, sizes), torch.split(more, sizes), strict=True):
             if not tensor.any():
                 tensor += _LEAST_SHIFT * drawn
         return Train(round, self._secrecy.strategy.down.tensors(shifted))
@@ -279,7 +279,9 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             needs.append(keys.fewest)
 
         enlist = Enlist(state.nonce, self._secrecy.run, request.round, self._clients.as_sent(request.params))
-        enough = self._rules.enough(self._clients.total) // (self._rules.robust.groups or 1)
+        enough = self._rules.enough(self._clients.total)
+        if self._rules.robust.groups:  # each group has its part of the quorum, and groups differ in size
+            enough = enough * len(state.peers) // self._rules.asked(self._clients.total)
         await self._ask(state, self._clients.to_each(state.peers.values(), enlist), take, min(enough, len(state.peers)))
         have_all_answered = any(needs) and len(needs) == self._clients.available(state.node)
         may_grow = self._secrecy.opening is not None or len(needs) < self._clients.total

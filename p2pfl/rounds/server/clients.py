@@ -256,7 +256,10 @@ class Clients:
 
     def to_seat(self, seat: int, request: RequestT) -> RequestT:
         """A request with the field `counted`, as one client gets it."""
-        return request if self.contributors is None else replace(request, counted=self.contributors.counted(seat))
+        if self.contributors is None:
+            return request
+        own: dict[str, Any] = {"counted": self.contributors.counted(seat)}
+        return replace(request, **own)
 
     def as_sent(self, model: Tensors) -> Tensors:
         """The tensors that go into a request to train from this model."""
@@ -299,7 +302,8 @@ class Clients:
     async def _addressed(
         self, node: Node, peers: Iterable[Peer], request: Request[ReplyT], rejoin_seconds: float
     ) -> Asking[ReplyT]:
-        if self.contributors is not None and isinstance(request, Train):
+        asks_for_update = isinstance(request, Train)
+        if asks_for_update and self.contributors is not None:
             return Replies(node, self.to_each(peers, request), rejoin_seconds)
         if self.address is None:
             return node.ask_all(peers, request, rejoin_seconds=rejoin_seconds)

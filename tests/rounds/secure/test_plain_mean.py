@@ -102,6 +102,18 @@ def test_the_shifted_model_after_a_lost_sum_makes_no_variance_negative(monkeypat
     assert_sound(fine_tuned({"train": {"lr": 1e-4, "steps": 60}}, privacy="secagg"))
 
 
+def test_sites_that_change_nothing_lose_no_round():
+    """Their updates repeat, which a site refuses for any update but zero."""
+    module = nn.Linear(6, 2)
+    rows = (torch.zeros(8, 6), torch.zeros(8).long())
+    module.bias.requires_grad = False  # the inputs are 0, so the weight has no gradient either
+    course = {"name": "fedavg", "rounds": 4, "privacy": "secagg", "server_trains": True}
+    given = {"course": course, "topology": {"n": 3}, "partition": {"scheme": "own"}, "data": {"standardise": False}}
+    outcome = p2pfl.simulate(given, model=module, data=dict.fromkeys(range(3), 2 * rows))
+    assert [each.participants for each in outcome.rounds] == [3, 3, 3, 3]
+    assert torch.equal(outcome.module().weight, module.weight)
+
+
 def test_the_tensors_of_a_part_of_the_model_keep_their_own_ranges():
     model = p2pfl.prepare(
         p2pfl.from_mapping({"course": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [5]}})

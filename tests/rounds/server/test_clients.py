@@ -113,6 +113,12 @@ def test_groups_that_add_up_in_secret_withstand_attackers(rule):
     assert found < 0.5 if rule == "mean" else found > 0.7
 
 
+def test_groups_of_unequal_size_wait_for_all_their_clients():
+    settings = IN_GROUPS | {"rounds": 2, "robust": {"rule": "median", "byzantine": 1, "groups": 3}}
+    outcome = played("median", settings=settings, how={"seats": [1]}, topology={"n": 11})
+    assert [each.participants for each in outcome.rounds] == [10, 10]
+
+
 def test_groups_must_be_large_enough_to_hide_in():
     settings = IN_GROUPS | {"robust": {"rule": "median", "byzantine": 1, "groups": 4}}
     with pytest.raises(ConfigError, match="a group can finish with 2 clients; secure aggregation needs at least 3"):

@@ -6,7 +6,7 @@ import pandas as pd
 import sklearn.datasets
 
 import p2pfl
-from tests.test_docs import blocks
+from tests.manual.test_docs import blocks
 
 
 def test_the_function_for_openml(tmp_path, monkeypatch) -> None:

@@ -23,7 +23,7 @@ from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError, CourseError
 from tests.app.traps import Trap
-from tests.test_architecture import MODULES
+from tests.project.test_architecture import MODULES
 
 
 @pytest.fixture

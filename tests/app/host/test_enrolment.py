@@ -1,4 +1,4 @@
-"""How hosts come into a course, on virtual time. With real processes it is in tests/test_end_to_end.py."""
+"""How hosts come into a course, on virtual time. With real processes it is in tests/end_to_end/test_end_to_end.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients whose server begins another run. Whole hosts are in tests/test_mistakes.py."""
+"""Clients whose server begins another run. Whole hosts are in tests/app/commands/test_mistakes.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host. What hosts do together is in tests/test_end_to_end.py, with real processes."""
+"""A host. What hosts do together is in tests/end_to_end/test_end_to_end.py, with real processes."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from p2pfl.app.status.status import CurvePoint, MemberStatus, NodeStatus, Privac
 from p2pfl.app.status.stored import stored_status
 from p2pfl.app.status.stored_runs import runs_answer, runs_in
 from tests.app.status.run_folders import two_runs, write_run
-from tests.test_releases import unpacked
+from tests.releases.test_releases import unpacked
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ from p2pfl.sim.world import World
 from p2pfl.wire.codec import decode, unpack
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port, places
-from tests.test_endless import entries_of
+from tests.end_to_end.test_endless import entries_of
 
 ELECTED = {"coordinator": "elect"}
 

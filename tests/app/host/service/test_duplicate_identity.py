@@ -1,4 +1,4 @@
-"""Only a process with a node's own key can stop it. Whole hosts are in tests/test_operators.py."""
+"""Only a process with a node's own key can stop it. Whole hosts are in tests/end_to_end/test_operators.py."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""A node on this host. Signals, exit codes and logs are tried on real processes, in tests/test_operations.py."""
+"""A node on this host. Signals, exit codes and logs are tried in tests/end_to_end/test_operations.py."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from tests.end_to_end.process import free_port, launch
 
 pytestmark = pytest.mark.sockets(patient=True)
 
-HEART = Path(__file__).parent / "published" / "heart.csv"
+HEART = Path(__file__).parents[1] / "published" / "heart.csv"
 HOSPITALS = {"cleveland": "0", "budapest": "1", "long-beach": "3"}
 SECURE_SUM = 'require = "secure-sum"'
 COURSE = """

@@ -14,7 +14,7 @@ import pytest
 from p2pfl.app.course.config import load_config
 from tests.sweeps import sweep
 
-EXAMPLES = Path(__file__).parents[1] / "examples"
+EXAMPLES = Path(__file__).parents[2] / "examples"
 
 # One telling line of each, as a pattern over the whole of stdout.
 TELLING = {

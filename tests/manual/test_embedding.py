@@ -19,7 +19,7 @@ import pytest
 
 from p2pfl import NetworkKey, Node
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/how-to/training-loop.md").read_text("utf-8").split("\n## A node inside your application")[1]
 SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n### ")[1:])
 CODE = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)

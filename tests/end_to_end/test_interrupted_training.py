@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.app.course.config import course_hash, from_mapping
 from tests.end_to_end.process import node
-from tests.test_end_to_end import simulated
+from tests.end_to_end.test_end_to_end import simulated
 
 pytestmark = pytest.mark.sockets
 

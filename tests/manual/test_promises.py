@@ -18,7 +18,7 @@ from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
 from tests.link.encrypted.test_channel import channels
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "docs/explanation/privacy.md").read_text(encoding="utf-8")
 TEXT = re.sub(r"<!-- table: .*?<!-- end -->", "", TEXT, flags=re.DOTALL)  # the code writes these tables
 MARKER = re.compile(r"<!--(.*?)-->")

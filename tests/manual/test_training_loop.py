@@ -25,7 +25,7 @@ from p2pfl.learn.seeded import reseed
 from p2pfl.rounds.seeds import seed_of
 from tests.end_to_end.process import node
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "examples" / "training_loop"
 ROUNDS = 4
 

@@ -31,7 +31,7 @@ def _seats(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
 def copy(tmp_path: Path) -> Path:
     """A folder with a copy of the package, which Python prefers when it starts there."""
     shutil.copytree(Path(p2pfl.__file__).parent, tmp_path / "p2pfl")
-    (tmp_path / "examples").symlink_to(Path(__file__).parents[1] / "examples")
+    (tmp_path / "examples").symlink_to(Path(__file__).parents[2] / "examples")
     return tmp_path
 
 

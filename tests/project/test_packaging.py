@@ -13,7 +13,7 @@ import pytest
 
 from tests.supported_platform import obstacle
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 SETUPTOOLS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]
 FILES = [path for path in (ROOT / "p2pfl").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
 

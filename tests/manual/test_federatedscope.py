@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import main
+from tests.examples.test_examples import TELLING
 from tests.sweeps import full
-from tests.test_examples import TELLING
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 ROWS = re.findall(
     r"^\| (?!\*\*|FederatedScope \|)(.+?) \| (.*) \|$",
     (ROOT / "docs/reference/federatedscope.md").read_text("utf-8").replace("`… ", "`p2pfl simulate digits "),

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pfl import errors
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 NOT_LISTED = {
     "pillow",  # comes with other packages of the extras
     "mlflow>=3",  # users need its pages, too; the extra has mlflow-skinny, which is small

@@ -36,7 +36,7 @@ from tests.reference.commands import NAMES, declared
 from tests.reference.fields import BLOCK
 from tests.reference.pages import described, written
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 FOLDERS = (".", "examples", "examples/compare", "examples/deploy", "topologies")
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
 PAGES = [*sorted(path for folder in FOLDERS for path in (ROOT / folder).glob("*.md")), *DOCS]

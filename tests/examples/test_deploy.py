@@ -27,7 +27,7 @@ from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from tests.node.kit import make
 
-DEPLOY = Path(__file__).parents[1] / "examples" / "deploy"
+DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"
 ROOT = DEPLOY.parents[1]
 
 

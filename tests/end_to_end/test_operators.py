@@ -199,7 +199,7 @@ def released(tmp_path: Path) -> Start:
     """Starts a node of the last release."""
     code, archive = tmp_path / "release", tmp_path / "release.zip"
     command = ["git", "archive", "-o", str(archive), RELEASE, "p2pfl"]
-    if not shutil.which("git") or subprocess.run(command, cwd=Path(__file__).parents[1], check=False).returncode:
+    if not shutil.which("git") or subprocess.run(command, cwd=Path(__file__).parents[2], check=False).returncode:
         pytest.skip(f"this copy has no history with the release {RELEASE}")
     shutil.unpack_archive(archive, code)
 

@@ -35,7 +35,7 @@ from tests.end_to_end.process import free_port, node
 from tests.rounds.by_hand import gradient
 from tests.rounds.kit import Played
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 USERS, ITEMS, RANK = 5, 12, 2
 USER_VECTORS = ("user.*",)
 MODEL = ModelSpec("matrix-factorization", parameters={"rank": RANK, "ridge": 0.0})

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from p2pfl.sim.faults.checkers import CHECKERS
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "docs/explanation/faults.md").read_text(encoding="utf-8")
 
 

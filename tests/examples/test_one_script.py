@@ -28,7 +28,7 @@ from p2pfl.learn.model import Model
 from tests.app.client.sites import rows
 from tests.end_to_end.process import free_port
 
-SCRIPT = Path(__file__).parents[1] / "examples" / "training_loop" / "train.py"
+SCRIPT = Path(__file__).parents[2] / "examples" / "training_loop" / "train.py"
 ROUNDS, SITES, KILLED = 12, 4, 2
 STAR = {"name": "fedavg", "server_trains": True}
 COURSES: dict[str, dict[str, Any]] = {

@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.config import Config
-from tests.test_architecture import MODULES
+from tests.project.test_architecture import MODULES
 
 DESCRIPTION = {
     "app.course.catalogue",  # the facts about each algorithm

@@ -57,7 +57,7 @@ def has_trace(name, other):
 
 @pytest.mark.parametrize("pair", sweep(PAIRS, PAIRS[::12]), ids=" + ".join)
 def test_a_pair_works_or_is_refused(pair):
-    """The manual's grid says which of the two, and tests/test_docs.py fails if that changes."""
+    """The manual's grid says which of the two, and tests/manual/test_docs.py fails if that changes."""
     if message := refusal(*pair):
         settings = {setting for name in pair for setting in FEATURES[name].settings}
         assert any(each in message for each in (*settings, "[compress]", "course.robust"))

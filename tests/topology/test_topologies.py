@@ -69,4 +69,4 @@ def test_the_campus_reaches_every_lab_behind_nat_twice() -> None:
 
 
 def test_the_shelf_is_in_the_package_or_beside_it() -> None:
-    assert shelf().parent in {Path(__file__).resolve().parents[1] / "p2pfl", Path(__file__).resolve().parents[1]}
+    assert shelf().parent in {Path(__file__).resolve().parents[2] / "p2pfl", Path(__file__).resolve().parents[2]}

@@ -15,7 +15,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.learn.params import model_hash
 from tests.end_to_end.process import node
 
-ALGORITHM = f"{Path(__file__).parents[1] / 'examples' / 'own_algorithm.py'}:FEDACG"
+ALGORITHM = f"{Path(__file__).parents[2] / 'examples' / 'own_algorithm.py'}:FEDACG"
 PARTS = """
 def rule(rows, f):
     return rows.sort(dim=0).values[f : len(rows) - f].mean(dim=0)

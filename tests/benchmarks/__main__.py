@@ -22,7 +22,9 @@ from tests.benchmarks.against_release.trees import RELEASE, ROOT, BenchError, ex
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m tests.benchmarks", description=__doc__)
-    parser.add_argument("scenarios", nargs="*", help=f"names, or patterns such as 'help*', of: {', '.join(SCENARIOS)}")
+    parser.add_argument(
+        "scenarios", nargs="*", help=f"names, or patterns such as 'start-*', of: {', '.join(SCENARIOS)}"
+    )
     parser.add_argument("--release", default=RELEASE, metavar="REV_OR_DIR", help="a commit or a checkout (%(default)s)")
     parser.add_argument("--pairs", type=int, default=0, help="measure each scenario at least so many times")
     parser.add_argument("--json", type=Path, help="write every measurement to this file")

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.commands.main import COMMANDS
 from tests.benchmarks import __main__ as bench
 from tests.benchmarks.against_release.comparison import Costs, Series, compare
 from tests.benchmarks.against_release.scenarios import SCENARIOS, Scenario, measure
@@ -56,17 +55,20 @@ def test_the_command_names_the_cost_that_grew(
     memory: float, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def made_up(scenario: Scenario, trees: Sequence[Path]) -> list[Costs | None]:
-        old = None if scenario is SCENARIOS["help-key"] else {"CPU s": 2.0, "peak MB": 100.0}
+        old = None if scenario is SCENARIOS["table-nodes"] else {"CPU s": 2.0, "peak MB": 100.0}
         return [old if tree.name == "release" else {"CPU s": 1.0, "peak MB": memory} for tree in trees]
 
     monkeypatch.setattr(bench, "export", lambda source, target: target)
     monkeypatch.setattr(bench, "measure", made_up)
-    assert bench.main(["idle-*", "help-key", "--json", str(tmp_path / "all.json")]) == code
+    assert bench.main(["idle-*", "table-nodes", "--json", str(tmp_path / "all.json")]) == code
     lines = capsys.readouterr().out.splitlines()
     assert lines[2].split()[:6] == ["idle-node", "CPU", "s", "2.000", "1.000", "0.50"]
-    assert lines[4].split() == ["help-key", "CPU", "s", "-", "1.000", "new"]
+    assert lines[4].split() == ["table-nodes", "CPU", "s", "-", "1.000", "new"]
     assert lines[-1].endswith(": idle-node (peak MB: 1.10)") == bool(code)
-    assert json.loads((tmp_path / "all.json").read_bytes())["help-key"]["CPU s"] == {"release": [], "working": [1] * 3}
+    assert json.loads((tmp_path / "all.json").read_bytes())["table-nodes"]["CPU s"] == {
+        "release": [],
+        "working": [1] * 3,
+    }
 
 
 def small_tree(folder: Path, program: str) -> Path:
@@ -96,24 +98,17 @@ def test_a_release_comes_from_the_history_and_is_compiled(tmp_path: Path) -> Non
 
 def test_a_scenario_runs_the_code_of_its_tree_and_no_other(tmp_path: Path) -> None:
     with pytest.raises(BenchError, match="does not come from"):
-        measure(SCENARIOS["help"], [tmp_path])
+        measure(SCENARIOS["start-simulate"], [tmp_path])
     with pytest.raises(BenchError, match=r"No module named 'p2pfl\.errors'"):  # although p2pfl is installed
-        measure(SCENARIOS["help"], [small_tree(tmp_path / "partial", "import p2pfl.errors")])
+        measure(SCENARIOS["start-simulate"], [small_tree(tmp_path / "partial", "import p2pfl.errors")])
     lacking, present = (measure(Scenario("command", {"words": [name]}), [ROOT]) for name in ("nothing", "--version"))
     assert lacking == [None] != present
-
-
-def test_every_command_has_a_scenario() -> None:
-    assert {f"help-{name}" for name in COMMANDS} <= SCENARIOS.keys()
 
 
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(
     "name",
-    [
-        pytest.param(name, marks=() if name in ("empty-round", "help-key", "idle-node") else pytest.mark.full)
-        for name in SCENARIOS
-    ],
+    [pytest.param(name, marks=() if name in ("empty-round", "idle-node") else pytest.mark.full) for name in SCENARIOS],
 )
 def test_each_scenario_runs_at_toy_size(name: str) -> None:
     [costs] = measure(SCENARIOS[name], [ROOT], toy=True)

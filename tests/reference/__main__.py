@@ -1,7 +1,6 @@
-"""Writes the tables of all pages, the stub of the keywords, and the stored pages of --help."""
+"""Writes the tables of all pages, and the stub of the keywords."""
 
 from tests.reference.fields import ROOT
-from tests.reference.first_pages import first_pages
 from tests.reference.keywords import STUB, stub
 from tests.reference.pages import written
 
@@ -12,5 +11,3 @@ if __name__ == "__main__":
             page.write_text(new, encoding="utf-8")
             print(f"updated {page.relative_to(ROOT)}")
     STUB.write_text(stub(), encoding="utf-8")
-    for file, text in first_pages().items():
-        file.write_text(text, encoding="utf-8")

@@ -9,7 +9,7 @@ from contextlib import redirect_stdout, suppress
 from typing import Any
 from unittest import mock
 
-from p2pfl.app.commands.main import COMMANDS, STORED_HELP, main
+from p2pfl.app.commands.main import COMMANDS, main
 from p2pfl.app.course.compute_options import ComputeOptions
 from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.app.host.service.process_options import ProcessOptions
@@ -33,12 +33,7 @@ _OF_COURSE = {"config": "every [setting of the course](course-files.md)", "spec"
 def declared(command: str) -> tuple[HelpPage, type, Sequence[Option]]:
     """The inputs of the help of a command: the page, the dataclass and the options."""
     helping = mock.patch.object(HelpPage, "text", autospec=True, return_value="")
-    with (
-        helping as text,
-        mock.patch.dict(STORED_HELP, clear=True),
-        redirect_stdout(io.StringIO()),
-        suppress(SystemExit),
-    ):
+    with helping as text, redirect_stdout(io.StringIO()), suppress(SystemExit):
         main([*command.split(), "--help"])
     page, kind, options, *_ = text.call_args.args
     return page, kind, options

@@ -17,7 +17,7 @@ import p2pfl
 from p2pfl.app.terminal.exit_codes import EXIT_CODES, Exit, exit_of, leaving
 from p2pfl.errors import P2pflError, UserError, require_posix
 
-__all__ = ["COMMANDS", "STORED_HELP", "loading", "main", "run", "usage"]
+__all__ = ["COMMANDS", "loading", "main", "run", "usage"]
 
 
 _GROUPS = {
@@ -94,8 +94,6 @@ COMMANDS = {
     for name in (form.partition(" ")[0] for title in _GROUPS for form in _GROUPS[title])
 }
 """The function that takes the arguments of a command and returns its exit code, as module:name below p2pfl.app."""
-STORED_HELP = {"host": "host_help.txt", "join": "join_help.txt"}
-"""First pages of --help that `python -m tests.reference` writes, because making them loads all settings of a course."""
 _PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status", "sample", "topology")
 """The commands that need neither the file locks nor the signals of POSIX."""
 
@@ -149,8 +147,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
             raise UserError(f"there is no command {name!r}; {_advice(name)}")
         if name not in _PORTABLE:
             require_posix(f"p2pfl {name}")
-        if name in STORED_HELP and rest in (["--help"], ["-h"]):
-            _show_stored_help(name)
         return _called(command, rest)
     except P2pflError as error:
         code = exit_of(error)
@@ -161,14 +157,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except BrokenPipeError:  # the reader of our output has closed it, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else the flush at exit would fail again
         return Exit.FAILED
-
-
-def _show_stored_help(name: str) -> NoReturn:
-    from pathlib import Path  # noqa: PLC0415 - the list of commands needs no files
-
-    sys.stdout.write(Path(__file__).with_name(STORED_HELP[name]).read_text("utf-8"))
-    sys.stdout.flush()  # a closed pipe must fail here, where `main` handles it
-    sys.exit(Exit.DONE)
 
 
 def _advice(name: str) -> str:

@@ -15,7 +15,6 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.sim.faults.nemesis import FAULTS
 from p2pfl.sim.faults.turnover import TURNOVER
 from tests.reference.commands import NAMES, declared
-from tests.reference.first_pages import first_pages
 
 
 def shown(*arguments: str) -> str:
@@ -79,8 +78,3 @@ def test_every_option_is_listed_and_explained(command: str) -> None:
 
 def test_the_first_page_of_fuzz_names_every_fault() -> None:
     assert {*FAULTS, *TURNOVER} <= set(re.findall(r"\w+", shown("fuzz", "--help")))
-
-
-def test_stored_pages_are_those_of_the_options() -> None:
-    for file, text in first_pages().items():
-        assert "common options" in text and file.read_text("utf-8") == text, "run python -m tests.reference"

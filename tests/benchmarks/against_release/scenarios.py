@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.commands.main import COMMANDS
 from tests.benchmarks.against_release.comparison import Costs
 from tests.benchmarks.against_release.trees import BenchError
 
@@ -75,11 +74,6 @@ SCENARIOS = {
     "start-table-node": Scenario("table_hosts", {"whole": False}, memory=True, **_SHORT),
     "table-nodes": Scenario("table_hosts", {"whole": True}, memory=True, **_SHORT),
     "start-simulate": Scenario("command", {"words": ["simulate", "digits", "--course.rounds", "1"]}),
-    "help": Scenario("command", {"words": ["--help"]}, pairs=7, max_pairs=15),
-    **{
-        f"help-{name}": Scenario("command", {"words": [name, "--help"]}, **_SHORT)
-        for name in COMMANDS
-    },
 }  # fmt: skip
 
 

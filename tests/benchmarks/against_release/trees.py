@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-RELEASE = "d435a6b9"
+RELEASE = "fa7d794e"
 """The commit of the last release."""
 ROOT = Path(__file__).parents[3]
 _PARTS = ("p2pfl", "examples", "topologies")

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 __all__ = ["lock_file", "sync", "sync_descriptor", "whole_file"]
 
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
-"""The errors of a file system that has no F_FULLFSYNC, such as a network share. Others mean that data may be lost."""
+"""Errors of a file system that lacks a kind of flush, such as a network share. After others, data may be lost."""
 
 
 @contextmanager
@@ -75,6 +75,9 @@ def sync(path: Path) -> None:
         descriptor = os.open(path, os.O_RDONLY if path.is_dir() else os.O_WRONLY)
         try:
             sync_descriptor(descriptor)
+        except OSError as error:
+            if not (path.is_dir() and error.errno in _UNSUPPORTED):  # some network shares flush only files
+                raise
         finally:
             os.close(descriptor)
 

@@ -151,6 +151,7 @@ MOVED = {
     "link.agenda": "link.memory",
     "link.handshaking": "link.encrypted.handshake",
     "link.hearsay": "link.tcp.peer_addresses",
+    "link.ram": "capacity",
     "link.visitors": "link.web.request_checks",
     "link.{admission,endpoints,interfaces}": "link.tcp.*",
     "link.{asgi,binary,pages,proxy,punching,shutdown,tls,upgrade,websocket}": "link.web.*",

@@ -4,6 +4,7 @@
 |---|---|
 | an accelerator | can neither differentiate nor take a step of an optimizer, even on the CPU |
 | another system than Linux | may be aborted by the system's libraries |
+| no /proc | cannot find the copies of OpenMP |
 | used polars | waits forever if it uses polars too |
 | used OpenMP | works with one thread |
 | a thread that is using a model | works if it is made between two uses |
@@ -34,11 +35,12 @@ from p2pfl.learn.seeded import seeded
 __all__ = ["PolarsSearch", "can_fork", "limit_openmp", "unused"]
 
 _ITEMS = 100  # of a list that are searched; a longer one holds examples, which are all alike
+_MAPS = Path("/proc/self/maps")
 
 
 def can_fork() -> bool:
     """Whether forks can train on this host, whatever their parent has computed."""
-    return sys.platform == "linux" and not torch.accelerator.is_available()
+    return sys.platform == "linux" and _MAPS.exists() and not torch.accelerator.is_available()
 
 
 def unused(things: Iterable[object]) -> ExitStack:
@@ -52,7 +54,7 @@ def unused(things: Iterable[object]) -> ExitStack:
 
 def limit_openmp() -> None:
     """Give one thread to each copy of GNU OpenMP, such as scikit-learn's. It would wait for those of the parent."""
-    mapped = Path("/proc/self/maps").read_text(errors="surrogateescape").splitlines()
+    mapped = _MAPS.read_text(errors="surrogateescape").splitlines()
     for file in {line.split(maxsplit=5)[-1] for line in mapped if "/libgomp" in line}:
         with suppress(OSError):  # the file was replaced since it was loaded
             ctypes.CDLL(file).omp_set_num_threads(1)

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, TypeVar
 
 from torch import Tensor
 
+from p2pfl.capacity import available_cpus
 from p2pfl.compute.fork_safety import PolarsSearch, can_fork
 from p2pfl.compute.forked import Forked, JobBatch, Known
 from p2pfl.compute.inline import ListCompute
@@ -119,13 +118,3 @@ class _Forks(WorkerPool[Forked]):
             replace(job, params=copies[job.params]) if isinstance(job, Portable) and job.params in copies else job
             for job in jobs
         ]
-
-
-def available_cpus() -> int:
-    """The number of CPUs that this process may use, from its affinity and the quota of its control group."""
-    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    try:
-        quota, period = Path("/sys/fs/cgroup/cpu.max").read_text(encoding="ascii").split()
-    except (OSError, ValueError):
-        return allowed
-    return allowed if quota == "max" else max(1, min(allowed, round(int(quota) / int(period))))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import mmap
 import os
+import tempfile
 import weakref
 from collections import defaultdict
 from contextlib import suppress
+from typing import IO
 
 import psutil
 import torch
@@ -14,11 +16,19 @@ from torch import Tensor
 
 from p2pfl.learn.memory import shared_by
 
-__all__ = ["SharedMemoryPool"]
+__all__ = ["SharedMemoryPool", "nameless_file"]
 
 _SMALLEST = 64  # bytes of a cache line
 _HUGE = 2**21  # bytes of a huge page
 _COLLAPSE = 25  # madvise: create huge pages now, even for shared memory without automatic ones
+
+
+def nameless_file() -> IO[bytes]:
+    """An empty file that is gone when its last user closes it. It is in memory if the system allows that."""
+    if hasattr(os, "memfd_create"):  # only on Linux, and not in a Python that was built for an old glibc, as conda's is
+        with suppress(OSError):  # a sandbox may forbid it
+            return os.fdopen(os.memfd_create("p2pfl"), "w+b")
+    return tempfile.TemporaryFile()
 
 
 class SharedMemoryPool:
@@ -29,13 +39,10 @@ class SharedMemoryPool:
     """
 
     def __init__(self) -> None:
-        file = os.memfd_create("p2pfl")
-        try:
+        with nameless_file() as file:
             size = 2 * psutil.virtual_memory().total
-            os.ftruncate(file, size + _HUGE)
-            self._pages = _aligned(file, size)
-        finally:
-            os.close(file)
+            os.ftruncate(file.fileno(), size + _HUGE)
+            self._pages = _aligned(file.fileno(), size)
         self._bytes = memoryview(self._pages)[:size]
         self._start = torch.frombuffer(self._bytes, dtype=torch.uint8).data_ptr()
         self._used = 0

@@ -8,8 +8,6 @@ from __future__ import annotations
 import io
 import mmap
 import os
-import sys
-import tempfile
 import threading
 import weakref
 from multiprocessing.reduction import DupFd, ForkingPickler
@@ -17,6 +15,8 @@ from typing import IO, Any
 
 import torch
 from torch import Tensor, TypedStorage, UntypedStorage
+
+from p2pfl.compute.shared_memory import nameless_file
 
 __all__ = ["Shipment"]
 
@@ -62,17 +62,13 @@ class Shipment:
 
     def _opened(self) -> IO[bytes]:
         if self._file is None:
-            self._file = _nameless_file()
+            self._file = nameless_file()
             weakref.finalize(self, self._file.close)
         return self._file
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A worker gets the pages of the file in the place of this object."""
         return _mapped, (DupFd(self._opened().fileno()),)
-
-
-def _nameless_file() -> IO[bytes]:
-    return os.fdopen(os.memfd_create("p2pfl"), "w+b") if sys.platform == "linux" else tempfile.TemporaryFile()
 
 
 def _address(storage: UntypedStorage) -> tuple[int, int]:

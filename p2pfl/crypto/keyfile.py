@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import stat
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -30,7 +32,7 @@ def read_secret(path: Path, what: str) -> bytes:
                 raise IdentityError(f"{what}: {path} is not a file; give the path of a key file")
             mounted = status.st_uid == 0 and not status.st_mode & 0o337
             if POSIX and status.st_mode & 0o077 and not mounted:
-                raise IdentityError(f"{what}: {path} is accessible to other users; run chmod 600 {path}")
+                raise IdentityError(f"{what}: {path} is accessible to other users; {_way_to_protect(path)}")
             data = file.read(MAX_BYTES + 1)
     except OSError as error:
         raise IdentityError(
@@ -39,6 +41,17 @@ def read_secret(path: Path, what: str) -> bytes:
     if len(data) > MAX_BYTES:
         raise IdentityError(f"{what}: {path} is too large for a key file; check the path")
     return data
+
+
+def _way_to_protect(path: Path) -> str:
+    """The advice for a key file that others can open. In WSL's Windows folders, chmod changes nothing."""
+    with suppress(OSError), tempfile.NamedTemporaryFile(dir=path.resolve().parent) as probe:
+        if os.fstat(probe.fileno()).st_mode & 0o077:  # although it was created with mode 0600
+            return (
+                "its file system has no private files, so work in another folder, "
+                "such as one in your home folder (in WSL, not below /mnt)"
+            )
+    return f"run chmod 600 {path}"
 
 
 def open_to_lock(path: Path) -> BinaryIO:

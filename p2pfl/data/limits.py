@@ -17,6 +17,7 @@ from typing import Self
 
 import psutil
 
+from p2pfl.capacity import ram_bytes
 from p2pfl.errors import ConfigError
 
 __all__ = [
@@ -87,8 +88,8 @@ def require_features(path: Path, rows: int, features: int) -> None:
 
 
 def _memory_bytes() -> float:
-    """The memory of this host, or what `ulimit -v` leaves to this process if that is less."""
-    memory: int = psutil.virtual_memory().total
+    """The memory of this host or container, or what `ulimit -v` leaves to this process if that is less."""
+    memory = ram_bytes()
     if sys.platform == "win32":
         return memory
     import resource  # noqa: PLC0415 - only POSIX has it
@@ -96,7 +97,8 @@ def _memory_bytes() -> float:
     allowed, _ = resource.getrlimit(resource.RLIMIT_AS)
     if allowed == resource.RLIM_INFINITY:
         return memory
-    return min(memory, allowed - (psutil.Process().memory_info().vms if sys.platform == "linux" else 0))
+    mapped: int = psutil.Process().memory_info().vms if sys.platform == "linux" else 0
+    return min(memory, allowed - mapped)
 
 
 def is_packed(path: Path) -> bool:

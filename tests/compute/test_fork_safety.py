@@ -16,7 +16,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pfl.compute.fork_safety import PolarsSearch
+from p2pfl.compute.fork_safety import PolarsSearch, can_fork
 from p2pfl.compute.job import FitJob
 from p2pfl.compute.processes import Processes, available_cpus
 from p2pfl.learn.model import Model
@@ -50,6 +50,13 @@ async def test_workers_train_where_a_fork_cannot(host: str, monkeypatch: pytest.
     job()
     compute.start([job.model])
     assert await trains_as_here(compute, job)
+
+
+def test_workers_are_no_forks_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
+    assert can_fork()
+    monkeypatch.setattr("p2pfl.compute.fork_safety._MAPS", tmp_path / "missing")
+    assert not can_fork()
 
 
 UNGUARDED = """

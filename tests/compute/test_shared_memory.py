@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import re
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -13,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.compute.shared_memory import SharedMemoryPool
+from p2pfl.compute.shipment import Shipment
 
 
 def place_is_free(arena: SharedMemoryPool, offset: int, numel: int) -> bool:
@@ -107,3 +111,16 @@ def test_large_vectors_lie_in_huge_pages() -> None:
 def test_it_has_an_end() -> None:
     with pytest.raises(MemoryError, match="no shared memory left"):
         SharedMemoryPool().empty(2**50)
+
+
+@pytest.mark.parametrize("memfd", ["missing", "forbidden"])
+def test_tensors_are_shared_without_files_in_memory(memfd: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if memfd == "missing":
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    else:
+        monkeypatch.setattr(os, "memfd_create", Mock(side_effect=OSError(errno.ENOSYS, "forbidden")), raising=False)
+    values = torch.arange(2.0**20)
+    assert SharedMemoryPool().copy(values).equal(values)
+    shipment = Shipment(values)
+    assert ForkingPickler.loads(shipment.message())[0].equal(values)
+    assert shipment.is_large

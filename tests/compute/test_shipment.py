@@ -72,7 +72,7 @@ async def test_a_lack_of_files_is_named(monkeypatch: pytest.MonkeyPatch) -> None
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     job, compute = frozen_job(1), DeviceProcesses(["cpu"])
-    monkeypatch.setattr(module, "_nameless_file", refuse)
+    monkeypatch.setattr(module, "nameless_file", refuse)
     with pytest.raises(WorkersBroken, match="ulimit -n"):
         await compute.run(job)
     monkeypatch.setattr("multiprocessing.Pipe", refuse)

@@ -43,12 +43,24 @@ def test_a_mounted_secret_of_root_may_be_read_by_its_group(
     path = tmp_path / "key"
     write_secret(path, b"secret", "identity")
     found = os.stat_result((stat.S_IFREG | mode, 1, 1, 1, owner, 1000, 6, 0, 0, 0))
-    monkeypatch.setattr(keyfile.os, "fstat", lambda _: found)
+    real = os.fstat
+    monkeypatch.setattr(os, "fstat", lambda file: found if os.path.samestat(real(file), path.stat()) else real(file))
     if fine:
         assert read_secret(path, "identity") == b"secret"
     else:
         with pytest.raises(IdentityError, match="chmod 600"):
             read_secret(path, "identity")
+
+
+def test_chmod_is_not_advised_where_it_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In WSL, every file of Windows has the mode 0777."""
+    path = tmp_path / "key"
+    write_secret(path, b"secret", "identity")
+    monkeypatch.setattr(os, "fstat", lambda _: os.stat_result((stat.S_IFREG | 0o777, 1, 1, 1, 1000, 1000, 6, 0, 0, 0)))
+    with pytest.raises(IdentityError, match="another folder") as refusal:
+        read_secret(path, "identity")
+    assert "chmod 600" not in str(refusal.value)
+    assert list(tmp_path.iterdir()) == [path]
 
 
 def test_a_file_is_locked_as_network_file_systems_ask_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

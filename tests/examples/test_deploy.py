@@ -81,6 +81,10 @@ def test_the_unit_goes_by_the_exit_codes(unit: ConfigParser) -> None:
     assert int(service["TimeoutStopSec"]) > 5
 
 
+def test_the_unit_lets_a_node_list_the_addresses_of_its_host(unit: ConfigParser) -> None:
+    assert "AF_NETLINK" in unit["Service"]["RestrictAddressFamilies"].split()
+
+
 def test_the_unit_writes_nowhere_but_in_its_state_folder(unit: ConfigParser) -> None:
     service = unit["Service"]
     assert service["WorkingDirectory"] == f"/var/lib/{service['StateDirectory']}"

@@ -9,6 +9,7 @@ import re
 from contextlib import closing, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -50,6 +51,20 @@ def test_a_failing_drive_is_not_hidden_by_a_weaker_flush(tmp_path: Path, monkeyp
     with pytest.raises(OSError, match=os.strerror(errno.EIO)), atomic.whole_file(tmp_path / "a"):
         pass
     assert (calls, list(tmp_path.iterdir())) == (["full"], [])
+
+
+@pytest.mark.parametrize(
+    ("name", "error", "fails"), [(".", errno.EINVAL, False), (".", errno.EIO, True), ("file", errno.EINVAL, True)]
+)
+def test_a_file_system_need_not_flush_folders(
+    name: str, error: int, fails: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "file").touch()
+    flush = Mock(side_effect=OSError(error, "not flushed"))
+    monkeypatch.setattr(atomic, "sync_descriptor", flush)
+    with pytest.raises(OSError, match="not flushed") if fails else nullcontext():
+        atomic.sync(tmp_path / name)
+    flush.assert_called_once()
 
 
 def test_the_journal_asks_sqlite_for_the_full_flush(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 LAYERS = (
-    ("atomic", "bounds", "errors", "moved", "text"),
+    ("atomic", "bounds", "capacity", "errors", "moved", "text"),
     ("wire", "crypto", "topology"),
     ("link", "data"),
     ("node", "learn", "aggregators", "privacy", "compute", "journal"),

@@ -141,7 +141,7 @@ def _own_address(given: str, listening: tuple[str, ...], relays: tuple[str, ...]
     if listening:
         return address_for_others(listening[0])
     host = own_host()
-    require(bool(host), "this host has no address in a network; give one with --address")
+    require(bool(host), "no network address of this host was found; give one with --address")
     return Address(host, port).label
 
 

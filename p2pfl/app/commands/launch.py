@@ -16,6 +16,7 @@ from p2pfl.app.client.launched import Launched
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import Positional, Remainder
 from p2pfl.app.terminal.parser import parse
+from p2pfl.capacity import available_cpus
 from p2pfl.errors import CourseError, require
 
 __all__ = ["launch_command"]
@@ -70,7 +71,7 @@ async def _launch(places: list[Launched], command: list[str]) -> None:
 
 
 async def _script(place: Launched, command: list[str]) -> None:
-    threads = str(max(1, (os.cpu_count() or 1) // place.size))
+    threads = str(max(1, available_cpus() // place.size))
     variables = {"OMP_NUM_THREADS": threads, "PYTHONUNBUFFERED": "1", **os.environ, **place.environment}
     process = await asyncio.create_subprocess_exec(
         sys.executable, *command, env=variables, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT

@@ -25,8 +25,8 @@ from p2pfl.app.status.sentences import add_sentences
 from p2pfl.app.status.status import BudgetStatus, MachineStatus, MemberStatus, NodeStatus, PrivacyStatus, RunState
 from p2pfl.app.status.stored import SAVE_SECONDS, saved_status
 from p2pfl.app.status.troubles import TroubleList
+from p2pfl.capacity import ram_bytes
 from p2pfl.errors import JournalError
-from p2pfl.link.ram import ram_bytes
 from p2pfl.node.events import Event, PeerLost, PeerNamed
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,6 +23,7 @@ STATE = Path(".p2pfl/site")
 """The folder in which a service keeps everything but its keys and ledgers."""
 _SOCKET = "control"
 _MAX_ADDRESS = 100  # bytes
+_OPEN_FILES = Path("/proc/self/fd")
 ReplyT = TypeVar("ReplyT")
 
 
@@ -31,7 +33,15 @@ def socket_address(state: Path) -> Iterator[str]:
     descriptor = os.open(state, os.O_RDONLY)
     try:
         path = min(str(state / _SOCKET), os.path.relpath(state / _SOCKET), key=len)
-        yield path if len(os.fsencode(path)) <= _MAX_ADDRESS else f"/proc/self/fd/{descriptor}/{_SOCKET}"
+        if len(os.fsencode(path)) <= _MAX_ADDRESS:
+            yield path
+        elif (opened := _OPEN_FILES / str(descriptor)).is_dir():
+            yield str(opened / _SOCKET)
+        else:  # macOS has no /proc
+            with tempfile.TemporaryDirectory() as private:
+                shortcut = Path(private, "site")
+                shortcut.symlink_to(state.absolute())
+                yield str(shortcut / _SOCKET)
     finally:
         os.close(descriptor)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import socket
 from pathlib import Path
 
@@ -10,19 +11,24 @@ from p2pfl.link.address import ip_of
 
 __all__ = ["is_own_address", "own_host"]
 
+log = logging.getLogger("p2pfl.link")
 _ROUTES = Path("/proc/net/route")  # Linux only
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL, errno.ENETUNREACH, errno.EHOSTUNREACH)
 _ANY_PORT = 9
 
 
 def own_host(version: int = 0) -> str:
-    """The address of this host in its network; empty if it is in none. Without an IP `version`, IPv4 comes first.
+    """The address of this host in its network; empty if none is found. Without an IP `version`, IPv4 comes first.
 
     On Linux, the interface of the default route comes first, before those of containers and virtual machines.
     """
     import psutil  # noqa: PLC0415 - few nodes need it
 
-    interfaces = psutil.net_if_addrs()
+    try:
+        interfaces = psutil.net_if_addrs()
+    except OSError as error:  # a sandbox forbids it, such as a systemd unit without AF_NETLINK
+        log.info("the addresses of this host cannot be listed: %s", error)
+        return ""
     listed = (each for name in (*_default_interfaces(), *interfaces) for each in interfaces.get(name, ()))
     hosts = (ip_of(each.address) for each in listed if each.family in (socket.AF_INET, socket.AF_INET6))
     usable = [host for host in hosts if host and not (host.is_loopback or host.is_link_local)]

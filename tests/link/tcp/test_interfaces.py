@@ -45,6 +45,11 @@ def test_the_default_route_chooses(
     assert (own_host(), own_host(4)) == ("2001:db8::5", "")
 
 
+def test_a_sandbox_may_forbid_listing_the_interfaces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(psutil, "net_if_addrs", MagicMock(side_effect=OSError(errno.EAFNOSUPPORT, "no netlink")))
+    assert own_host() == ""
+
+
 def test_all_addresses_of_the_interfaces_are_own() -> None:
     table = Path("/proc/net/if_inet6")
     rows = [line.split() for line in table.read_text().splitlines()] if table.exists() else []

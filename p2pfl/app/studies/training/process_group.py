@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,8 +15,8 @@ from subprocess import DEVNULL, PIPE, Popen
 import psutil
 
 from p2pfl.bounds import bounded, check_bounds
+from p2pfl.capacity import ram_bytes
 from p2pfl.errors import CourseError
-from p2pfl.link.ram import ram_bytes
 
 __all__ = ["TrainingLimits", "run_limited"]
 
@@ -52,7 +52,7 @@ async def run_limited(command: Sequence[str], log: Path, limits: TrainingLimits)
             while (code := child.poll()) is None:
                 if time.monotonic() > end:
                     raise CourseError(f"the training took over {limits.hours:g} hours; raise training.hours")
-                if _resident_bytes(watchdog.pid) > memory:
+                if await _holds_more(watchdog.pid, memory):
                     raise CourseError(f"the training took over {memory / 1e9:.3g} GB; raise training.memory_gb")
                 await asyncio.sleep(_POLL_SECONDS)
             return code
@@ -61,9 +61,29 @@ async def run_limited(command: Sequence[str], log: Path, limits: TrainingLimits)
             os.killpg(watchdog.pid, signal.SIGKILL)
 
 
-def _resident_bytes(group: int) -> int:
+async def _holds_more(group: int, limit: float) -> bool:
+    """Whether a process group holds more than `limit` bytes. Pages that its processes share count once."""
+    if _total(group, _resident_bytes) <= limit:  # an upper bound, which is much quicker to read
+        return False
+    return await asyncio.to_thread(_total, group, _proportional_bytes) > limit
+
+
+def _total(group: int, measure: Callable[[psutil.Process], int]) -> int:
     total = 0
     for pid in psutil.pids():
         with suppress(OSError, psutil.Error):  # it has just ended
-            total += psutil.Process(pid).memory_info().rss if os.getpgid(pid) == group else 0
+            total += measure(psutil.Process(pid)) if os.getpgid(pid) == group else 0
     return total
+
+
+def _resident_bytes(process: psutil.Process) -> int:
+    return int(process.memory_info().rss)
+
+
+def _proportional_bytes(process: psutil.Process) -> int:
+    """A process's own pages and its part of the shared ones. Where the system does not tell that, all its pages."""
+    try:
+        found = process.memory_full_info()
+    except psutil.AccessDenied:
+        return _resident_bytes(process)
+    return int(getattr(found, "pss", found.rss))

@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -47,6 +48,19 @@ def test_the_memory_of_a_grandchild_counts(tmp_path: Path) -> None:
     with pytest.raises(CourseError, match=r"training\.memory_gb"):
         asyncio.run(run_limited(command, tmp_path / "log", TrainingLimits(memory_gb=0.08)))
     assert_all_end(tmp_path / "log")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells which pages are shared")
+def test_pages_that_forks_share_count_once(tmp_path: Path) -> None:
+    forks = "import os, time; held = b'x' * 10**8; os.fork(); os.fork(); time.sleep(1)"
+    limits = TrainingLimits(memory_gb=0.25)
+    assert asyncio.run(run_limited([sys.executable, "-c", forks], tmp_path / "log", limits)) == 0
+
+
+def test_the_limit_holds_where_shared_pages_are_not_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(psutil.Process, "memory_full_info", Mock(side_effect=psutil.AccessDenied))
+    with pytest.raises(CourseError, match=r"training\.memory_gb"):
+        asyncio.run(run_limited(["sleep", "10"], tmp_path / "log", TrainingLimits(memory_gb=1e-6)))
 
 
 def test_a_child_that_exits_leaves_nothing(tmp_path: Path) -> None:

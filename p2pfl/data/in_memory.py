@@ -196,7 +196,7 @@ def _of_labelled_frames(name: str, members: Mapping[str, Any], spec: DataSpec) -
 
 
 def _is_frame(value: Any) -> bool:
-    """Whether a value is a data frame of pandas or polars, which need not be installed."""
+    """Whether a value is a data frame of pandas or polars. It loads neither of them."""
     return type(value).__name__ == "DataFrame" and _library(value) in ("pandas", "polars")
 
 

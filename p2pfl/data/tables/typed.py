@@ -108,7 +108,7 @@ def read_json_lines(lines: bytes) -> pl.DataFrame:
 
 def plain_types(column: pl.Series) -> pl.Series:
     """The column in a type that can be written as text, unless its cells are lists, objects or bytes."""
-    if hasattr(pl, "BaseExtension") and isinstance(added := column.dtype, pl.BaseExtension):  # not in older polars
+    if isinstance(added := column.dtype, pl.BaseExtension):
         column = _without_extension(column, added.ext_name(), added.ext_metadata() or "")
     kind = column.dtype
     if kind == pl.Boolean:

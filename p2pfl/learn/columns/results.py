@@ -17,7 +17,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from p2pfl.errors import needs_package, require, unknown
+from p2pfl.errors import require, unknown
 from p2pfl.learn.columns.drawings import notebook_figures
 from p2pfl.learn.columns.shown import Bars, ShownResult, TextTable, worded
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
@@ -120,9 +120,9 @@ def _as_html(block: str | TextTable) -> str:
 
 
 def data_frame(rows: Iterable[object], columns: Sequence[str] | None = None) -> DataFrame:
-    """A pandas frame of these rows. Raises MissingPackage."""
-    with needs_package("a data frame", "pandas"):
-        from pandas import DataFrame  # noqa: PLC0415 - an optional package
+    """A pandas frame of these rows."""
+    from pandas import DataFrame  # noqa: PLC0415 - slow to load
+
     return DataFrame([*rows], columns=columns)
 
 

@@ -32,12 +32,18 @@ docs: .venv/installed
 bench: .venv/installed
 	$(BIN)/python -m tests.benchmarks $(BENCH)
 
-# pip finds the CPU build of torch through the constraint; an index that has only CUDA builds works too, but is large.
+# torch comes as its CPU build. TORCH_BUILD=cuda or TORCH_BUILD=cpu asks for a build, also in place of the present one.
+CPU_INDEX := https://download.pytorch.org/whl/cpu
+ifdef TORCH_BUILD
+.PHONY: .venv/package
+endif
+
 # Python compiles what it imports; to compile all that torch brings takes longer than to install it.
 .venv/package: pyproject.toml constraints.txt
 	$(PYTHON) -I tests/supported_platform.py
 	$(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt --editable .
+	$(BIN)/python -I tests/project/install_torch.py constraints.txt $(CPU_INDEX) $(TORCH_BUILD)
+	$(BIN)/python -m pip install --no-compile --constraint constraints.txt --editable .
 	touch $@
 
 # uv installs the two hundred packages of the tests in a tenth of pip's time. It keeps the torch that pip has chosen.

@@ -539,7 +539,7 @@ def _explained(module: nn.Module, batch: Batch) -> Iterator[None]:
         reason = (str(error) or type(error).__name__).splitlines()[0]
         when, x, y = "" if module.training else " in an evaluation", batch.inputs, batch.targets
         examples = f"of shape {tuple(x.shape[1:])}" if isinstance(x, Tensor) else f"in a {type(x).__name__}"
-        mend = "change model or model.loss"
+        mend = "change model, model.loss or data.source"
         if isinstance(x, Mapping):
             examples = f"with the fields {', '.join(map(str, x))}"
             mend = f"name the parameters of forward after the fields, list unused fields in data.drop, or {mend}"

@@ -86,11 +86,7 @@ def test_a_course_file_is_played_unchanged(
     monkeypatch.chdir(unpacked("examples", tmp_path, release))
     if Path(name).name in WITH_DOWNLOADS:
         make_up_downloads(tmp_path)
-    command = ["simulate", f"examples/{name}", "--course.rounds", "1"]
-    if name == "compare/fedbn.toml":  # it has its own model and no data, and the digits are no default for that
-        assert p2pfl(*command) == 2
-        command += ["--data.source", "digits"]
-    assert p2pfl(*command) == 0
+    assert p2pfl("simulate", f"examples/{name}", "--course.rounds", "1") == 0
 
 
 @pytest.mark.full

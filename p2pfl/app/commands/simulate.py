@@ -15,7 +15,7 @@ from p2pfl.app.commands.main import loading
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.compute_options import ComputeOptions, device_lines, device_usage, make_compute
 from p2pfl.app.course.config import check_config, check_end, load_config, to_mapping
-from p2pfl.app.course.options import CourseOptions, parse_options
+from p2pfl.app.course.options import CourseOptions, parse_options, unnamed_data_notes
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT, REPORT
 from p2pfl.app.course.seal import is_sealed
@@ -140,10 +140,10 @@ def simulate_command(arguments: list[str]) -> int:
         return code
     make_reproducible()
     with profiling() if options.profile else nullcontext() as profile:
-        return _run(options, where, profile)
+        return _run(options, where, profile, unnamed_data_notes(options.config, arguments))
 
 
-def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
+def _run(options: SimulateOptions, where: Path, profile: Profile | None, notes: list[str]) -> int:
     started = time.perf_counter()
     compute = make_compute(options.compute, auto="inline" if options.config.shape.flow == "tables" else "cohort")
     check_end(options.config)
@@ -163,6 +163,7 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
     ):
         display.log_to(folder.log)
         _show_start(display, setup, compute, start)
+        display.lines(f"note: {note}" for note in notes)
         try:
             outcome = simulate(
                 setup,

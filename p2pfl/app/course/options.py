@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.app.course.config import Config, check_config, read_config, with_topology, written_tables
+from p2pfl.app.course.default_data import default_data_notes
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat
 from p2pfl.app.terminal.parser import last_value, parse, values_of, wants_help
 from p2pfl.app.terminal.shared_options import CodeOptions
-from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["CourseOptions", "parse_course", "parse_options"]
+__all__ = ["CourseOptions", "parse_course", "parse_options", "unnamed_data_notes"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,13 +43,15 @@ def parse_options(options: Any, arguments: list[str], program: str, page: HelpPa
         all(len(files) < 2 for files in values_of("--data", rest)),
         "--data takes one file; for one at each site, write --data.files A B C --partition.scheme own",
     )
-    parsed = parse_course(options, file := Path(arguments[at]), rest, f"{program} {arguments[at]}", page)
-    if is_import_path(model := parsed.config.model.name) and file.exists():
-        require(  # or it would be measured on the digits, which nobody has asked for
-            "data" in written_tables(file) or any(each.startswith("--data") for each in rest),
-            f"the course has the model {model} and no [data]; set data.source to your examples or to 'digits'",
-        )
-    return parsed
+    return parse_course(options, Path(arguments[at]), rest, f"{program} {arguments[at]}", page)
+
+
+def unnamed_data_notes(config: Config[Any], arguments: list[str]) -> list[str]:
+    """The notes for a command line that has been parsed, if neither it nor its file names data. Raises ConfigError."""
+    at = _place_of_course(arguments)
+    assert at is not None, "parse_options has found it"
+    is_typed = any(each.startswith("--data") for each in arguments)
+    return [] if is_typed or "data" in written_tables(Path(arguments[at])) else default_data_notes(config)
 
 
 def _place_of_course(arguments: list[str]) -> int | None:

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.default_data import default_data_notes
 from p2pfl.app.runs.method_results import result_entries, result_of
 from p2pfl.app.simulation.arguments import (
     AlgorithmChoice,
@@ -22,6 +24,7 @@ from p2pfl.app.simulation.arguments import (
     config_from,
     is_module,
     model_name,
+    names_data,
     setup_from,
 )
 from p2pfl.app.simulation.like_with_like import Contender, made_alike, unlike_courses, unlike_work
@@ -86,8 +89,10 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     The notes that the command line prints are warnings of the logger `p2pfl.app`. Raises ConfigError for a course that
     cannot be run, and Diverged if its training has diverged.
     """
-    context, changes = copy_context(), changes_of(course, model, data, settings, rounds)
+    context, changes = copy_context(), changes_of(data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)
+    if not names_data(course, data, changes):
+        context.run(_note_default_data, config)
     if not (isinstance(course, Setup) and course.config is config and data is None):
         course = context.run(setup_from, config, model, data)
     work = partial(context.run, _sound_outcome, course, compute=compute, told=told, start=start, **more)
@@ -113,7 +118,7 @@ def sweep(
     """
     for name, given in (("algorithms", algorithms), ("seeds", seeds)):
         require(isinstance(given, Iterable) and not isinstance(given, str), f"{name} is a single value; give a list")
-    context, changes = copy_context(), changes_of(course, model, data, settings, rounds)
+    context, changes = copy_context(), changes_of(data, settings, rounds)
     require("seed" not in changes, "settings has seed, which a sweep varies; give seeds instead")
     seeds = [*dict.fromkeys(seeds)]
     named_model = None if model is None else context.run(model_name, model)
@@ -126,6 +131,8 @@ def sweep(
     require(bool(contenders and seeds), "algorithms or seeds is empty; give at least one of each")
     alike = context.run(made_alike, contenders)
     configs = {label: context.run(contender.by_seed, alike[label], seeds) for label, contender in contenders.items()}
+    if not names_data(course, data, changes):
+        context.run(_note_default_data, next(iter(configs.values()))[0])
 
     def work(ended: Callable[[Round], None]) -> Sweep:
         notes = NoteLog()
@@ -143,6 +150,10 @@ def sweep(
 
     most_rounds = max(runs[0].course.rounds for runs in configs.values())
     return _run(lambda ended: context.run(work, ended), lambda done: None, most_rounds)
+
+
+def _note_default_data(config: Config[Any]) -> None:
+    NoteLog().say(f"note: {note}" for note in default_data_notes(config))
 
 
 def _sound_outcome(setup: Setup, **options: Any) -> Outcome:

@@ -21,7 +21,6 @@ from p2pfl.app.course.config import (
     written_tables,
 )
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
-from p2pfl.data.specs import is_import_path
 from p2pfl.errors import require
 from p2pfl.learn.import_path import name_object
 from p2pfl.rounds.algorithm import Algorithm
@@ -37,6 +36,7 @@ __all__ = [
     "config_from",
     "is_module",
     "model_name",
+    "names_data",
     "rounds_for",
     "setup_from",
 ]
@@ -52,23 +52,20 @@ AlgorithmChoice = str | Algorithm | _Settings | tuple[Algorithm, _Settings]
 ModelChoice = str | Callable[..., Any] | None
 
 
-def changes_of(
-    course: Course, model: ModelChoice, data: Any, settings: Mapping[str, Any] | None, rounds: int | None
-) -> dict[str, Any]:
+def changes_of(data: Any, settings: Mapping[str, Any] | None, rounds: int | None) -> dict[str, Any]:
     """The settings that a call replaces. Raises ConfigError."""
     mend = "give a dict such as {'train.lr': 0.1}, and the settings of an algorithm as algorithm="
     require(isinstance(settings or {}, Mapping), f"settings is a {type(settings).__name__}; {mend}")
     require(not isinstance(data, str | Path), "data is a path; give it as settings={'data.source': ...}")
-    changes = dict(settings or {}) | ({} if rounds is None else {"course.rounds": rounds})
-    is_file = isinstance(course, Path | str) and Path(course).exists()
-    tables = written_tables(Path(str(course))) if is_file else course or {}
-    in_course = not isinstance(tables, Mapping) or "data" in tables
-    named = tables.get("model") if isinstance(tables, Mapping) else None
-    name = changes.get("model.name", named.get("name") if isinstance(named, Mapping) else "")
-    has_model = model is not None or is_import_path(str(name))
-    has_data = in_course or data is not None or not changes.keys().isdisjoint(("data", "data.source", "data.files"))
-    require(has_data or not has_model, "model is given, but no data; give data=(x, y), or set data.source to 'digits'")
-    return changes
+    return dict(settings or {}) | ({} if rounds is None else {"course.rounds": rounds})
+
+
+def names_data(course: Course, data: Any, changes: Mapping[str, Any]) -> bool:
+    """Whether a call or its course chooses the data. A course that is already loaded does. Raises ConfigError."""
+    if data is not None or not changes.keys().isdisjoint(("data", "data.source", "data.files")):
+        return True
+    tables = written_tables(Path(course)) if isinstance(course, Path | str) else course or {}
+    return not isinstance(tables, Mapping) or "data" in tables
 
 
 def config_from(

@@ -243,13 +243,64 @@ def test_the_metrics_of_the_last_round_are_not_called_the_result_if_the_best_mod
     assert "last round: accuracy" in shown and "result: accuracy" not in shown
 
 
-def test_an_own_model_is_measured_on_digits_only_if_the_course_names_them(tmp_path, monkeypatch, capsys):
+OWN_CODE = """
+from torch import nn
+
+def Net():
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+
+def on_ours(params, shard):
+    return params, len(shard), 1.0
+
+def on_others(params):
+    return params, 5, 1.0
+"""
+NOTE = "trained and measured on the built-in digits"
+
+
+@pytest.fixture
+def course_without_data(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "net.py").write_text(
-        "from torch import nn\nNet = lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10))"
+    (tmp_path / "digits_net.py").write_text(OWN_CODE)
+    (tmp_path / "course.toml").write_text(
+        '[course]\nname = "fedavg"\nrounds = 1\n[topology]\nn = 3\n[model]\nname = "./digits_net.py:Net"'
     )
-    (tmp_path / "course.toml").write_text('[course]\nname = "fedavg"\nrounds = 1\n[model]\nname = "./net.py:Net"')
-    assert main(["simulate", "course.toml"]) == 2 and "data.source" in capsys.readouterr().err
+    return "course.toml"
+
+
+def test_an_own_model_without_data_gets_the_digits_and_a_note(course_without_data, capsys):
+    hashes = set()
+    for name, more, is_noted in (("unnamed", [], True), ("named", ["--data.source", "digits"], False)):
+        assert main(["simulate", course_without_data, "--run", name, "--compare-alone", "never", *more]) == 0
+        assert (NOTE in "".join(capsys.readouterr())) == is_noted
+        hashes.add(orjson.loads(Path("runs", name, "report.json").read_bytes())["model_hash"])
+    assert len(hashes) == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "notes"),
+    [
+        ({}, 1),
+        ({"train.function": "./digits_net.py:on_ours"}, 1),
+        ({"data.source": "digits"}, 0),
+        ({"model.name": "logistic"}, 0),
+    ],
+)
+def test_a_program_gets_the_note_on_the_digits_in_its_log(settings, notes, course_without_data, caplog):
+    p2pfl.simulate(course_without_data, settings=settings)
+    assert caplog.text.count(NOTE) == notes
+    p2pfl.sweep(course_without_data, settings=settings, algorithms=["fedavg"], seeds=[0])
+    assert caplog.text.count(NOTE) == 2 * notes
+
+
+def test_a_module_without_data_gets_the_note_on_the_digits(caplog):
+    p2pfl.simulate(model=torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10)), rounds=1)
+    assert NOTE in caplog.text
+
+
+def test_a_model_that_trains_on_other_data_is_not_measured_on_the_digits(course_without_data, capsys):
+    function = "./digits_net.py:on_others"
+    assert main(["simulate", course_without_data, "--train.function", function]) == 2
+    assert "data.source" in capsys.readouterr().err
     with pytest.raises(p2pfl.ConfigError, match=r"data\.source"):
-        p2pfl.simulate("course.toml")
-    assert main(["simulate", "course.toml", "--data.source", "digits"]) == 0
+        p2pfl.simulate(course_without_data, settings={"train.function": function})

@@ -20,6 +20,7 @@ ClassT = TypeVar("ClassT", bound=type[Any])
 
 MOVED = {
     # Modules
+    "app.audit.command": "app.commands.audit",
     "app.cli": "app.commands.main",
     "app.commands.remove": "app.commands.invite",
     "app.computes": "app.course.compute_options",
@@ -183,6 +184,7 @@ MOVED = {
     "app.course.catalogue:COURSES": ":ALGORITHMS",
     "app.host.inquiry:Inquiry": "app.host.joining.description:DraftServer",
     "app.host.vetting:Vetting": "app.host.joining.policy_check:PolicyCheck",
+    "app.inference.offsite:emulator_command": "app.commands.emulator:emulator_command",
     "app.simulation:simulate": ":simulate",
     "courses.course:Course": "algorithms:Algorithm",
     "courses.course:Place": "algorithms:SeatContext",

@@ -17,7 +17,7 @@ import pytest
 
 import p2pfl
 from p2pfl import MemoryNetwork, Node, algorithms, prepare, simulate
-from p2pfl.app.audit.command import AuditOptions
+from p2pfl.app.commands.audit import AuditOptions
 from p2pfl.app.commands.client import ClientOptions
 from p2pfl.app.commands.main import main
 from p2pfl.app.commands.simulate import SimulateOptions

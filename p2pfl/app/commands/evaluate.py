@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import orjson
 
+from p2pfl.app.commands.main import loading
 from p2pfl.app.commands.predict import ModelOptions
-from p2pfl.app.inference.predictor import Scoring, open_model
 from p2pfl.app.terminal.options import Repeated
 from p2pfl.app.terminal.parser import parse
 from p2pfl.learn.arithmetic import make_reproducible
@@ -36,6 +36,8 @@ class EvaluateOptions(ModelOptions):
 def evaluate_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(EvaluateOptions, arguments, "p2pfl evaluate")
+    with loading():
+        from p2pfl.app.inference.predictor import Scoring, open_model  # noqa: PLC0415 - loads torch
     make_reproducible()
     model = open_model(options.run, options.code, options.seat)
     count, found = model.evaluate(Scoring(options.data, options.metrics or None, options.untrained, options.into))

@@ -9,12 +9,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
 
+from p2pfl.app.commands.main import loading
 from p2pfl.app.commands.predict import ModelOptions
 from p2pfl.app.course.run_files import EXPORT
-from p2pfl.app.inference.offsite import put_into, save_pretrained
-from p2pfl.app.inference.predictions import tell_notes
-from p2pfl.app.inference.predictor import open_model
-from p2pfl.app.inference.trained_model import open_run
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.terminal.parser import parse
 from p2pfl.atomic import whole_file
@@ -43,6 +40,10 @@ class ExportOptions(ModelOptions):
 def export_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(ExportOptions, arguments, "p2pfl export")
+    with loading():
+        from p2pfl.app.inference.offsite import put_into, save_pretrained  # noqa: PLC0415 - loads torch
+        from p2pfl.app.inference.predictor import open_model  # noqa: PLC0415 - loads torch
+        from p2pfl.app.inference.trained_model import open_run  # noqa: PLC0415 - loads torch
     folder = options.to or options.run / EXPORT
     if options.into:
         require(options.format is None, "--format is set, but --into writes a pretrained folder; leave it out")
@@ -63,6 +64,8 @@ def export_command(arguments: list[str]) -> int:
 
 def _formats(offered: Sequence[str], chosen: str | None) -> Sequence[str]:
     """The formats to write. Raises MissingPackage if ONNX is asked for by name, and cannot be written and tried."""
+    from p2pfl.app.inference.predictions import tell_notes  # noqa: PLC0415 - loads torch
+
     require(chosen in (None, *offered), f"--format is {chosen}, which is for networks; leave it out")
     formats = (chosen,) if chosen else offered
     if "onnx" not in formats or all(find_spec(each.partition(">")[0]) for each in _ONNX):

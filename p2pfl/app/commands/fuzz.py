@@ -18,13 +18,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import repeat
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from p2pfl.app.commands.main import loading
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, is_course_file, load_config
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.message_flow.modules import load_module
-from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import Positional
@@ -34,13 +34,16 @@ from p2pfl.compute.daemons import spawning
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.rounds.algorithm import Algorithm
-from p2pfl.sim.faults.checkers import CHECKERS, Violation
 from p2pfl.sim.faults.invariants import checked, checked_when_open
 from p2pfl.sim.faults.nemesis import FAULTS, Fault, schedule, shrink
 from p2pfl.sim.faults.turnover import AMBUSHES, TURNOVER
 from p2pfl.topology.families import AnySchedule, build
 from p2pfl.topology.file import loads
 from p2pfl.topology.graph import OPEN, Topology
+
+if TYPE_CHECKING:
+    from p2pfl.app.simulation.fault_trial import Trial
+    from p2pfl.sim.faults.checkers import Violation
 
 __all__ = ["Failure", "fuzz_command", "try_seed"]
 
@@ -127,6 +130,8 @@ def fuzz_command(arguments: list[str]) -> int:
     if options.seed is None and (seed := os.environ.get(_SEED)):
         require(seed.isdecimal(), f"{_SEED} is {seed!r}; set it to a whole number, or unset it")
         options = replace(options, seed=int(seed))
+    with loading():
+        from p2pfl.app.simulation.fault_trial import settled_memory  # noqa: PLC0415 - loads torch
     trials, kinds = _subject(options)
     course, invariants, topologies = trials[0].course, trials[0].invariants, [trial.topology for trial in trials]
     seeds = range(options.seeds) if options.seed is None else range(options.seed, options.seed + 1)
@@ -144,6 +149,9 @@ def fuzz_command(arguments: list[str]) -> int:
 
 def _subject(options: FuzzOptions) -> Subject:
     """Prepare this process, and make the trials that the options ask for. Raises ConfigError."""
+    from p2pfl.app.simulation.fault_trial import Trial  # noqa: PLC0415 - loads torch
+    from p2pfl.sim.faults.checkers import CHECKERS  # noqa: PLC0415 - loads torch
+
     make_reproducible()
     # Failing handlers are a part of the test, and not worth a log line.
     logging.getLogger("p2pfl").addHandler(logging.NullHandler())
@@ -215,8 +223,8 @@ def _names(option: str, given: str, known: Collection[str]) -> tuple[str, ...]:
     return names
 
 
-Attempt = tuple[Trial, Failure | None]
-Subject = tuple[Sequence[Trial], Sequence[str]]  # the trials, and the kinds of faults
+Attempt = tuple["Trial", Failure | None]
+Subject = tuple[Sequence["Trial"], Sequence[str]]  # the trials, and the kinds of faults
 _SUBJECT: ContextVar[Subject] = ContextVar("subject")  # what a worker process runs
 
 

@@ -84,10 +84,8 @@ _ELSEWHERE = {
     "relay": "host.relay_command:relay_command",
     "key": "commands.keys:key_command",
     "id": "commands.keys:id_command",
-    "emulator": "inference.offsite:emulator_command",
     "data": "commands.preview:data_command",
     "check": "commands.preview:check_command",
-    "audit": "audit.command:audit_command",
 }
 COMMANDS = {
     name: _ELSEWHERE.get(name, f"commands.{name}:{name}_command")

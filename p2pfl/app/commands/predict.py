@@ -5,12 +5,11 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import numpy as np
 
-from p2pfl.app.inference.predictions import PredictedRows, tell_notes, write_table
-from p2pfl.app.inference.predictor import open_model
+from p2pfl.app.commands.main import loading
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.terminal.options import Positional, Unrecognized
@@ -19,6 +18,9 @@ from p2pfl.app.terminal.shared_options import CodeOptions
 from p2pfl.data.names import matches
 from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
+
+if TYPE_CHECKING:
+    from p2pfl.app.inference.predictions import PredictedRows
 
 __all__ = ["ModelOptions", "predict_command"]
 
@@ -63,6 +65,9 @@ def predict_command(arguments: list[str]) -> int:
         require(options.to.parent.is_dir(), missing)
         other = options.to.suffix.lower() in (".xlsx", ".xls", ".parquet")
         require(not other, f"--to is {options.to}, but predictions are written as CSV; name it {options.to.stem}.csv")
+    with loading():
+        from p2pfl.app.inference.predictions import tell_notes  # noqa: PLC0415 - loads torch
+        from p2pfl.app.inference.predictor import open_model  # noqa: PLC0415 - loads torch
     make_reproducible()
     model = open_model(options.run, options.code, options.seat, options.dates)
     if model.needs_parties:
@@ -83,6 +88,8 @@ def predict_command(arguments: list[str]) -> int:
 
 def _write(found: PredictedRows, to: Path | None, only: str | None) -> None:
     """Write to a file, or to standard output. `only`: the one column of the data to keep."""
+    from p2pfl.app.inference.predictions import write_table  # noqa: PLC0415 - loads torch
+
     cells = found.cells
     if only is not None:
         own = matches([only], cells).get(only, only)

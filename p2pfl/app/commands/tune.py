@@ -10,6 +10,7 @@ from typing import Any
 
 import orjson
 
+from p2pfl.app.commands.main import loading
 from p2pfl.app.commands.tune_options import PAUSING, TuneOptions, plan, warnings_of
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import entry_of
@@ -38,7 +39,8 @@ _HELP = HelpPage("over scheduler trials workers metric course.rounds run verbose
 
 def tune_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
-    options: TuneOptions = parse_options(TuneOptions, arguments, "p2pfl tune", _HELP)
+    with loading():  # the algorithm of the course
+        options: TuneOptions = parse_options(TuneOptions, arguments, "p2pfl tune", _HELP)
     make_reproducible()
 
     def read(more: Sequence[str]) -> Config[Any]:

@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, FLOWER, entry_of
+from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, FLOWER, entry_of
 from p2pfl.app.course.formula_settings import with_formula
 from p2pfl.app.course.identity import agreed_hash, as_released, has_former_split, is_local_source, own_table
 from p2pfl.app.course.references import (
@@ -350,15 +350,17 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
     require(name != FLOWER, f"course.name is {name!r}: a Flower app has its own model and data; use p2pfl flower")
     if name not in ALGORITHMS:
         raise ConfigError(f"course.name is {name!r}, which is not an algorithm{_nearest(name, ALGORITHMS)}")
-    tables, mistakes = _readable_tables(_with_profile(given), _hints(Config) | {"course": ALGORITHMS[name].settings})
-    has_rule = any(each.name == "robust" for each in dataclasses.fields(ALGORITHMS[name].settings))
+    # --help shows the settings of the default algorithm, and importing an algorithm loads torch.
+    settings = FedAvgSettings if name == DEFAULT_ALGORITHM else ALGORITHMS[name].settings
+    tables, mistakes = _readable_tables(_with_profile(given), _hints(Config) | {"course": settings})
+    has_rule = any(each.name == "robust" for each in dataclasses.fields(settings))
     if "course.robust" in mistakes and entry_of(name).kind == "gossip" and not has_rule:
         mistakes["course.robust"] = (
             f"course.robust is given, which {name} does not support: {entry_of(name).no_rule}; leave it out, or take "
             "dpsgd, gossip-diloco, epidemic, adpsgd, gossip-learning or swift"
         )
     try:
-        config = Config(**{"course": ALGORITHMS[name].settings(), **tables})
+        config = Config(**{"course": settings(), **tables})
         _check_nodes(config)
     except ConfigError as error:
         raise ConfigError("\n".join((*mistakes.values(), str(error)))) from error

@@ -24,7 +24,6 @@ from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.compute.daemons import spawning
-from p2pfl.compute.forked import settle
 from p2pfl.errors import P2pflError
 from p2pfl.node.events import Event
 from p2pfl.sim.report import Round
@@ -145,6 +144,8 @@ class TrialWorker:
 
 def _serve(pipe: Connection[Any, Any], _held: Connection[Any, Any] | None) -> None:
     """Run tasks until the parent process is gone."""
+    from p2pfl.compute.forked import settle  # noqa: PLC0415 - loads torch
+
     multiprocessing.set_start_method(None, force=True)  # the platform's, as in the user's own program
     settle()
 

@@ -225,14 +225,15 @@ def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: 
 
 
 def test_help_and_early_mistakes_need_no_torch(tmp_path: Path) -> None:
-    light = "sample host join invite remove client launch flower status view report runs doctor topology key id"
-    program = f"""
+    program = """
 import contextlib, sys
-from p2pfl.app.commands.main import main
-for name in {light.split()}:
-    with contextlib.suppress(SystemExit):
-        main([name, "--help"])
-    assert "torch" not in sys.modules, name
+from p2pfl.app.commands.main import COMMANDS, main
+for name in COMMANDS:
+    for page in (["--help"], ["--help", "all"]):
+        with contextlib.suppress(SystemExit):
+            main([name, *page])
+            raise AssertionError(f"{name} has shown no help")
+        assert "torch" not in sys.modules, (name, page)
 assert main(["join", "no-invitation"]) == main(["host"]) == 2
 assert "torch" not in sys.modules
 """

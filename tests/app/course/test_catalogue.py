@@ -4,7 +4,8 @@ from dataclasses import fields
 
 import pytest
 
-from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
+from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM
+from p2pfl.app.course.config import from_mapping
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
 from p2pfl.rounds.gossip.settings import DefendedSettings, GossipSettings, MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -34,6 +35,11 @@ def test_an_entry_agrees_with_the_declaration(name: str) -> None:
     assert entry.tunes == ("over" in {each.name for each in fields(settings)})
     shared = (FedAvgSettings, GossipSettings, MixingSettings, DefendedSettings, VerticalSettings, TableSettings)
     assert entry.bases == tuple(base.__name__ for base in shared if issubclass(settings, base))
+
+
+def test_the_settings_that_load_without_torch_are_those_of_the_default_algorithm() -> None:
+    config = from_mapping({"course": {"name": DEFAULT_ALGORITHM}}, check=False)
+    assert type(config.course) is ALGORITHMS[DEFAULT_ALGORITHM].settings
 
 
 def test_entries_import_neither_torch_nor_the_named_code() -> None:

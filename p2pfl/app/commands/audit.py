@@ -6,12 +6,7 @@ import math
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl.app.audit.eavesdropping import Eavesdropper
-from p2pfl.app.audit.findings import Audit
-from p2pfl.app.audit.parties import PartyAudit
-from p2pfl.app.audit.pictures import audit_page, headline
-from p2pfl.app.audit.protection import audited_protection
-from p2pfl.app.audit.rows import RowAudit, TableAudit
+from p2pfl.app.commands.main import loading
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import check_end
 from p2pfl.app.course.options import CourseOptions, parse_options
@@ -59,7 +54,14 @@ class AuditOptions(CourseOptions):
 
 def audit_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
-    options: AuditOptions = parse_options(AuditOptions, arguments, "p2pfl audit", _HELP)
+    with loading():  # the algorithm of the course, and the attacks
+        options: AuditOptions = parse_options(AuditOptions, arguments, "p2pfl audit", _HELP)
+        from p2pfl.app.audit.eavesdropping import Eavesdropper  # noqa: PLC0415 - loads torch
+        from p2pfl.app.audit.findings import Audit  # noqa: PLC0415 - loads torch
+        from p2pfl.app.audit.parties import PartyAudit  # noqa: PLC0415 - loads torch
+        from p2pfl.app.audit.pictures import audit_page, headline  # noqa: PLC0415 - loads torch
+        from p2pfl.app.audit.protection import audited_protection  # noqa: PLC0415 - loads torch
+        from p2pfl.app.audit.rows import RowAudit, TableAudit  # noqa: PLC0415 - loads torch
     make_reproducible()
     check_end(options.config)
     setup = prepare(options.config)

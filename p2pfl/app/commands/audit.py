@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pfl.app.commands.main import loading
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import check_end
-from p2pfl.app.course.options import CourseOptions, parse_options
+from p2pfl.app.course.options import CourseOptions, parse_options, unnamed_data_notes
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.terminal.console import Display, writing
 from p2pfl.app.terminal.exit_codes import Exit
@@ -63,6 +63,7 @@ def audit_command(arguments: list[str]) -> int:
         from p2pfl.app.audit.protection import audited_protection  # noqa: PLC0415 - loads torch
         from p2pfl.app.audit.rows import RowAudit, TableAudit  # noqa: PLC0415 - loads torch
     make_reproducible()
+    notes = (*code_notes(options.config), *unnamed_data_notes(options.config, arguments))
     check_end(options.config)
     setup = prepare(options.config)
     audit: Audit | RowAudit
@@ -75,7 +76,7 @@ def audit_command(arguments: list[str]) -> int:
         audit = Audit(Eavesdropper(setup, options.seat), options.rounds or _ROUNDS, options.seconds, options.property)
     protection, results = audited_protection(audit.node if isinstance(audit, Audit) else audit), []
     with Display(as_json=options.json, total=1 + len(audit.attacks)) as display:
-        for note in code_notes(options.config):
+        for note in notes:
             display.line(f"note: {note}")
         display.step(0, "simulation")
         audit.simulate()

@@ -16,7 +16,7 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import Config, check_end, to_mapping
 from p2pfl.app.course.identity import short_name
-from p2pfl.app.course.options import parse_options
+from p2pfl.app.course.options import parse_options, unnamed_data_notes
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
@@ -51,6 +51,7 @@ def tune_command(arguments: list[str]) -> int:
     planned = plan(options, variants)
     configs = [variants.config(point) for point in planned.points]
     _check(options, planned, variants.space, configs)
+    data_notes = dict.fromkeys(note for config in configs for note in unnamed_data_notes(config, arguments))
     inputs = _prepare(planned, variants.space, configs)
     search = {
         "course": to_mapping(options.config),
@@ -67,7 +68,12 @@ def tune_command(arguments: list[str]) -> int:
     ):
         record.check_inputs(inputs)
         workers = [ending.enter_context(closing(TrialWorker(record.lock))) for _ in range(options.workers)]
-        notes = (*code_notes(options.config), *variants.notes(), *warnings_of(options.config, options.goal))
+        notes = (
+            *code_notes(options.config),
+            *data_notes,
+            *variants.notes(),
+            *warnings_of(options.config, options.goal),
+        )
         display.lines((*planned.lines(), *(f"note: {note}" for note in notes)))
         if record.findings:
             display.line(f"resuming {record.path}, which has the results of {len(record.findings)} steps")

@@ -19,7 +19,8 @@ def default_data_notes(config: Config[Any]) -> list[str]:
 
     Raises ConfigError if the user's model would be measured on the digits without being trained on them.
     """
-    if not (is_import_path(config.model.name) or names_object(config.model.name)):
+    is_own_model = is_import_path(config.model.name) or names_object(config.model.name)
+    if not is_own_model or config.data.source != "digits":  # a search may vary the source
         return []
     if function := config.train.function:
         from p2pfl.learn.training.user_function import own_function  # noqa: PLC0415 - loads torch

@@ -300,7 +300,8 @@ def test_a_module_without_data_gets_the_note_on_the_digits(caplog):
 
 def test_a_model_that_trains_on_other_data_is_not_measured_on_the_digits(course_without_data, capsys):
     function = "./digits_net.py:on_others"
-    assert main(["simulate", course_without_data, "--train.function", function]) == 2
-    assert "data.source" in capsys.readouterr().err
+    for command, *more in (["simulate"], ["audit"], ["tune", "--over", "train.lr=0.1,0.2"]):
+        assert main([command, course_without_data, *more, "--train.function", function]) == 2
+        assert "takes no examples" in capsys.readouterr().err
     with pytest.raises(p2pfl.ConfigError, match=r"data\.source"):
         p2pfl.simulate(course_without_data, settings={"train.function": function})

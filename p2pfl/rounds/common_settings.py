@@ -94,7 +94,7 @@ class CommonSettings:
 
     # With a server
     coordinator = Setting("fixed")
-    server_optimizer = Setting("none")
+    server_optimizer = Setting("none")  # only for advice: a course is sent without its algorithm's own default
     fraction = Setting(1.0)
     over_selection = Setting(0.0)
     quorum = Setting(1.0)

@@ -22,7 +22,7 @@ from p2pfl.rounds.server.optimizer_settings import DEFAULTS
 
 __all__ = [
     "ADDED", "FORMER", "agreed_hash", "agreed_settings", "as_released", "check_names", "chooses_bounds", "differences",
-    "has_former_split", "is_local_source", "own_table", "portable", "short_name",
+    "has_bounds", "has_former_split", "is_local_source", "own_table", "portable", "short_name",
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
@@ -140,13 +140,13 @@ def portable(course: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(kept.get("course"), Mapping) and (name := kept["course"].get("name")) in CATALOGUE:
         added = ChainMap(*(ADDED.get(owner, {}) for owner in (name, *entry_of(name).bases)))
         kept["course"] = _without(kept["course"], added)
-    if _has_bounds(kept) and not chooses_bounds(kept):  # older hosts know no automatic values
+    if has_bounds(kept) and not chooses_bounds(kept):  # older hosts know no automatic values
         table = _without(kept["course"]["secagg"], dict.fromkeys(FIXED_BOUNDS, 0))
         kept["course"] = {**kept["course"], "secagg": table}
     return kept
 
 
-def _has_bounds(course: Mapping[str, Any]) -> bool:
+def has_bounds(course: Mapping[str, Any]) -> bool:
     """Whether a course has one of our tables [course.secagg]."""
     return bool(_former_bounds(course))
 
@@ -161,7 +161,7 @@ def _former_bounds(course: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def chooses_bounds(course: Mapping[str, Any]) -> bool:
     """Whether automatic values in [course.secagg] make a course differ from one with `FIXED_BOUNDS`."""
-    if not _has_bounds(course) or course["course"].get("privacy", "plain") == "plain":
+    if not has_bounds(course) or course["course"].get("privacy", "plain") == "plain":
         return False
     table = course["course"]["secagg"]
     return course.get("privacy", {}).get("mode") != "ddp" and not (table.get("bits") or table.get("most_examples"))
@@ -228,7 +228,7 @@ def _agreed(course: Mapping[str, Any]) -> dict[str, Any]:
     """The tables of a course, as they are hashed."""
     course = portable(course)
     agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
-    if _has_bounds(agreed):  # automatic bounds count as the former defaults, so that course files keep their hashes
+    if has_bounds(agreed):  # automatic bounds count as the former defaults, so that course files keep their hashes
         table = agreed["course"]["secagg"]
         bounds = {name: table.get(name) or value for name, value in _former_bounds(agreed).items()}
         agreed["course"] = {**agreed["course"], "secagg": {**table, **bounds}}

@@ -9,13 +9,12 @@ from typing import Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
-from p2pfl.app.course.identity import FORMER, chooses_bounds, differences
+from p2pfl.app.course.identity import FORMER, chooses_bounds, differences, has_bounds
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.secure_settings import HoodSpec, SecAggSpec
 
 __all__ = ["with_stored_defaults"]
 
@@ -67,7 +66,7 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
 
 def _with_stored_bounds(config: Config[Any], stored: Config[Any]) -> Config[Any]:
     """The course with the bounds of the stored one's secure sums. The hash does not show which are automatic."""
-    if not isinstance(getattr(stored.course, "secagg", None), SecAggSpec | HoodSpec):
+    if not has_bounds(to_mapping(stored)):
         return config
     return replace(config, course=replace(config.course, secagg=stored.course.secagg))
 

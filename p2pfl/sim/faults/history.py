@@ -41,7 +41,8 @@ __all__ = [
 WhatT = TypeVar("WhatT")
 _HOUSEKEEPING = ("ping", "pong", "credit")
 _FLOAT_BYTES = 4
-_CLEAR_BELOW = 1 << 24
+_ENCODED_BELOW = 1 << 29
+_SMALL_BELOW = 1 << 23
 _SEAT = "seat"  # the beginning of all peer ids in a simulated world
 
 
@@ -248,9 +249,9 @@ class History:
         return found
 
     def _note_masked(self, buffer: memoryview) -> str:
-        """Record a masked update. Unmasked entries are below 2^24; of masked entries, only one in 256 is."""
+        """Record a masked update, with the share of its entries that look unmasked."""
         found = masked_hash(buffer).hex()
-        self.masked[found] = float((np.frombuffer(buffer, dtype="<u4") < _CLEAR_BELOW).mean())
+        self.masked[found] = _share_in_clear(buffer)
         return found
 
     # -- queries ---------------------------------------------------------------------------------------------------
@@ -311,3 +312,9 @@ class WatchedLedger(PrivacyLedger):
         before = self.spent.epsilon(delta)
         super().charge(run, round, cost, most, delta, person)
         self._history.add(self._seat, Charged(round, before, self.spent.epsilon(delta), most))
+
+
+def _share_in_clear(buffer: memoryview) -> float:
+    """Unmasked entries all lie in one quarter of the ring, and most are small. Of masked ones, one in 256 is small."""
+    sizes = np.abs(np.frombuffer(buffer, dtype="<i4").astype(np.int64))
+    return 1.0 if (sizes < _ENCODED_BELOW).all() else float((sizes < _SMALL_BELOW).mean())

@@ -27,7 +27,6 @@ from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.common_settings import value_at
 from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 
 __all__ = ["OUTDATED", "REVISIONS", "SiteAccess", "access_of", "appoint_managers", "new_run", "refuse_outdated"]
@@ -95,7 +94,7 @@ def refuse_outdated(peer: Peer, shape: CourseShape) -> None:
 
 
 def _why_outdated(shape: CourseShape, link: Link) -> str:
-    shares_noise = value_at(shape.tables, "privacy", "mode") == "ddp"  # those sums have not changed
+    shares_noise = shape.noise_mode == "ddp"  # those sums have not changed
     has_scaled_sums = shape.settings.privacy in (*PRIVACY[1:], HOOD) and not shares_noise
     needed = {"elections": shape.settings.is_elected, "sums": has_scaled_sums}
     lacking = (name for name in REVISIONS if needed[name] and link.remote_caps.get(name) != REVISIONS[name])

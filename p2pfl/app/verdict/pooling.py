@@ -30,7 +30,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.columns.small_cells import outlying
 from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
-from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, quality_from, totals_of, totals_size
+from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, merged_classes, quality_from, totals_of, totals_size
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.minimums import SiteMinimums
@@ -46,6 +46,7 @@ _TOPIC, _HUB = "verdict", 0
 _LIMIT_SECONDS = 60.0  # for the whole exchange
 _AWAY_SECONDS = 5.0  # a node without a link for so long has gone
 _INEXACT = 2.0**-20  # added to the number of rows, it tells the adder so; earlier releases round it away
+_MOST_CHANGED = 0.05  # the share of a site's predicted classes that merging may change, and so of the accuracy
 
 
 def _guarded_totals(found: Predictions, persons: npt.NDArray[np.int64], least: int) -> npt.NDArray[np.float64]:
@@ -58,6 +59,13 @@ def _guarded_totals(found: Predictions, persons: npt.NDArray[np.int64], least: i
     totals = totals_of(found.take(kept), least, persons[kept])
     totals[0] += _INEXACT * (found.of_classes or not kept.all())
     return totals
+
+
+def _spoils_accuracy(found: Predictions, persons: npt.NDArray[np.int64], least: int) -> bool:
+    """Whether merging would change too many predictions. Two classes are judged by the AUC, which bears that."""
+    if not found.of_classes or not found.finite or found.outputs.shape[1] <= 2:
+        return False
+    return bool(np.mean(merged_classes(found, persons, least) != found.outputs.argmax(axis=1)) > _MOST_CHANGED)
 
 
 class PooledTaken(Message, reveals=Reveals.NOTHING):
@@ -135,12 +143,19 @@ class MetricsPool:
 
         found = await asyncio.to_thread(getattr, judge, "predictions")
         refusal, totals = "", np.zeros(0)
+        least = self._floors.min_rows
+        merges = (self._floors.forbids_single_rows or self._terms.merges_held_out) and least > 1
         if isinstance(found, str):
             refusal = found
-        elif judge.distinct_rows < (least := self._floors.min_rows):
+        elif judge.distinct_rows < least:
             unit = "persons" if self._setup.config.data.person else "rows"
             refusal = f"this site holds out fewer {unit} than its min_rows, {least}; raise data.test_share"
-        elif (self._floors.forbids_single_rows or self._terms.merges_held_out) and least > 1:
+        elif merges and await asyncio.to_thread(_spoils_accuracy, found, judge.person_keys, least):
+            refusal = (
+                f"this site predicts several classes for fewer held-out rows than its min_rows, {least}, and hiding "
+                f"those would falsify the accuracy; it needs more than {least} held-out rows for each class"
+            )
+        elif merges:
             totals = await asyncio.to_thread(_guarded_totals, found, judge.person_keys, least)
             refusal = "" if len(totals) else f"this site holds out fewer than {least} rows without extreme values"
         else:

@@ -17,7 +17,7 @@ from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.metrics import definitions
 from p2pfl.learn.metrics.definitions import BINS, METRICS, Floats, class_counts, error_sums, histograms
 
-__all__ = ["MAX_RANKED", "Quality", "quality_from", "quality_of", "totals_of", "totals_size"]
+__all__ = ["MAX_RANKED", "Quality", "merged_classes", "quality_from", "quality_of", "totals_of", "totals_size"]
 
 Keys = npt.NDArray[np.integer]
 
@@ -124,8 +124,7 @@ def totals_of(found: Predictions, least: int = 0, persons: Keys | None = None) -
         return np.array([rows, failed, *error_sums(found.outputs, y)[1:], np.square(y).sum(), *y.sum(axis=0)])
     said, keys = found.outputs.argmax(axis=1), np.arange(rows) if persons is None else persons
     if least > 1:
-        behind = np.array([len(np.unique(keys[said == each])) for each in range(width)])
-        said = np.where(behind[said] < least, behind.argmax(), said)
+        said = merged_classes(found, keys, least)
     counts = [class_counts(said[:, None] == np.arange(width), y).ravel()]
     for each, odds in definitions.log_odds(found.outputs).items() if width <= MAX_RANKED else ():
         bins = definitions.score_bins(odds)
@@ -133,6 +132,13 @@ def totals_of(found: Predictions, least: int = 0, persons: Keys | None = None) -
             bins[side] = _merged(bins[side], keys[side], least)
         counts += [definitions.tally(bins, y == each).ravel()]
     return np.concatenate([[rows, failed], *counts], dtype=np.float64)
+
+
+def merged_classes(found: Predictions, persons: Keys, least: int) -> Keys:
+    """The predicted classes, with the most common one in place of each that fewer than `least` persons have."""
+    said = found.outputs.argmax(axis=1)
+    behind = np.array([len(np.unique(persons[said == each])) for each in range(found.outputs.shape[1])])
+    return np.where(behind[said] < least, behind.argmax(), said)
 
 
 def _merged(scores: Floats, persons: Keys, least: int) -> Floats:

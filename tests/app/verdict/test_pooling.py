@@ -99,6 +99,7 @@ async def ends(these, delays=(0, 3, 20)):
     return [task.result() for task in tasks]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("names", "kind"), [(NAMES, Reveals.MASKED_SUMS), (NAMES[:2], Reveals.PLAIN_SUMS)])
 async def test_all_sites_get_the_metrics_of_all_rows(tmp_path, names, kind):
     async with hosts(tmp_path, names) as found:
@@ -109,6 +110,7 @@ async def test_all_sites_get_the_metrics_of_all_rows(tmp_path, names, kind):
     assert found[1].sent - {Reveals.NOTHING, Reveals.NODE} == {kind}
 
 
+@pytest.mark.slow
 async def test_hosts_count_the_persons_of_all_sites_and_show_no_counts_of_them(tmp_path):
     async with hosts(tmp_path, table=visits, person="who") as found:
         first, *others = await ends(found)
@@ -118,6 +120,7 @@ async def test_hosts_count_the_persons_of_all_sites_and_show_no_counts_of_them(t
     assert first.quality.confusion is first.quality.calibration is None
 
 
+@pytest.mark.slow
 async def test_a_site_with_too_few_rows_sends_no_sum(tmp_path):
     async with hosts(tmp_path, min_rows=(10, 21, 10)) as found:
         results = await ends(found)
@@ -125,6 +128,7 @@ async def test_a_site_with_too_few_rows_sends_no_sum(tmp_path):
     assert Reveals.MASKED_SUMS not in found[1].sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("absent", [0, 2])
 @pytest.mark.parametrize(("stops", "seconds"), [(True, 15), (False, 75)])
 async def test_nobody_waits_long_for_a_site_that_has_gone_or_hangs(tmp_path, absent, stops, seconds):
@@ -137,6 +141,7 @@ async def test_nobody_waits_long_for_a_site_that_has_gone_or_hangs(tmp_path, abs
     assert all(each.quality is None and each.reason for each in results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("asker", "masked", "sites"), [(0, False, [0, 1, 2]), (0, False, [1]), (1, True, [0, 1, 2])])
 async def test_a_site_refuses_other_sums_than_that_of_its_course(tmp_path, asker, masked, sites):
     async with hosts(tmp_path) as found, asyncio.TaskGroup() as group:
@@ -149,6 +154,7 @@ async def test_a_site_refuses_other_sums_than_that_of_its_course(tmp_path, asker
     assert not any(host.sent & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS} for host in found[1:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "quality",
     [
@@ -197,6 +203,7 @@ async def run_hosts(tmp_path, config):
             group.create_task(TrainerNode(*host_command(["--peers", hub.node.addresses[0], *own])).run())
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simulation(tmp_path):
     ages = [str(row % 7 / 7 + row % 2 / 2) for row in range(100)]
@@ -215,6 +222,7 @@ async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simul
         assert verdict["comparison"]["sites"] == own and len(own) == (seat > 0)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_peers_that_meet_through_the_hub_get_a_pooled_verdict(tmp_path):
     for seat in range(3):
@@ -228,6 +236,7 @@ async def test_peers_that_meet_through_the_hub_get_a_pooled_verdict(tmp_path):
         )
 
 
+@pytest.mark.slow
 async def test_an_open_course_pools_over_the_sites_that_are_there(tmp_path):
     four = hosts(tmp_path, (*NAMES, "late"), (10,) * 4, topology={"n": 2, "open": True})
     async with four as found, asyncio.TaskGroup() as group:
@@ -258,7 +267,7 @@ def accuracy_in_torch(found):
     return torch.cat(hits).double().mean().item(), sum(map(len, hits))
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [None, {"n": 3, "least": 3, "open": True}], ids=["closed", "open"])
 @pytest.mark.parametrize(("dead", "after_seconds"), [((), 0), ((0, 1), 0), ((0, 3), 2), ((1, 4), 2)])
 async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(
@@ -281,6 +290,7 @@ async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(
     assert not any(Reveals.PLAIN_SUMS in host.sent for host in found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
 async def test_peers_with_secure_sums_merge_their_rows_without_a_policy(tmp_path, privacy):
     async with five_peers(tmp_path, privacy=privacy) as found:
@@ -289,6 +299,7 @@ async def test_peers_with_secure_sums_merge_their_rows_without_a_policy(tmp_path
     assert {each.quality.merged for each in results} == {privacy != "plain"}
 
 
+@pytest.mark.slow
 async def test_peers_wait_for_a_last_leader_that_waits_for_the_absent(tmp_path):
     async with five_peers(tmp_path, rejoin_seconds=200.0) as found:
         await linked(found)
@@ -296,6 +307,7 @@ async def test_peers_wait_for_a_last_leader_that_waits_for_the_absent(tmp_path):
     assert [each.sites for each in results] == [5] * 5
 
 
+@pytest.mark.slow
 async def test_two_survivors_send_no_sum(tmp_path):
     async with five_peers(tmp_path) as found:
         await linked(found)
@@ -306,6 +318,7 @@ async def test_two_survivors_send_no_sum(tmp_path):
     assert not any(host.sent & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS} for host in found)
 
 
+@pytest.mark.slow
 async def test_a_peer_gets_no_second_total_over_fewer_sites_and_its_own_result_is_not_believed(tmp_path):
     async with five_peers(tmp_path) as found:
         await linked(found)
@@ -359,3 +372,20 @@ def test_a_site_that_forbids_single_rows_leaves_an_extreme_label_out():
     extreme = guarded_totals(Predictions(0 * labels, labels), np.arange(40), 10)
     assert (usual[0], int(extreme[0]), extreme[0] % 1 > 0) == (40, 39, True) and extreme[1:] == pytest.approx(usual[1:])
     assert not len(guarded_totals(Predictions(0 * labels[:10], labels[:10]), np.arange(10), 10))
+
+
+@pytest.mark.parametrize(("sizes", "is_pooled"), [((9, 8, 8), False), ((20, 20, 9), False), ((20, 20, 2), True)])
+async def test_a_site_refuses_if_merging_would_falsify_the_accuracy(tmp_path, monkeypatch, sizes, is_pooled):
+    def three_classes(file, rows):
+        columns = {"pressure": [str(100 + row) for row in range(rows)], "diagnosis": [*"abc" * rows][:rows]}
+        return patients(file, rows, **columns)
+
+    labels = np.arange(3).repeat(sizes)
+    monkeypatch.setattr(Judge, "predictions", Predictions(5 * np.eye(3)[labels], labels))
+    monkeypatch.setattr(Judge, "person_keys", np.arange(len(labels)))
+    async with hosts(tmp_path, strict=True, table=three_classes) as found:
+        results = await ends(found)
+    if is_pooled:
+        assert all(each.quality.metrics["accuracy"] >= 0.95 for each in results)
+    else:
+        assert all(each.quality is None and "min_rows" in each.reason for each in results)

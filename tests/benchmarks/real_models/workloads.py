@@ -173,7 +173,7 @@ WORKLOADS = {
             "data.window": 32,
             "model.name": "transformer",
             "model.parameters": {"layers": 2, "heads": 2, "width": 32},
-            "train.steps": 10,  # windows overlap, so a pass would read the text 16 times
+            "train.steps": 40,  # windows overlap, so a pass would read the text 16 times
             **_adamw(1e-2),
         },
         metric="loss",

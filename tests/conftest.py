@@ -8,7 +8,6 @@ import os
 import random
 import secrets
 import tempfile
-from collections import Counter
 from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import hypothesis
 import pytest
 
 from p2pfl.sim.loop import VirtualLoop
+from tests.parts import PARTS
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for each core, makes small models slow
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
@@ -24,6 +24,15 @@ os.environ["XDG_DATA_HOME"] = _DATA_HOME = f"{tempfile.gettempdir()}/p2pfl-tests
 hypothesis.settings.register_profile("thorough", deadline=None, max_examples=100)  # no deadline: a host may be busy
 hypothesis.settings.register_profile("quick", deadline=None, max_examples=25)
 hypothesis.settings.load_profile("quick")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", choices=PARTS, help="run only the tests of `make test`, or of `make test-slow`")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if part := config.getoption("--part"):
+        config.pluginmanager.register(PARTS[part]())
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -83,21 +92,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     `sockets(patient=True)` is for those that can bear it. The other tests of a file stay together, so that its fixtures
     and imports are paid for once. Sweeps are spread over all workers.
     """
-    _thin_out(items)
     for item in items:
         marker = item.get_closest_marker("sockets")
         if marker is not None and not marker.kwargs.get("patient"):
             item.add_marker(pytest.mark.xdist_group("sockets"))
         elif not (item.get_closest_marker("xdist_group") or item.get_closest_marker("full")):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
-
-
-def _thin_out(items: list[pytest.Item]) -> None:
-    """Of the cases of a test with `one_in(n)`, leave all but every nth to `make test-all`."""
-    seen: Counter[str] = Counter()
-    for item in items:
-        if (marker := item.get_closest_marker("one_in")) and not item.get_closest_marker("full"):
-            test = item.nodeid.partition("[")[0]
-            if seen[test] % marker.args[0]:
-                item.add_marker(pytest.mark.full)
-            seen[test] += 1

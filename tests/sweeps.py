@@ -1,4 +1,4 @@
-"""Sweeps over many cases: `make test` runs a few cases of each, and `make test-all` runs them all."""
+"""Sweeps over many cases: CI runs a few cases of each, and `make test-all` runs them all."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ def full(*values: Any) -> Any:
 
 
 def sweep(cases: Iterable[Any], usual: Collection[Any]) -> list[Any]:
-    """The values of one parameter. `make test` runs only the `usual` ones."""
+    """The values of one parameter. CI runs only the `usual` ones."""
     cases = list(cases)
     assert not [each for each in usual if each not in cases], "a usual case is not among the cases"
     return [each if each in usual else full(each) for each in cases]
 
 
 def algorithms(names: Iterable[str], *also: str) -> list[Any]:
-    """A sweep over algorithms. `make test` runs the representatives of the engines, and `also` these."""
+    """A sweep over algorithms. CI runs the representatives of the engines, and `also` these."""
     names = list(names)
     return sweep(names, {*REPRESENTATIVES}.intersection(names).union(also))
 
 
 def scaled(examples: int) -> int:
-    """A number of examples for hypothesis. `make test` tries the same part of it as of the default, 100."""
+    """A number of examples for hypothesis. CI tries the same part of it as of the default, 100."""
     return examples * hypothesis.settings().max_examples // 100

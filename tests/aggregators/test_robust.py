@@ -33,6 +33,7 @@ def test_golden_values():
     torch.testing.assert_close(mixed, torch.tensor([0.875, 1.125, 0.875]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [(), ("adaptive-clipping",), ("nearest-neighbor-mixing",)])
 @pytest.mark.parametrize("rule", RULES)
 def test_it_measures_from_where_updates_begin(rule, before):

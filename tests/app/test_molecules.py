@@ -29,6 +29,8 @@ from p2pfl.learn.models.geometric import with_channels
 from tests.app.host.kit import Sites, played
 from tests.data.graphs.whole import molecules
 
+pytestmark = pytest.mark.slow
+
 CLASSES, NUMBERS, SEVERAL = {"label": "acid"}, {"label": "size", "task": "regression"}, {"targets": ("acid", "ring")}
 SCALED = {**NUMBERS, "standardise": True}
 SPLITTING = {"name": "gcfl", "split_after": 1, "settled": 100.0, "apart": 0.0, "window": 1}
@@ -51,7 +53,6 @@ def own_files(course, data):
     })  # fmt: skip
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     ("course", "data"),
     [

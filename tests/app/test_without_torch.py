@@ -70,7 +70,7 @@ def python(folder: Path, program: str, *arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "change"),
     [
@@ -89,7 +89,7 @@ def test_the_command_simulates_each_method(tmp_path: Path, name: str, change: di
     assert "verdict" in report or name in ("kaplan-meier", "kmeans", "statistics")
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "change"),
     [
@@ -128,6 +128,7 @@ def test_hosts_reach_one_result(tmp_path: Path, name: str, change: dict[str, Any
     assert all("verdict" in report and ("privacy" in report) == (name == "boost") for report in reports)
 
 
+@pytest.mark.slow
 def test_a_site_that_trains_loads_torch_beside_its_event_loop(tmp_path: Path) -> None:
     """On the loop, the import would keep it silent for seconds, and the hub would give it up."""
     run = "from p2pfl.app.commands.main import run; run()"
@@ -149,6 +150,7 @@ def test_a_site_that_trains_loads_torch_beside_its_event_loop(tmp_path: Path) ->
     assert re.findall(r"torch in (\w+)", said) == ["thread"]
 
 
+@pytest.mark.slow
 def test_a_program_gets_the_same_result_as_with_torch(tmp_path: Path) -> None:
     tables = course(tmp_path, "boost")
     result = python(tmp_path, f"{NO_TORCH}import p2pfl; print(p2pfl.simulate({tables!r}).result)")
@@ -164,6 +166,7 @@ def test_a_program_that_asks_gets_the_empty_data_model_and_learner(tmp_path: Pat
     assert model_hash(p2pfl.simulate(setup).params) == model_hash(torch.empty(0))
 
 
+@pytest.mark.slow
 def test_torch_gets_one_thread_if_it_is_loaded_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     program = (

@@ -51,6 +51,7 @@ def clean() -> Outcome:
     return simulate(setup({}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "attack",
     [
@@ -65,11 +66,13 @@ def test_two_of_ten_ruin_a_mean(attack, clean: Outcome) -> None:
     assert accuracy(simulate(setup(attack))) < accuracy(clean) - 0.2
 
 
+@pytest.mark.slow
 def test_two_of_ten_ruin_gossip() -> None:
     honest = accuracy(simulate(setup({}, "dpsgd")))
     assert accuracy(simulate(setup({"name": "ipm", "strength": 10.0}, "dpsgd"))) < honest - 0.2
 
 
+@pytest.mark.slow
 def test_a_backdoor_gets_into_a_mean_and_hardly_shows(clean: Outcome) -> None:
     outcome = simulate(setup({"name": "backdoor", "target": 7}))
     assert accuracy(outcome) > accuracy(clean) - 0.05
@@ -78,6 +81,7 @@ def test_a_backdoor_gets_into_a_mean_and_hardly_shows(clean: Outcome) -> None:
     assert "attack_success" not in innocent.rounds[-1].metrics
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", ["fedrep", "scaffold", "entropysgd", "pushsum"])
 def test_courses_that_train_in_ways_of_their_own_are_attacked_too(course: str) -> None:
     """Algorithms with frozen layers, control variates, single batches, and personal models."""
@@ -173,6 +177,7 @@ def test_who_learned_wrong_names_evaluates_by_the_true_ones() -> None:
     assert torch.equal(liar.measured.labels, seat.measured.labels)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["gaussian", "alie", "backdoor"])
 def test_hosts_and_simulation_agree(attack: str) -> None:
     tables = {"course": "fedavg", "rounds": 2, "model": {"name": "logistic"}}

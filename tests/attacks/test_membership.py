@@ -43,6 +43,7 @@ def shadows() -> Shadows:
     return shadows_of(trained()[0], toy().train, TRAIN, 8)
 
 
+@pytest.mark.slow
 def test_an_over_fitted_model_knows_its_members() -> None:
     model, params = trained()
     members, others = split(by_loss(model, params, toy().train))
@@ -52,6 +53,7 @@ def test_an_over_fitted_model_knows_its_members() -> None:
     assert tpr_at(members, others) > 0.1
 
 
+@pytest.mark.slow
 def test_a_model_with_noise_does_not() -> None:
     model, params = trained()
     change = clipped(params - model.initial, 1.0).float()

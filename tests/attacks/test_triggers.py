@@ -26,6 +26,7 @@ from tests.benchmarks.backdoors import TRIGGERS, last
 BACKDOOR = {"name": "backdoor", "target": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trigger", ["warp", *(pytest.param(each, marks=pytest.mark.full) for each in TRIGGERS[:-1])])
 def test_each_trigger_succeeds_without_a_defence(trigger: str) -> None:
     metrics = last({"trigger": trigger}, {}, seed=1)

@@ -96,6 +96,7 @@ def test_a_release_comes_from_the_history_and_is_compiled(tmp_path: Path) -> Non
         export("0123abc", tmp_path / "missing", repository)
 
 
+@pytest.mark.slow
 def test_a_scenario_runs_the_code_of_its_tree_and_no_other(tmp_path: Path) -> None:
     with pytest.raises(BenchError, match="does not come from"):
         measure(SCENARIOS["start-simulate"], [tmp_path])
@@ -105,6 +106,7 @@ def test_a_scenario_runs_the_code_of_its_tree_and_no_other(tmp_path: Path) -> No
     assert lacking == [None] != present
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(
     "name",

@@ -64,6 +64,7 @@ async def quorum(hub: Running, count: int, since: int) -> int:
     return len(hub.rows)
 
 
+@pytest.mark.slow
 async def test_an_update_that_breaks_off_does_not_count(nodes: Cluster) -> None:
     """F2: the round ends at once without it, and the client is back in a moment."""
     await nodes.whole()
@@ -74,6 +75,7 @@ async def test_an_update_that_breaks_off_does_not_count(nodes: Cluster) -> None:
     await quorum(nodes.hub, 4, since)
 
 
+@pytest.mark.slow
 async def test_a_changed_bit_ends_the_link_and_nothing_else(nodes: Cluster) -> None:
     """F16, in the middle of an update."""
     await nodes.whole()
@@ -84,6 +86,7 @@ async def test_a_changed_bit_ends_the_link_and_nothing_else(nodes: Cluster) -> N
     await quorum(nodes.hub, 4, since)
 
 
+@pytest.mark.slow
 async def test_peers_that_vanish_or_do_not_read_are_found_out(nodes: Cluster) -> None:
     """F11, F13 and F10: of one, the hub hears no more; the other does not hear the hub. Rounds go on without them."""
     await nodes.whole()
@@ -100,7 +103,7 @@ async def test_peers_that_vanish_or_do_not_read_are_found_out(nodes: Cluster) ->
     assert resident_bytes(hub.pid) - memory < 20e6
 
 
-@pytest.mark.full
+@pytest.mark.slow
 async def test_who_is_slow_misses_deadlines_and_holds_nobody_up(nodes: Cluster) -> None:
     """F12: 10 kB/s are 15 s for a model."""
     await nodes.whole()
@@ -112,6 +115,7 @@ async def test_who_is_slow_misses_deadlines_and_holds_nobody_up(nodes: Cluster) 
         since = await quorum(hub, 3, since)
 
 
+@pytest.mark.slow
 async def test_a_network_that_is_merely_bad_changes_nothing(nodes: Cluster) -> None:
     """Latency, jitter and segments of odd sizes."""
     await nodes.whole()
@@ -130,6 +134,7 @@ def no_more_files(running: Running) -> AbstractContextManager[None]:
     return limited(running, resource.RLIMIT_NOFILE, 3)
 
 
+@pytest.mark.slow
 async def test_without_file_descriptors_rounds_go_on_and_newcomers_wait(nodes: Cluster) -> None:
     """F24: who is linked does not notice; who is not gets in when there are descriptors again."""
     await nodes.whole()
@@ -144,7 +149,7 @@ async def test_without_file_descriptors_rounds_go_on_and_newcomers_wait(nodes: C
             since = await quorum(hub, 3, since)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 async def test_without_file_descriptors_nothing_spins(nodes: Cluster) -> None:
     """F24: the loop that accepts pauses for a second, and says so in a few lines. Rounds take what they took before."""
     await nodes.whole()
@@ -165,6 +170,7 @@ async def cpu_per_round(hub: Running, rounds: int) -> float:
     return (cpu_seconds(hub.pid) - computed) / rounds
 
 
+@pytest.mark.slow
 async def test_who_answers_in_the_place_of_another_is_told_apart(nodes: Cluster) -> None:
     """F28: an impostor at a known address; the words name both ids."""
     await nodes.whole()
@@ -180,6 +186,7 @@ async def test_who_answers_in_the_place_of_another_is_told_apart(nodes: Cluster)
         proxy.target = there
 
 
+@pytest.mark.slow
 async def test_addresses_that_lead_nowhere_are_named_and_tried_ever_less(nodes: Cluster, tmp_path: Path) -> None:
     """F28: a name that nobody knows, a port where nobody listens."""
     with socket.socket() as closed:  # bound and not listening: nobody else gets the port
@@ -201,6 +208,7 @@ async def test_addresses_that_lead_nowhere_are_named_and_tried_ever_less(nodes: 
             assert await lost.end() == 0
 
 
+@pytest.mark.slow
 async def test_who_is_killed_is_missed_at_once_and_welcome_again(nodes: Cluster) -> None:
     """F1: the system closes its sockets, so nobody has to wait for silence."""
     await nodes.whole()
@@ -211,6 +219,7 @@ async def test_who_is_killed_is_missed_at_once_and_welcome_again(nodes: Cluster)
         since = await quorum(hub, 3, since)
 
 
+@pytest.mark.slow
 async def test_signals_end_a_node_within_seconds_even_if_nobody_answers(nodes: Cluster) -> None:
     """F30: the first lets it say goodbye, a second one does not wait for that."""
     await nodes.whole()

@@ -20,7 +20,7 @@ from tests.chaos.record import committed, undisturbed
 from tests.end_to_end.process import Running, limited
 from tests.sweeps import full
 
-pytestmark = [pytest.mark.sockets, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets, pytest.mark.asyncio(loop_scope="module")]
 
 COURSE = """
 seed = 7
@@ -92,7 +92,6 @@ async def test_a_client_that_dies_counts_once(nodes: Cluster) -> None:
     await rounds_more(nodes, 3)
 
 
-@pytest.mark.full
 async def test_an_update_or_its_receipt_that_is_lost_counts_once(nodes: Cluster) -> None:
     """F3: one client is heard and does not hear, another hears and is not heard; both are asked again."""
     await nodes.whole()

@@ -39,6 +39,7 @@ def on_device(compute: Compute) -> Compute:
     return Accelerated(compute, Accelerator(DEVICE))
 
 
+@pytest.mark.slow
 @check_compute
 @pytest.mark.parametrize("make", COMPUTES.values(), ids=COMPUTES)
 async def test_conformance(check: Any, make: Any) -> None:
@@ -111,6 +112,7 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_the_result_is_that_of_the_cpu(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     name, train = CASES[case]
@@ -168,6 +170,7 @@ def greedy(name: str, most: int) -> tuple[Model, Dataset]:
     return Model.of(Greedy(made.copy().module, most), nn.functional.cross_entropy, *batch), dataset
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["mlp", full("transformer")])
 async def test_a_batch_that_does_not_fit_is_divided(name: str, caplog: pytest.LogCaptureFixture) -> None:
     made, dataset = greedy(name, 2)
@@ -247,6 +250,7 @@ def clients(made: Model, dataset: Dataset, count: int, **train: Any) -> list[Fit
     return [FitJob(made.initial, made, dataset.train, spec, seed) for seed in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "count", "tier", "there"),
     [
@@ -276,6 +280,7 @@ async def waits_for(compute: Compute, jobs: list[Any]) -> int:
     return BACKEND.waits - before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_no_step_waits_for_the_device(case: str) -> None:
     name, train = CASES[case]
@@ -292,6 +297,7 @@ async def test_no_batch_of_an_evaluation_waits_for_the_device() -> None:
     assert 0 < short == long
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", ["cohort", "functional"])
 @pytest.mark.parametrize("known", [True, False], ids=["estimated", "found out"])
 async def test_cohorts_fit_into_memory_and_come_back_while_the_next_trains(

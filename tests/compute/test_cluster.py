@@ -58,11 +58,12 @@ pytestmark = pytest.mark.filterwarnings("default:::ray", "ignore::ResourceWarnin
 @pytest.mark.xdist_group("ray")  # one worker starts the cluster
 @pytest.mark.usefixtures("cluster")
 class TestOnTwoWorkers:
-    @pytest.mark.one_in(3)
+    @pytest.mark.slow
     @check_compute
     async def test_conformance(self, check):
         await check(lambda: Ray(workers=2))
 
+    @pytest.mark.slow
     async def test_many_jobs_give_the_bytes_and_the_errors_of_inline(self):
         compute, jobs = Ray(workers=2), jobs_of_one_model(12)
         mindful = TrainSpec(momentum=0.5)
@@ -79,6 +80,7 @@ class TestOnTwoWorkers:
         assert isinstance(bad, ConfigError)
         await compute.close()
 
+    @pytest.mark.slow
     async def test_what_many_jobs_share_is_sent_once(self, monkeypatch):
         import ray
 
@@ -95,6 +97,7 @@ class TestOnTwoWorkers:
         assert sent.count("ndarray") == 3
         await compute.close()
 
+    @pytest.mark.slow
     async def test_the_jobs_of_a_worker_that_dies_run_again(self, tmp_path):
         compute, jobs = Ray(workers=2), deadly_jobs(6, 3, tmp_path / "died")
         found = await compute.run_all(jobs)

@@ -64,6 +64,7 @@ async def shares_after_training(compute: Compute, folder: Path) -> list[tuple[st
     return [(worker["device"], worker["memory_bytes"] / BACKEND.total) for worker in workers]
 
 
+@pytest.mark.slow
 async def test_three_processes_share_two_devices(tmp_path: Path) -> None:
     before = set(multiprocessing.active_children())
     compute = make_compute(ComputeOptions("processes", 3, "pretend"), auto="cohort")
@@ -73,6 +74,7 @@ async def test_three_processes_share_two_devices(tmp_path: Path) -> None:
     assert set(multiprocessing.active_children()) <= before
 
 
+@pytest.mark.slow
 async def test_a_worker_goes_on_after_a_model_that_cannot_be_sent_and_after_its_death(tmp_path: Path) -> None:
     compute = DeviceProcesses(["pretend:1"])
     (job,) = deadly_jobs(1, 0, tmp_path / "died")
@@ -85,7 +87,7 @@ async def test_a_worker_goes_on_after_a_model_that_cannot_be_sent_and_after_its_
     assert (tmp_path / "died").exists()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @check_compute
 async def test_conformance(check: Any) -> None:
     await check(lambda: DeviceProcesses(["pretend:0", "pretend:1"]))
@@ -97,7 +99,7 @@ def cluster_with_a_gpu(tmp_path: Path) -> Iterator[None]:
         yield
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @needs_ray
 @pytest.mark.usefixtures("cluster_with_a_gpu")
 async def test_two_actors_share_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,6 +37,7 @@ async def trains_as_here(compute: Processes, job: FitJob) -> bool:
         await compute.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["with a device", full("macOS")])
 async def test_workers_train_where_a_fork_cannot(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     job = replace(fit_job(), spec=TrainSpec(optimizer="Adam"))
@@ -92,7 +93,7 @@ def output_of(script: str, folder: Path) -> list[str]:
     return done.stdout.split()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize(("device", "outcome"), [(False, "FitResult"), (True, "Unsendable")])
 def test_a_script_without_a_guard_runs_once(
     device: bool, outcome: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -142,12 +143,12 @@ def test_polars_is_found_only_in_jobs_that_can_reach_it(tmp_path: Path) -> None:
     assert not search.finds([fit_job(), other, with_loss(partial(scaled, [1]))])
 
 
-@pytest.mark.full
+@pytest.mark.slow
 async def test_a_job_may_use_polars_after_its_parent() -> None:
     assert await trains_as_here(Processes(1), grouping_job())
 
 
-@pytest.mark.full
+@pytest.mark.slow
 async def test_a_closure_over_polars_is_forked_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     frame = pl.Series([1])
     assert await trains_as_here(Processes(1), with_loss(lambda outputs, y: scaled(frame, outputs, y)))
@@ -169,7 +170,7 @@ print(threads(), asyncio.run(Processes(1).run(job)).num_examples)
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_openmp_has_one_thread_in_a_fork(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("sklearn")
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
@@ -177,6 +178,7 @@ def test_openmp_has_one_thread_in_a_fork(tmp_path: Path, monkeypatch: pytest.Mon
     assert output_of(OPENMP, tmp_path)[1] == "1"
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_a_fork_waits_for_a_thread_that_uses_the_model() -> None:
     job, using = replace(fit_job(), spec=TrainSpec(tier="plain")), threading.Event()

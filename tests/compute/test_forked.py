@@ -88,6 +88,7 @@ async def test_results_are_not_copied_and_their_places_are_used_again(worker):
     assert place in (third.params.data_ptr(), worker._arena.empty(kept.numel()).data_ptr())
 
 
+@pytest.mark.slow
 async def test_parcels_are_answered_in_their_order(worker):
     jobs = [replace(fit_job(), seed=seed) for seed in range(3)]
     futures = [worker.begin([job]) for job in jobs]
@@ -108,6 +109,7 @@ async def test_a_death_in_the_middle_of_work_is_told_and_the_next_parcel_has_a_n
     assert (await asyncio.wrap_future(after))[0].steps == 6
 
 
+@pytest.mark.slow
 async def test_who_is_through_first_takes_what_waits_for_any():
     known, arena, queue, job = Known(), SharedMemoryPool(), deque(), fit_job()
     workers = [Forked(known, arena, queue) for _ in range(2)]
@@ -143,6 +145,7 @@ async def test_a_process_that_cannot_be_forked_is_a_loss(worker, monkeypatch):
     assert (await computed(worker, fit_job()))[0].steps == 6
 
 
+@pytest.mark.slow
 def test_it_moves_from_one_loop_to_the_next_even_in_the_middle_of_work(worker):
     slow, quick = fit_job(epochs=2000), fit_job()
 
@@ -163,6 +166,7 @@ async def test_end_does_not_wait_for_work(worker):
     assert worker.pid is None
 
 
+@pytest.mark.slow
 async def test_a_parcel_larger_than_a_pipe_holds(worker):
     job = fit_job()
     jobs = [replace(job, seed=2**62 + seed) for seed in range(6000)]

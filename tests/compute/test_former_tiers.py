@@ -49,6 +49,7 @@ def model_in(tier: str, course: str) -> str:
     return model_hash(simulate(prepare(replace(config, train=replace(config.train, tier=tier)))).params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("width", "tier"), [(8, "plain"), (1000, "fused"), (8, "cohort")])
 def test_a_simulation_goes_on_in_its_tier(
     width: int, tier: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -79,6 +80,7 @@ def test_the_runs_of_hosts_of_releases_keep_their_tiers(release: Path, tmp_path:
     assert read_mark(unpacked("server", tmp_path, release) / "ann/runs/run").former_tiers == (release != THIRD)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("former", [False, True])
 async def test_hosts_train_in_the_tier_of_their_run(

@@ -68,7 +68,7 @@ def test_a_course_ends_with_the_model_of_the_cpu(case: str, device: str, tmp_pat
     assert report["device"].startswith(device) and 0 < report["device_load"] <= 1
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["cohort", "functional"])
 def test_a_tier_that_fails_is_noticed(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))

@@ -24,6 +24,7 @@ COMPUTES = {
 }
 
 
+@pytest.mark.slow
 @check_compute
 @pytest.mark.parametrize("make", COMPUTES.values(), ids=COMPUTES)
 async def test_conformance(check, make):

@@ -23,6 +23,7 @@ from tests.compute.kit import Check, check_compute, fit_job
 from tests.learn.pretend_device import DEVICE
 
 
+@pytest.mark.slow
 @check_compute
 async def test_a_compute_that_is_watched_is_one(check: Check) -> None:
     await check(lambda: FlopMeter().on(Inline()))

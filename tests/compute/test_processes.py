@@ -42,6 +42,7 @@ from tests.sweeps import full
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
 
+@pytest.mark.slow
 @check_compute
 async def test_conformance(check):
     await check(lambda: Processes(2))
@@ -100,6 +101,7 @@ async def test_results_stay_when_the_memory_is_used_again():
     await compute.close()
 
 
+@pytest.mark.slow
 async def test_workers_are_started_once_and_anew_only_for_what_they_do_not_know():
     compute = Processes(2)
     await compute.run_all(jobs_of_one_model(4)[:0])
@@ -197,6 +199,7 @@ async def test_the_mean_of_results_lies_where_workers_see_it():
     await compute.close()
 
 
+@pytest.mark.slow
 async def test_the_jobs_of_a_worker_that_dies_run_again(tmp_path):
     compute, jobs = Processes(2), deadly_jobs(12, 5, tmp_path / "died")
     found = await compute.run_all(jobs)
@@ -205,6 +208,7 @@ async def test_the_jobs_of_a_worker_that_dies_run_again(tmp_path):
     await compute.close()
 
 
+@pytest.mark.slow
 async def test_a_job_that_kills_its_workers_is_given_up_and_the_others_are_not():
     compute, jobs = Processes(2), deadly_jobs(12, 5)
     found = await compute.run_all(jobs)
@@ -250,6 +254,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("then", "number"),
     [
@@ -283,6 +288,7 @@ def children() -> set[str]:
     return {pid for task in Path("/proc/self/task").glob("*/children") for pid in task.read_text().split()}
 
 
+@pytest.mark.slow
 async def test_nothing_is_left_of_it_here():
     gc.collect()  # what other tests have left
     compute = Processes(2)
@@ -344,6 +350,7 @@ def test_repr():
     assert repr(Processes(3)) == "<Processes 3>"
 
 
+@pytest.mark.slow
 async def test_a_training_function_may_start_the_workers_of_a_data_loader(tmp_path: Path):
     (tmp_path / "mine.py").write_text(
         "from torch.utils.data import DataLoader\n"
@@ -357,6 +364,7 @@ async def test_a_training_function_may_start_the_workers_of_a_data_loader(tmp_pa
     assert found.num_examples == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spawned", [False, pytest.param(True, marks=pytest.mark.full)], ids=["forked", "spawned"])
 def test_fedproto_leaves_all_its_jobs_to_the_workers(spawned, monkeypatch):
     tables = {"course": {"name": "fedproto", "rounds": 3}, "topology": {"n": 4}, "data": {"subsample": 0.2}}
@@ -390,6 +398,7 @@ class Net(nn.Sequential):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("then", "cause"), [("pass", ""), ("os._exit(7)", "exit code 7"), ("raise RuntimeError('no way')", "no way")]
 )

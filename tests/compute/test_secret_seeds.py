@@ -43,6 +43,7 @@ async def test_noise_repeats_only_for_the_same_secret_round_and_model(function: 
     assert found[0] == found[1] and len(set(found)) == 5
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(("policy", "equal"), [([], True), (["--seeds", "secret"], False)])
 async def test_hosts_equal_the_simulation_unless_the_policy_asks_for_secret_seeds(

@@ -90,6 +90,7 @@ def test_none_is_missing_among_numbers_and_flags() -> None:
     assert found["read_as_missing", "dose"] == found["read_as_missing", "flag"] == 120
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("separator", [",", "\t", ";"])
 def test_a_header_may_lack_the_row_names(separator: str) -> None:
     patients().to_csv("t.csv", sep=separator, index_label=False)
@@ -100,6 +101,7 @@ def test_a_header_may_lack_the_row_names(separator: str) -> None:
         assert [*table.columns] == ["age", "pain", "label"] and table.numbers("age").tolist() == [*patients()["age"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("column", "usual", "odd", "setting"),
     [
@@ -153,7 +155,7 @@ def test_a_table_method_takes_a_function(parameters: str, rows: list[int]) -> No
         of_sites([patients()] * 3, "glm", source=f"./load_{parameters}.py:pair")
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("labels", [["no", "yes"], [0.5, 2.5]])
 def test_init_writes_a_course_that_learns_from_free_text(labels: list, monkeypatch, capsys) -> None:
     rng, encoder = np.random.default_rng(0), str(save_encoder(Path("encoder").resolve()))

@@ -149,6 +149,7 @@ def test_data_frames() -> None:
     assert len(load((x[:30], Y[:30], x[30:], Y[30:]), missing="drop").test) == 20
 
 
+@pytest.mark.slow
 def test_data_sets_of_hugging_face() -> None:
     datasets = pytest.importorskip("datasets")
     whole = datasets.Dataset.from_dict({"a": X[:, 0], "b": X[:, 1], "label": Y})

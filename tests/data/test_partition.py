@@ -19,6 +19,7 @@ KNOWN_IID = [[0, 2, 3], [4, 5, 7], [1, 6]]
 KNOWN_DIRICHLET = [258, 198, 301, 243]
 
 
+@pytest.mark.slow
 @given(
     scheme=st.sampled_from(sorted(SCHEMES)),
     labels=st.lists(st.integers(0, 6), min_size=1, max_size=120),
@@ -93,6 +94,7 @@ def test_quantity_skew_is_of_the_stated_size() -> None:
     assert sizes / 10_000 == pytest.approx(expected / expected.sum(), abs=2e-4)
 
 
+@pytest.mark.slow
 def test_the_least_number_is_met_or_refused() -> None:
     spec = PartitionSpec(scheme="dirichlet", alpha=0.3, min_examples=20)
     assert min(map(len, deal(LABELS, spec, 10, 0))) >= 20

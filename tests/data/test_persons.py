@@ -139,6 +139,7 @@ def test_frames_that_share_persons_get_a_note() -> None:
         assert sum("30 persons are in both" in note for note in dataset.notes) == notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classification", "language", "molecules"])
 def test_texts_and_molecules_are_held_out_by_person(kind: str, tmp_path: Path) -> None:
     if kind == "molecules":

@@ -22,7 +22,7 @@ from p2pfl.node.node import Node
 from tests.end_to_end.process import Running, node
 from tests.releases.kit import in_folder, p2pfl
 
-pytestmark = [pytest.mark.sockets, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets, pytest.mark.timeout(200)]
 
 ROUNDS = 24
 COURSE = f"""\
@@ -147,7 +147,6 @@ async def test_two_leaders_die_and_a_sixth_site_joins(sites: Sites, capsys: pyte
     assert calm > 0.95 and accuracy(disturbed, kept_back, capsys) == pytest.approx(calm, abs=0.01)
 
 
-@pytest.mark.full
 async def test_a_killed_site_resumes_in_a_closed_course_whose_author_is_dead(sites: Sites) -> None:
     await sites.begin()
     await sites.running[1].row("round", round=3, participants=5)
@@ -159,7 +158,6 @@ async def test_a_killed_site_resumes_in_a_closed_course_whose_author_is_dead(sit
     assert 0 < (await resumed.row("resumed"))["round"] < ROUNDS
 
 
-@pytest.mark.full
 async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
     """By `p2pfl host`, `invite` and `join`, each in the folder of its site."""
     async with AsyncExitStack() as stack:

@@ -74,6 +74,7 @@ async def run_until(tmp_path, hub, rounds):
     return [tmp_path / name / "runs" / "run" for name in "ab"]
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(
     "name", ["fedavg", *(pytest.param(name, marks=pytest.mark.full) for name in ("dpsgd", "dpsgd open"))]
@@ -167,6 +168,7 @@ async def test_an_application_trains_on_its_new_data_until_it_stops(tmp_path):
     assert len(list(tmp_path.glob("*/runs/*/model.safetensors"))) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [name if name in ("adpsgd", "ditto") else pytest.param(name, marks=pytest.mark.full) for name in WITHOUT_END],
@@ -221,7 +223,7 @@ def usage(running, home):
     return pages * 4096 / 1e6, disk / 1e6
 
 
-@pytest.mark.full
+@pytest.mark.soak
 @pytest.mark.timeout(1800)
 @pytest.mark.sockets(patient=True)
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="it reads the memory of processes from /proc")

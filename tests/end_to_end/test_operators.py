@@ -18,6 +18,8 @@ from tests.chaos.proxy import Proxy
 from tests.end_to_end.process import Running, Start, free_port, launch, node, places
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
+
 RELEASE = "a00d6f5"
 COURSE = """
 [course]
@@ -36,7 +38,6 @@ def course(folder: Path, rounds: int, n: int = 2, name: str = "fedavg") -> str:
     return str(folder / "course.toml")
 
 
-@pytest.mark.full
 @pytest.mark.sockets
 async def test_the_address_that_is_typed_decides_who_gets_the_updates(tmp_path: Path) -> None:
     """A client has left a run of one hub, and is started with the address of another."""
@@ -150,7 +151,7 @@ async def test_a_client_with_a_lost_key_or_an_outdated_course_is_told_what_to_do
             lost = (await client.row("node"))["id"][:10]
         async with node(tmp_path / "a", *joins, "--course", course(tmp_path / "old", 5)) as client:
             assert await client.end() == 2
-            assert "(course.rounds=1000000)" in client.stderr
+            assert "course.rounds is 5 here and 1000000 there" in client.stderr
         (tmp_path / "a" / "identity.key").unlink()
         async with node(tmp_path / "a", *joins) as client:
             assert await client.end() == 2
@@ -237,7 +238,6 @@ async def test_hosts_are_upgraded_one_by_one_during_a_course(released: Start, tm
     assert not [row for each in everyone for row in each.rows if row.get("event") == "PeerMisbehaved"]
 
 
-@pytest.mark.full
 @pytest.mark.sockets
 async def test_gossip_nodes_are_upgraded_one_by_one(released: Start, tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path, 3, name="dpsgd")

@@ -57,6 +57,7 @@ async def test_one_command_founds_one_run_and_brings_the_killed_founder_back(tmp
     assert not [row for row in events if "itself" in row["text"] or "rejected the handshake" in row["text"]]
 
 
+@pytest.mark.slow
 async def test_hosts_with_one_copied_identity_found_nothing(tmp_path: Path) -> None:
     (course := tmp_path / "course.toml").write_text(PEERS)
     Identity.load_or_create(key := tmp_path / "identity.key")

@@ -24,6 +24,7 @@ class Echo:
         return Answer(ask.number)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("n", [30, full(200)])
 async def test_many_nodes_find_each_other_and_answer(n: int) -> None:

@@ -18,6 +18,8 @@ from tests.end_to_end.secrecy import CLIENTS, KILLED, MAX_EXAMPLES, ROUNDS, cour
 from tests.rounds.kit import Played, fit
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 COUNTS = "reveal"  # the stage in which who is killed has given its update already
 

@@ -17,7 +17,7 @@ from p2pfl.app.course.run_files import SENT
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port, launch
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 HEART = Path(__file__).parents[1] / "published" / "heart.csv"
 HOSPITALS = {"cleveland": "0", "budapest": "1", "long-beach": "3"}

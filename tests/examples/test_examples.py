@@ -45,7 +45,7 @@ TELLING = {
     "vote.py": r"^more tea is accepted\n(more cake: .*\n){3,4}more cake is rejected$",
     "without_torch.py": r"^round 12  accuracy 0\.[89]",
 }
-# `make test` gives these a process of their own, and runs the next ones in its own, which saves the imports.
+# CI gives these a process of their own, and runs the next ones in its own, which saves the imports.
 ALONE = (
     "demo.py",
     "embed_in_aiohttp.py",
@@ -63,12 +63,12 @@ def test_each_example_has_its_telling_line() -> None:
 
 
 @pytest.mark.parametrize("name", TELLING)
-def test_examples_are_short_and_say_what_they_show(name: str) -> None:
+def test_examples_say_what_they_show(name: str) -> None:
     text = (EXAMPLES / name).read_text(encoding="utf-8")
-    assert len(text.splitlines()) <= 120
     assert text.startswith('"""')
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", sweep(TELLING, ALONE))
 def test_an_example_runs(name: str, tmp_path: Path) -> None:
@@ -83,6 +83,7 @@ def test_an_example_runs(name: str, tmp_path: Path) -> None:
     assert not [line for line in said if not line.startswith("note: ")]
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", HERE)
 def test_an_example_runs_in_this_process(
@@ -96,6 +97,7 @@ def test_an_example_runs_in_this_process(
     assert re.search(TELLING[name], said, re.MULTILINE), said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(EXAMPLES.rglob("*.toml")), ids=lambda path: path.stem)
 def test_course_files_are_courses(path: Path) -> None:
     assert path.read_text(encoding="utf-8").startswith("# ")

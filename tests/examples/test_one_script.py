@@ -28,6 +28,8 @@ from p2pfl.learn.model import Model
 from tests.app.client.sites import rows
 from tests.end_to_end.process import free_port
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = Path(__file__).parents[2] / "examples" / "training_loop" / "train.py"
 ROUNDS, SITES, KILLED = 12, 4, 2
 STAR = {"name": "fedavg", "server_trains": True}
@@ -106,7 +108,6 @@ async def python(folder: Path, *arguments: str) -> tuple[int | None, str]:
     return process.returncode, output.decode()
 
 
-@pytest.mark.full
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(("name", "kills"), [*((name, True) for name in COURSES), ("dpsgd", False)])
 async def test_a_course(name: str, kills: bool, tmp_path: Path) -> None:
@@ -150,7 +151,6 @@ async def test_a_course(name: str, kills: bool, tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.full
 @pytest.mark.sockets(patient=True)
 async def test_launch(tmp_path: Path) -> None:
     course = ("--course", str(SCRIPT.with_name("peers.toml")))

@@ -15,6 +15,8 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.learn.params import model_hash
 from tests.end_to_end.process import node
 
+pytestmark = pytest.mark.slow
+
 ALGORITHM = f"{Path(__file__).parents[2] / 'examples' / 'own_algorithm.py'}:FEDACG"
 PARTS = """
 def rule(rows, f):

@@ -41,6 +41,7 @@ class Hosts:
                 self.votes[other].hear(name, self.votes[name].stance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abc", "abcd", "abcde"])
 def test_any_history_has_one_founder_at_most_and_leads_to_one(names: str) -> None:
     split_votes = 0
@@ -92,6 +93,7 @@ class State(NamedTuple):
                 yield self.having(host, FounderVote("abc"[host], "second", self.vote_of(host).promise))
 
 
+@pytest.mark.slow
 def test_no_order_of_six_events_gives_three_hosts_two_founders() -> None:
     free = VoterStance("first", rank=(0, 0))
     heard = tuple(tuple((other, free) for other in "abc" if other != name) for name in "abc")

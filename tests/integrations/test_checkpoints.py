@@ -40,6 +40,7 @@ async def train_transformers(folder: Path, every_steps: int | None, **arguments:
 BEST = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 2, "save_steps": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("every_steps", "arguments", "saved"),
     [
@@ -66,6 +67,7 @@ async def test_the_trainer_saves_only_after_exchanges(
         assert trainer.state.best_model_checkpoint.endswith(f"checkpoint-{trainer.state.best_global_step}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [{"eval_strategy": "epoch"}, {"eval_strategy": "steps", "eval_steps": 3}])
 async def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: dict[str, Any], tmp_path: Path) -> None:
     trainer, _ = await train_transformers(tmp_path, None, **arguments)
@@ -74,6 +76,7 @@ async def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: di
     assert scores[-1] == trainer.evaluate()["eval_loss"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("every_steps", "checkpoint", "arguments", "files"),
     [
@@ -97,6 +100,7 @@ async def test_lightning_s_last_checkpoint_has_the_final_model(
         assert torch.equal(torch.load(kept[name])["state_dict"]["net.1.bias"], final)  # noqa: TID251 - our own file
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("interval", "warnings"), [(1, 1), (1.0, 0)])
 async def test_lightning_warns_once_if_own_weights_can_be_the_best(
     interval: float, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture

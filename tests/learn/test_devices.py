@@ -43,6 +43,7 @@ def play(folder: Path, *options: str) -> dict[str, Any]:
     return report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", sweep(ALGORITHMS, ["server", "gossip", "personal with state"]))
 def test_a_course_ends_with_the_same_model(
     course: str, device: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -85,6 +86,7 @@ def test_auto_takes_an_accelerator_for_large_models(device: str, monkeypatch: py
     )
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_hosts_of_one_course_have_different_devices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     course = tmp_path / "course.toml"

@@ -20,6 +20,8 @@ from p2pfl.learn.training.batches import batches
 from p2pfl.learn.training.train import Fit
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
+
 WIDTH, CLASSES, ROWS = 6, 3, 23
 
 

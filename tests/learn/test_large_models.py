@@ -64,7 +64,7 @@ def test_initial_weights_on_disk_give_the_same_model(tmp_path: Path, caplog: pyt
     assert simulated(setup) == before and not [*tmp_path.iterdir()]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
 def test_neither_end_holds_a_third_model() -> None:

@@ -150,6 +150,7 @@ def test_a_training_is_the_loop_over_seeded_batches_and_leaves_the_generators_al
     assert before[1] == random.getstate()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_threads_and_worker_processes_give_the_same_bytes() -> None:
     setup = prepare(config(source="noisy", live=True))

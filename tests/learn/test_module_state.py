@@ -88,6 +88,7 @@ def examples() -> Dataset:
     return Dataset("some", x, torch.arange(ROWS) % CLASSES, (), torch.arange(ROWS), torch.arange(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_client_finds_what_another_left_behind(kind: str) -> None:
     dataset = examples()

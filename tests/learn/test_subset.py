@@ -69,6 +69,7 @@ def test_a_name_that_is_none():
         Pieces(MLP.layout, ["head"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", [Recurrent, Normalised])
 @pytest.mark.parametrize(
     "spec",

@@ -109,6 +109,7 @@ def test_what_the_forward_leaves_alone() -> None:
         check_model(model_of(nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3)), noised=True), "cdp")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [3, 40_000], ids=["plain", "fused"])
 @pytest.mark.parametrize("act", [in_place, by_data, bounded, counting, initialising])
 def test_rounds_give_the_state_dict_of_an_ordinary_loop(act: Any, width: int) -> None:
@@ -204,6 +205,7 @@ def test_the_cure_for_a_complex_parameter_works() -> None:
     assert trained(model, model.initial)[-3:].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draw", [lambda: torch.rand(()), random.random, np.random.random])
 def test_draws_that_the_trial_batch_does_not_show_are_seeded(draw: Any) -> None:
     class Late(nn.Linear):
@@ -229,6 +231,7 @@ def test_a_model_that_does_not_draw_leaves_the_numbers_of_a_training_function_al
             assert torch.equal(torch.cat((first, torch.rand(1))), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks")  # of torch's Adagrad
 @pytest.mark.parametrize(
     "settings",

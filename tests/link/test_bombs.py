@@ -91,6 +91,7 @@ async def visitor(patience_seconds: float = 600) -> AsyncIterator[Visitor]:
         await listener.close()
 
 
+@pytest.mark.slow
 async def test_nothing_is_unpacked() -> None:
     """A deflate bomb: 200 MB of zeros in 200 kB. Compression was offered and not agreed upon."""
     press = zlib.compressobj(9, wbits=-15)

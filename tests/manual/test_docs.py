@@ -70,6 +70,7 @@ PARSERS: dict[str, Callable[[list[str]], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", commands())
 def test_a_command_line_is_taken(
     line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -123,6 +124,7 @@ def decorators(path: Path) -> dict[str, str]:
     return {node.name: " ".join(map(ast.unparse, node.decorator_list)) for node in functions}
 
 
+@pytest.mark.slow
 def test_every_test_that_a_comment_names_exists_and_runs() -> None:
     def runs(page: Path, path: str, name: str) -> bool:
         excuses = "xfail" if page.name == "faults.md" else "xfail|skip"  # not every system can cause every fault
@@ -195,6 +197,7 @@ def test_the_newest_release_has_four_parts() -> None:
     assert re.findall(r"### (.+)", newest) == ["Breaking", "Changed results", "Added", "Fixed"]
 
 
+@pytest.mark.slow
 def test_reference_tables_are_current() -> None:
     texts = {page.name: page.read_text("utf-8") for page in DOCS}
     none_of(f"{name} is stale; run python -m tests.reference" for name, text in texts.items() if written(text) != text)
@@ -262,6 +265,7 @@ def test_the_rule_and_the_sampler_in_extending_work(tmp_path: Path) -> None:
     assert played(f"{file}:cautious").params.equal(played("median").params)
 
 
+@pytest.mark.slow
 def test_the_simulation_from_python_tells_its_accuracy(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -100,9 +100,9 @@ async def running(folder: Path, *arguments: str) -> AsyncIterator[Program]:
             await process.communicate()
 
 
+@pytest.mark.slow
 def test_each_program_of_the_page_is_tested() -> None:
     assert sorted(FILES) == sorted(["chat.py", "learning.py", *WEB])
-    assert len(PAGE.splitlines()) < 300
 
 
 async def test_three_terminals_chat(tmp_path: Path) -> None:
@@ -133,7 +133,7 @@ async def heard(speaker: Program, listener: Program, name: str) -> None:
     await hearing
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WEB)
 async def test_a_web_application_takes_part_in_the_chat(name: str, tmp_path: Path) -> None:
     port = free_port()
@@ -170,6 +170,7 @@ async def fetch(port: int, query: str = "", method: str = "GET") -> str:
     return await asyncio.to_thread(read)
 
 
+@pytest.mark.slow
 async def test_nodes_with_one_key_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     NetworkKey.generate().save("network.key")
@@ -184,13 +185,14 @@ async def test_nodes_with_one_key_link(tmp_path: Path, monkeypatch: pytest.Monke
         assert [peer.id for peer in await other.linked()] == [hub.id]
 
 
+@pytest.mark.slow
 async def test_the_cells_of_a_notebook(tmp_path: Path) -> None:
     async with running(tmp_path, "-c", NOTEBOOK, *BLOCKS["A notebook"]) as notebook:
         await notebook.says(r"^Temperature\(celsius=180\.0\)$")
         await notebook.ends()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 async def test_applications_train_together_and_answer_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

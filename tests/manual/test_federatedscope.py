@@ -27,7 +27,7 @@ def case(feature):
     return full(feature) if any(word in line for line in COMMANDS[feature] for word in SLOW) else feature
 
 
-@pytest.mark.one_in(5)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("feature", [*map(case, COMMANDS)])
 def test_a_command_runs(feature, tmp_path, monkeypatch):

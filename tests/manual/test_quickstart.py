@@ -21,6 +21,8 @@ import xgboost
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/tutorials/quickstart.md").read_text("utf-8")
 _SECONDS = 200.0  # a busy host needs some

@@ -1,6 +1,6 @@
 """Every course, wherever it is played, through what may happen to it. tests/matrix/table.py has the courses.
 
-`make test` simulates each course once, and takes representatives of the engines through the rest. `make test-all` takes
+CI simulates each course once, and takes representatives of the engines through the rest. `make test-all` takes
 all courses through everything.
 """
 
@@ -45,10 +45,12 @@ def agrees(name: str, found: Hashes, rounds: int = ROUNDS) -> None:
 
 
 class TestInASimulation:
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_plain(self, name):
         assert all(undisturbed(name))
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", sweep(ALGORITHMS, engines().values()))
     def test_a_node_is_lost(self, name):
         setup = prepared(name, **tolerant(name))
@@ -58,6 +60,7 @@ class TestInASimulation:
 
 
 class TestOverLinksInMemory:
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", algorithms(ALGORITHMS))
     def test_plain(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS)))
@@ -69,6 +72,7 @@ class TestOverLinksInMemory:
         found = in_memory(setup, lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", algorithms(ALGORITHMS))
     def test_resumed_in_the_middle(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS), pause=PAUSE))
@@ -76,11 +80,13 @@ class TestOverLinksInMemory:
 
 @pytest.mark.sockets(patient=True)
 class TestBetweenProcesses:
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", sweep(sorted(ALGORITHMS.keys() - WAITING), ["dpsgd", "fedbuff"]))
     async def test_plain(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=ROUNDS), tmp_path)
         await asyncio.to_thread(agrees, name, found)  # the simulation has a loop of its own
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["fedavg", "pushsum"]))
     async def test_a_node_is_lost(self, name, tmp_path: Path):
         setup = prepared(name, **tolerant(name))
@@ -88,6 +94,7 @@ class TestBetweenProcesses:
         found = await on_hosts(setup, tmp_path, lost=lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["scaffold", "choco", "vertical-logistic"]))
     async def test_resumed_in_the_middle(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=MANY), tmp_path, again=0)

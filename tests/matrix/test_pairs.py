@@ -19,7 +19,7 @@ from tests.matrix.features import FEATURES, refusal, tables
 from tests.matrix.peers import OF_PEERS, peer_tables
 from tests.sweeps import sweep
 
-pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 PAIRS = [pair for pair in combinations(FEATURES, 2) if tables(*pair)]
 PEER_PAIRS = [pair for pair in PAIRS if set(pair) <= set(OF_PEERS)]
 USUAL_AMONG_PEERS = [

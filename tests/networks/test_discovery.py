@@ -16,7 +16,7 @@ from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import MissingPackage
 from tests.networks.internet import HERE, Internet, Remote
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 
 class Lan(Internet):

@@ -12,7 +12,7 @@ import pytest
 
 from tests.networks.internet import HERE, HUB, Internet, Remote
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 BETWEEN = "iifname != site0 oifname != site0"
 
 
@@ -63,7 +63,6 @@ def test_a_direct_link_takes_over_and_outlives_the_relay(net: Internet, routers:
     nothing_is_lost(a, b)
 
 
-@pytest.mark.full
 def test_a_symmetric_nat_stays_relayed(net: Internet) -> None:
     net.rule("core", "filter", "forward", f"{BETWEEN} counter")
     _, a, b = net.node(0), net.node(1, "keeps ports"), net.node(2, "symmetric")
@@ -79,7 +78,6 @@ def test_no_packet_goes_to_or_from_a_node_without_hole_punching(net: Internet) -
     assert packets_between(net) == 0
 
 
-@pytest.mark.full
 def test_a_direct_link_is_renewed(net: Internet) -> None:
     net.node(0)
     a, b = (net.node(seat, "keeps ports", limits={"renew_seconds": 12}) for seat in (1, 2))
@@ -104,7 +102,6 @@ def test_a_forwarded_port_is_learned_and_an_advertised_address_stays(net: Intern
     assert a.state().addresses == ["a.invalid:1"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("router", ["", "keeps ports"])
 def test_gossip_goes_on_when_the_first_host_leaves(
     net: Internet, router: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -20,7 +20,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.crypto.identity import NetworkKey
 from tests.networks.internet import Internet, LoggedHost
 
-pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.slow, pytest.mark.timeout(600)]
 
 SITES, ROUNDS = 10, 160
 COURSE: dict[str, Any] = {

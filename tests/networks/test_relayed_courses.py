@@ -12,7 +12,7 @@ import pytest
 
 from tests.networks.internet import Internet
 
-pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.full]
+pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.slow]
 COURSES = {
     "server": 'name = "fedavg"\n[topology]',
     "elected": 'name = "fedavg"\ncoordinator = "elect"\n[topology]',

@@ -16,7 +16,7 @@ from p2pfl.app.commands.main import main
 from tests.networks.internet import Internet, LoggedHost
 from tests.networks.test_open_course import PROGRAM
 
-pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.slow, pytest.mark.timeout(600)]
 
 ROUTERS = ("keeps ports", "changes ports", "symmetric", "symmetric")
 ROUNDS = 24

@@ -141,6 +141,7 @@ async def served(app: Any, port: int = 0) -> AsyncIterator[tuple[str, Callable[[
             await stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("make", APPLICATIONS)
 @pytest.mark.sockets
@@ -171,6 +172,7 @@ def test_an_application_with_a_node(make: Callable[[], tuple[Any, Node]], run: C
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [web.Application, FastAPI])
 @pytest.mark.sockets
 async def test_two_nodes_on_one_port_and_peers_that_learn_of_them(make: Callable[[], Any]) -> None:

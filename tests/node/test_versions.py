@@ -78,6 +78,7 @@ async def test_an_older_program_serves_a_newer_one() -> None:
         assert peer.connected
 
 
+@pytest.mark.slow
 async def test_long_text_goes_there_and_back() -> None:
     """Also where the tensors of a course were agreed."""
     text = "straße " * 1_000_000

@@ -43,6 +43,7 @@ def test_goes_on_where_it_was(tmp_path: Path) -> None:
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_byte_loses_nothing_that_was_confirmed(tmp_path: Path) -> None:
     path = tmp_path / "ledger"
     before, after = len(_filled(path, 2)), len(_filled(tmp_path / "other", 3))
@@ -67,6 +68,7 @@ def test_is_on_the_disk_before_the_charge_returns(tmp_path: Path, monkeypatch: p
             assert synced[-1] == round + 1
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=60)
 def test_a_changed_line_is_noticed(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
@@ -112,6 +114,7 @@ def _spend(path: Path, seat: int) -> int:
     return rounds
 
 
+@pytest.mark.slow
 def test_processes_that_charge_at_the_same_time_share_one_budget(tmp_path: Path) -> None:
     with ProcessPoolExecutor(4, multiprocessing.get_context("spawn")) as pool:
         rounds = list(pool.map(_spend, [tmp_path / "ledger"] * 4, range(4)))
@@ -209,6 +212,7 @@ def test_refuses_when_the_budget_is_spent(tmp_path: Path, kept: bool) -> None:
         ledger.charge("run", 4, Spent(), most, 1e-5)
 
 
+@pytest.mark.slow
 def test_the_hosts_limit_is_that_of_another_accountant(tmp_path: Path) -> None:
     """An epsilon of 8 at delta 0.10, the old default for eight clients, is an epsilon of 17.5 at 1e-5."""
     accounting = pytest.importorskip("dp_accounting", reason="needs dp-accounting: pip install dp-accounting")

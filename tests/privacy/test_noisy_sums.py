@@ -46,6 +46,7 @@ def test_the_cost_is_the_epsilon_and_the_noise_near_that_of_the_gaussian_mechani
     assert 1 <= noise.multiplier * mu_for(epsilon, DELTA) < 1.4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "factor"), [({}, 3 / 2), ({"sites": 5, "colluders": 3}, 5 / 2), ({"mode": "ldp"}, 3)]
 )
@@ -78,6 +79,7 @@ def proven_epsilon(noise, sums=4, trials=20_000):
     return epsilon_of(mu, DELTA)
 
 
+@pytest.mark.slow
 def test_an_attack_proves_no_more_than_epsilon_and_more_if_the_noise_is_halved(monkeypatch):
     assert 0.6 < proven_epsilon(noise_of()) <= 1
     whole = integer_noise.skellam

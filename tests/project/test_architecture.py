@@ -192,6 +192,7 @@ def each_module(check: Callable[[Module], None]) -> Callable[[], None]:
 # -- imports -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @each_module
 def test_imports_point_down(module: Module) -> None:
     if module.name in COMPOSITION_ROOTS:
@@ -212,6 +213,7 @@ def test_every_folder_has_a_layer() -> None:
 SEE_EACH_OTHER = {("node.peer", "node.node")}  # in types only: Peer.node is a Node, and Node.peers are Peers
 
 
+@pytest.mark.slow
 def test_no_import_cycles() -> None:
     """Imports within functions and for type checkers count, too."""
     graph = {
@@ -275,6 +277,7 @@ def test_libraries_stay_where_they_belong(module: Module) -> None:
             assert not (eager and library in LAZY), f"{module.name} imports {library} at its top; do so in a function"
 
 
+@pytest.mark.slow
 @each_module
 def test_nothing_banned(module: Module) -> None:
     aliases = {"np": "numpy"}
@@ -318,6 +321,7 @@ def _calls_at_import(node: ast.AST) -> Iterator[ast.Call]:
 # -- budgets -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @each_module
 def test_functions_take_few_parameters(module: Module) -> None:
     for function, is_method in module.functions:

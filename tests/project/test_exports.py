@@ -13,6 +13,7 @@ from p2pfl.topology import build
 HEAVY = ("torch", "aiohttp", "networkx", "numpy", "nacl")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted({*p2pfl.__all__} - {"ALGORITHMS"}))
 def test_exports_resolve_and_are_documented(name) -> None:
     value = getattr(p2pfl, name)
@@ -43,6 +44,7 @@ def loaded_by(code: str) -> set[str]:
     return set(run.stdout.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "allowed"),
     [

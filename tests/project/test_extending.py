@@ -49,6 +49,7 @@ def python(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_a_metric_is_one_row(copy: Path) -> None:
     insert(copy / "p2pfl/learn/metrics/definitions.py", '        Metric("rmse"', METRIC)
     course = ("digits", "--course.rounds", "9", "--metrics.own", "misses", "--course.best-by", "misses")
@@ -61,6 +62,7 @@ def test_a_metric_is_one_row(copy: Path) -> None:
     assert misses == round((1 - accuracy) * rows) > 0
 
 
+@pytest.mark.slow
 def test_a_rule_is_a_field_and_a_check(copy: Path) -> None:
     insert(copy / "p2pfl/privacy/policy.py", "    epsilon_delta: float", RULE)
     insert(copy / "p2pfl/app/site/rules.py", "def _abilities(", CHECK)

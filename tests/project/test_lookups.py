@@ -53,6 +53,7 @@ def lookups(tree: ast.AST) -> Iterator[ast.AST]:
     return filter(is_lookup, ast.walk(tree))
 
 
+@pytest.mark.slow
 def test_no_setting_and_no_algorithm_is_looked_up_by_name():
     found = [
         f"{module.name}:{node.lineno}: {ast.unparse(node)[:90]}"

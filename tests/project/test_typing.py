@@ -64,6 +64,7 @@ def test_errors_are_just_where_they_are_marked(path, found) -> None:
     assert bool(marked(path)) == (not path.stem.startswith("correct"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_pyright_finds_them_too(path, found_by_pyright) -> None:
     assert found_by_pyright[str(path)] == {line for line, _ in marked(path)}

@@ -43,7 +43,6 @@ CASES = {
 }
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("transform", ["identity", pytest.param("log", marks=pytest.mark.full)])
 @pytest.mark.parametrize("case", CASES)
 def test_cox_equals_coxph_and_cox_zph(case, transform):

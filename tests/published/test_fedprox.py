@@ -8,10 +8,11 @@ import pytest
 
 from tests.published.fedprox import PUBLISHED, draw, played
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 8
 
 
-@pytest.mark.full
 def test_stragglers_help_and_a_pull_towards_the_model_helps_more(tmp_path: Path) -> None:
     source = tmp_path / "synthetic.npz"
     draw(source, seed=1)

@@ -21,6 +21,7 @@ def test_the_data_are_those_of_the_authors() -> None:
     assert [int((patients.hospital[~patients.test] == hospital).sum()) for hospital in range(4)] == [199, 172, 30, 85]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", sweep(PUBLISHED, ["FedAvg", "Scaffold"]))
 def test_a_strategy_gives_what_was_published(strategy: str, tmp_path: Path) -> None:
     found = played(strategy, SEED, tmp_path)

@@ -15,7 +15,7 @@ from p2pfl.app.course.options import parse_options, unnamed_data_notes
 from tests.releases.kit import SAMPLES, old_names, unpacked
 from tests.releases.test_examples import PRETRAINED, make_up_downloads
 
-pytestmark = old_names
+pytestmark = [pytest.mark.slow, old_names]
 
 
 def course_files(*, pretrained: bool) -> list[Any]:

@@ -64,6 +64,7 @@ def make_up_downloads(home: Path) -> None:
     (home / "ml-100k/u.data").write_text("".join(f"{u}\t{film}\t{draw.randint(1, 5)}\t0\n" for u, film in ratings))
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(("release", "name"), examples(".py"))
 def test_a_program_runs_unchanged(
@@ -79,6 +80,7 @@ def test_a_program_runs_unchanged(
     assert capfd.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), examples(".toml"))
 def test_a_course_file_is_played_unchanged(
     release: Path, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -89,7 +91,7 @@ def test_a_course_file_is_played_unchanged(
     assert p2pfl("simulate", f"examples/{name}", "--course.rounds", "1") == 0
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(("release", "name"), examples(".ipynb"))
 async def test_a_notebook_runs_unchanged(
@@ -103,7 +105,7 @@ async def test_a_notebook_runs_unchanged(
     assert "was the best" in capsys.readouterr().out
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_the_training_scripts_run_unchanged(tmp_path: Path) -> None:
     """`client.py` dials port 7700, so this test needs that port for its own server."""

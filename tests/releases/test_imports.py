@@ -67,6 +67,7 @@ def broken_calls(then: Parameters | None, now: Parameters | None) -> list[str]:
     return found + [f"{name} is required" for name in now["required"] if name not in then["required"]]
 
 
+@pytest.mark.slow
 @old_names
 @pytest.mark.parametrize(("release", "name"), names())
 def test_a_public_name_is_imported_and_called_as_before(release: Path, name: str) -> None:

@@ -80,10 +80,12 @@ def python(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, *arguments], capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_the_table_lacks_no_line() -> None:
     assert sorted(set(missing_lines())) == []
 
 
+@pytest.mark.slow
 def test_nothing_is_left_at_an_old_place() -> None:
     assert [old for old in moves() if exists(*old.split(":"))] == []
 
@@ -165,6 +167,7 @@ def test_a_folder_that_an_upgrade_has_left_hides_no_old_module(tmp_path: Path) -
     assert "p2pfl.rounds.messages.Train" in python("-c", program, str(tmp_path)).stdout
 
 
+@pytest.mark.slow
 def test_a_moved_module_runs_as_a_program() -> None:
     old, new = (python("-m", f"p2pfl.app.{module}") for module in ("results.trackers", "runs.tracker_export"))
     assert "DeprecationWarning" in old.stderr and "p2pfl.app.runs.tracker_export" in old.stderr

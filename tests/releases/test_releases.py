@@ -96,6 +96,7 @@ async def assert_ends_as_if_uninterrupted(home: Path, server: Running) -> None:
 class TestARunOfHostsThatWereKilled:
     """All of them are started again, and find the run, their seats and keys, and the others."""
 
+    @pytest.mark.slow
     @each_release
     async def test_with_a_server(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("server", tmp_path, release)
@@ -103,6 +104,7 @@ class TestARunOfHostsThatWereKilled:
             pass
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
+    @pytest.mark.slow
     @each_release
     async def test_in_gossip(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("gossip", tmp_path, release)
@@ -113,6 +115,7 @@ class TestARunOfHostsThatWereKilled:
         found = [model(home / name / "runs/run/model.safetensors") for name in nodes]
         assert equal(np.mean(found, axis=0), model(home / "runs/uninterrupted/model.safetensors"))
 
+    @pytest.mark.slow
     @each_release
     async def test_with_an_elected_server(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("elected", tmp_path, release)
@@ -123,6 +126,7 @@ class TestARunOfHostsThatWereKilled:
             found = model(home / name / "runs/run/model.safetensors")
             assert equal(found, model(home / "runs/uninterrupted/model.safetensors"))
 
+    @pytest.mark.slow
     @one_release_each_time(FIRST)
     async def test_that_spends_privacy(self, release: Path, tmp_path: Path) -> None:
         """At this limit 9 rounds may be charged, those before the kill included. The other 3 bring no update."""
@@ -133,6 +137,7 @@ class TestARunOfHostsThatWereKilled:
         assert [row["round"] for row in rows if row["participants"]][-1] == 9
         assert [row["round"] for row in rows if not row["participants"]] == [10, 11, 12]
 
+    @pytest.mark.slow
     @since_second
     async def test_with_secure_aggregation(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("secure", tmp_path, release)
@@ -140,6 +145,7 @@ class TestARunOfHostsThatWereKilled:
             pass
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
+    @pytest.mark.slow
     @since_second
     async def test_on_own_tables_with_scaling_and_a_rare_category(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("tables", tmp_path, release)
@@ -150,6 +156,7 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
         assert before and read_inputs(home / "first/runs/run") == before
 
+    @pytest.mark.slow
     async def test_that_grows_trees_with_the_former_defaults(self, tmp_path: Path) -> None:
         home = unpacked("trees", tmp_path, THIRD)
         async with continued(home, source="site-{seat}.csv", ann="--seat 1", bob="--seat 2") as nodes:
@@ -162,6 +169,7 @@ class TestARunOfHostsThatWereKilled:
             )
             assert now.read_text() == (home / "predictions.csv").read_text()
 
+    @pytest.mark.slow
     @since_second
     async def test_with_clients_that_have_their_own_training_code(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("own_code", tmp_path, release)
@@ -175,7 +183,7 @@ class TestARunOfHostsThatWereKilled:
             assert await first.end() == 0, first.stderr
         await assert_ends_as_if_uninterrupted(home, first)
 
-    @pytest.mark.full
+    @pytest.mark.slow
     @since_second
     async def test_by_host_and_join_with_the_stored_invitation(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("invitations", tmp_path, release)
@@ -197,6 +205,7 @@ def test_a_hub_prints_the_invitation_that_it_printed_before(
     assert capsys.readouterr().out == (tmp_path / "invitation.txt").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @one_release_each_time(SECOND)
 async def test_a_privacy_ledger_counts_in_a_new_run(release: Path, tmp_path: Path) -> None:
@@ -212,6 +221,7 @@ async def test_a_privacy_ledger_counts_in_a_new_run(release: Path, tmp_path: Pat
     assert charged > 0 and updated == list(range(1, 9 - charged + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @one_release_each_time(FIRST)
 async def test_a_renewed_identity_is_known_to_those_that_pinned_it(release: Path, tmp_path: Path) -> None:
@@ -254,6 +264,7 @@ def simulated() -> list[Any]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), simulated())
 def test_a_simulation_goes_on_from_a_checkpoint(
     release: Path, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -308,6 +319,7 @@ class TestARunWithAdapters:
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("adapter", tmp_path, request.param))
 
+    @pytest.mark.slow
     def test_is_evaluated_the_same(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert_evaluates_as_before(capsys)
 
@@ -315,6 +327,7 @@ class TestARunWithAdapters:
         then = stored("outputs.json")
         assert equal(load_run("runs/run").model(torch.tensor(then["inputs"])).logits.detach().numpy(), then["outputs"])
 
+    @pytest.mark.slow
     def test_goes_on_from_a_checkpoint(self) -> None:
         assert p2pfl("simulate", "runs/killed", "--resume") == 0
         assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))

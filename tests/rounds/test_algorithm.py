@@ -167,11 +167,13 @@ ALGORITHMS |= {  # those without a line above; vertical ones have no common mode
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("course", "settings"), STILL_SERVERS.values(), ids=STILL_SERVERS)
 def test_conformance_where_the_server_does_not_learn(course, settings):
     check_course(course, settings, build("star", 5), still=(0,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", algorithms(ALGORITHMS, "fedavg, secagg"))
 def test_conformance(name):
     check_course(*ALGORITHMS[name])

@@ -65,6 +65,7 @@ def cut_off(side, seconds):
     return weather
 
 
+@pytest.mark.slow
 def test_a_fast_peer_that_was_cut_off_has_the_groups_model_within_two_rounds(monkeypatch):
     course, topology = {"name": "dpsgd", "rounds": 40, "rejoin_seconds": 1}, {"open": True, "n": 4, "least": 4}
     run = Run(monkeypatch, course, topology, lambda seat, round: 0.3 if seat == 3 else 3.0, cut_off((3,), 60))
@@ -78,6 +79,7 @@ def test_a_fast_peer_that_was_cut_off_has_the_groups_model_within_two_rounds(mon
     assert any(event.participants == 4 for then, event in run.told(RoundEnded, 3) if at < then < linked + 2 * 3.0)
 
 
+@pytest.mark.slow
 def test_a_peer_that_stays_cut_off_ends_alone_once_the_course_must_be_over(monkeypatch):
     async def weather(run):
         await asyncio.sleep(5)
@@ -89,6 +91,7 @@ def test_a_peer_that_stays_cut_off_ends_alone_once_the_course_must_be_over(monke
     assert run.told(RoundEnded, 2)[-1][1].round == 40
 
 
+@pytest.mark.slow
 def test_a_fast_minority_mixes_in_the_round_of_the_majority(monkeypatch):
     course, topology = {"name": "dpsgd", "rounds": 110}, {"open": True, "n": 5, "least": 5}
     run = Run(monkeypatch, course, topology, lambda seat, round: 0.8 if seat > 2 else 4.0, cut_off((3, 4), 60))
@@ -113,6 +116,7 @@ def test_only_a_majority_that_is_far_behind_sets_the_round(rounds, liars, falls)
     assert 50 - pace.surplus == (6 if falls else 50)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "course",
     [
@@ -129,6 +133,7 @@ def test_round_seconds_paces_rounds(monkeypatch, course):
     assert not run.told(UpdateMissing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "topology"), [("dpsgd", {"family": "full"}), ("dpsgd", {"open": True, "least": 4}), ("fedavg", {})]
 )
@@ -148,7 +153,7 @@ def test_a_round_names_a_node_that_hangs_and_goes_on_without_it(monkeypatch, nam
     assert [what[-1] for what in waits] == ["3"]
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dpsgd", "fedavg"])
 @pytest.mark.parametrize(
     "seconds", [lambda seat, round: 3000.0 if seat == 3 else 1.0, lambda seat, round: 3000.0 if round else 1.0]

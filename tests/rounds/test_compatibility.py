@@ -95,6 +95,7 @@ PAIRS = [(name, feature) for name in ALGORITHMS for feature in FEATURES if ALGOR
 SAMPLE = PAIRS if os.environ.get("P2PFL_ALL_PAIRS") else random.Random(24).sample(PAIRS, 40)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "feature"), SAMPLE)
 def test_an_option_is_refused_when_it_is_read_or_it_works(name: str, feature: str) -> None:
     """Set P2PFL_ALL_PAIRS for all pairs of an algorithm and an option: they take two minutes."""
@@ -166,6 +167,7 @@ def test_a_run_that_makes_checkpoints_keeps_its_coordinator() -> None:
 STAR = [name for name, each in ALGORITHMS.items() if each.family == "star" and not (each.party_model or each.of_tables)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STAR)
 def test_algorithms_send_what_they_declare(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[tuple[Traits | None, Traits]] = []

@@ -120,6 +120,7 @@ def rounds(played: Played) -> dict[int, list[int]]:
 # -- F25: training that fails ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ill", "words"),
     [
@@ -211,6 +212,7 @@ def test_a_node_that_has_never_trained_says_so_in_the_end(name: str) -> None:
 # -- why an update is missing, in one word ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "pushsum"])
 def test_who_is_slow_is_late_and_who_is_gone_is_lost(name: str) -> None:
     course, settings, family, n = ALGORITHMS[name]
@@ -270,6 +272,7 @@ class Trains:
         return Pong(0)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_node_answers_and_pings_while_it_trains() -> None:
     """On a real loop: who trains on the loop itself answers nothing before the gate is open, and this hangs."""
@@ -307,6 +310,7 @@ class Stutters(Mixer):
         await super().run(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["adapt", "combine"])
 def test_a_model_that_comes_again_changes_nothing(order: str) -> None:
     def stuttering(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
@@ -329,6 +333,7 @@ def keep(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
 # -- F21: clocks -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["elected", "dpsgd", "pushsum"]))
 def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_been(name: str) -> None:
     """The loop of all of them stands still: nobody blames anybody for the silence, and nothing is lost."""
@@ -357,6 +362,7 @@ def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_
         assert slept.bytes == plain.bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", full("elected"), "dpsgd", full("adpsgd"), full("pushsum")])
 def test_one_host_that_sleeps_for_ten_minutes_is_done_without_and_welcome_afterwards(name: str) -> None:
     """To the others it falls silent; what was under way arrives when it is awake, over links that they have ended."""

@@ -84,6 +84,7 @@ def test_the_loop_does_nothing_that_looks_at_a_whole_model(course: Any, monkeypa
     assert done == {name: {False} for _, name in places}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), [*ENGINES, ("fedavg, compressed", {}), ("relaysgd", {})])
 def test_the_loop_neither_encodes_nor_decodes(name: str, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     before, setup, threads = simulated(halved(name, **settings)), halved(name, **settings), set()
@@ -104,6 +105,7 @@ def test_the_loop_neither_encodes_nor_decodes(name: str, settings: Any, monkeypa
     assert threads and threading.main_thread() not in threads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["adpsgd", full("epidemic"), "gossip-learning", full("pens"), full("swift")])
 def test_nodes_at_their_own_pace_encode_on_other_threads(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     setup, threads, narrow = halved(name, rounds=20), set(), payload.narrow

@@ -30,7 +30,7 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Training, averaging
 from tests.app.host.kit import Sites, course, patients, played
 
-pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 
 PRIVACY = {"mode": "ldp", "unit": "example", "noise_multiplier": 1.0, "deterministic_noise": True}
 ABLE = [name for name in CATALOGUE if ALGORITHMS[name].only_fits]

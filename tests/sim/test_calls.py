@@ -19,6 +19,7 @@ from p2pfl.node.events import UpdateMissing
 from p2pfl.rounds.server.client import Outbox, Trainer
 from p2pfl.sim import calls
 from p2pfl.sim.calls import Switchboard
+from tests.sweeps import sweep
 
 
 @pytest.fixture(autouse=True)
@@ -83,14 +84,15 @@ WORLDS = {
 SHORT_OF_UPDATES = {name for name in WORLDS if any(word in name for word in ("deadline", "goodbye", "offline", "lost"))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", WORLDS)
 def test_models_times_and_bytes_are_those_of_whole_nodes(world, monkeypatch):
     *_, missing = assert_like_whole_nodes(course(**WORLDS[world]), monkeypatch)
     assert bool(missing) == (world in SHORT_OF_UPDATES)
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", sweep(range(60), range(3)))
 def test_mixed_worlds_give_the_run_of_whole_nodes(seed, monkeypatch):
     tables = {}
     for name in Random(seed).sample(sorted(WORLDS), 3):
@@ -157,6 +159,7 @@ def test_only_the_clients_at_work_have_roles(monkeypatch):
     assert 20 <= max(at_once) < 20 + 10, "a request takes 0.4 ms to leave, and a client 2 ms to train"
 
 
+@pytest.mark.slow
 def test_a_client_that_waits_for_its_request_costs_less_than_3_kb(monkeypatch):
     sizes = []
 
@@ -174,6 +177,7 @@ def test_a_client_that_waits_for_its_request_costs_less_than_3_kb(monkeypatch):
     assert 500 < sizes[0] / 2000 < 3000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", ["usual", "deadline", "offline", "lost links"])
 def test_a_round_leaves_no_links_for_the_garbage_collector(world, monkeypatch):
     links, join, alive = WeakSet(), MemoryNetwork.join, []

@@ -172,6 +172,7 @@ def test_equal_seeds_give_equal_times_and_traces(sends, seed):
     assert first[1].trace == again[1].trace
 
 
+@pytest.mark.slow
 async def test_looking_at_the_counts_leaves_the_trace_alone_however_long_it_is():
     looked, other = network(), network()
     for number in range(40_000):

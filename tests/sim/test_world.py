@@ -143,6 +143,7 @@ class Longs:
         await node.meet([1])
 
 
+@pytest.mark.slow
 def test_a_run_in_which_nothing_happens_any_more_is_stalled_and_says_who_waits_for_what():
     world = World(2, lambda seat, compute: [(Longs, Leaves)[seat]()], Inline())
     with pytest.raises(
@@ -213,6 +214,7 @@ for seed in (0, 1):
 """
 
 
+@pytest.mark.slow
 def test_two_processes_play_the_same_to_the_last_bit_and_another_seed_something_else():
     """Sets and dicts of objects have another order in every process, and must leave no mark."""
     root = Path(__file__).resolve().parents[2]
@@ -276,6 +278,7 @@ def called(calls, n=1_000_000, latency_ms=20.0):
     return caller, world, events
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("latency_ms", [0.0, 20.0])
 def test_a_million_nodes_sleep_until_they_are_called(latency_ms):
     calls = [[5, 999_999], [7], [5, 7], [5], [5]]
@@ -299,6 +302,7 @@ def test_an_error_of_one_who_was_woken_ends_the_run():
         run_virtual(world.run(nothing))
 
 
+@pytest.mark.slow
 def test_calls_are_as_reproducible_as_all_else():
     first, second = (called([[3, 4], [4]])[1].wire.trace for _ in range(2))
     assert first == second != called([[3, 4], [5]])[1].wire.trace
@@ -375,6 +379,7 @@ def test_without_anybody_who_leaves_all_are_waited_for():
         run_virtual(world.run(nothing))
 
 
+@pytest.mark.slow
 def test_a_world_in_which_all_is_over_is_stalled_even_if_nodes_come_and_go():
     churn = AvailabilitySpec(online_seconds=600.0, offline_seconds=600.0)
     world = World(2, lambda seat, compute: [(Longs, Leaves)[seat]()], Inline(), availability=churn)

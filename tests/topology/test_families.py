@@ -12,6 +12,7 @@ NEEDS: dict[str, dict[str, object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_every_family_builds_connected_under_its_own_name(family: str) -> None:
     schedule = build(family, 16, **NEEDS.get(family, {}))

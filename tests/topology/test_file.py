@@ -127,6 +127,7 @@ def test_notes_warn_of_slow_mixing_and_one_way_links() -> None:
     assert loads('family = "base"\nn = 7').notes(100) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

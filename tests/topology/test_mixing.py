@@ -24,6 +24,7 @@ TABLE = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "n", "gap", "rounds"), TABLE)
 def test_spectral_gaps_of_fixed_families(family: str, n: int, gap: float, rounds: int) -> None:
     sigma = m.sigma_2(m.mixing_matrix(build(family, n).union))
@@ -94,6 +95,7 @@ def test_symmetric_rules_are_doubly_stochastic(topology: Topology, rule: str) ->
         assert np.linalg.eigvalsh(matrix).min() >= -1e-12
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(connected)
 def test_best_constant_beats_all_constants(topology: Topology) -> None:
@@ -104,6 +106,7 @@ def test_best_constant_beats_all_constants(topology: Topology) -> None:
     assert best <= m.sigma_2(m.mixing_matrix(topology, "max-degree")) + 1e-9
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.integers(3, 16), st.integers(1, 2), st.integers(0, 9))
 def test_push_sum_finds_the_mean_on_one_way_links(n: int, fanout: int, seed: int) -> None:
@@ -141,12 +144,14 @@ def test_links_lost_at_both_ends_keep_the_mean(topology: Topology, data: st.Data
     assert np.allclose(matrix, matrix.T) and matrix.min() >= 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("s", "oracle", "local"), [(2, 0.325, 0.423), (4, 0.196, 0.239), (7, 0.115, 0.131)])
 def test_epidemic_learning_contracts_in_one_round_as_measured(s: int, oracle: float, local: float) -> None:
     for schedule, published in ((varying.epidemic_oracle(96, s), oracle), (varying.epidemic_local(96, s), local)):
         assert m.mean_contraction(schedule, samples=20) == pytest.approx(published, rel=0.05)
 
 
+@pytest.mark.slow
 def test_expected_contraction_of_random_matchings() -> None:
     """W² = W, so that λ2 of E[WᵀW] is 1 - n / (2 (n - 1)) exactly."""
     found = m.expected_contraction(varying.random_matching(8), samples=3000)

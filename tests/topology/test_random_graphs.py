@@ -39,6 +39,7 @@ def test_other_seeds_are_other_graphs() -> None:
     assert len({regular(20, 4, seed).fingerprint for seed in range(10)}) == 10
 
 
+@pytest.mark.slow
 def test_seeds_mean_the_same_in_every_process() -> None:
     code = (
         f"from p2pfl.topology import build\nprint([[build(f, 20).at(t).fingerprint for t in (0, 3)] for f in {RANDOM}])"

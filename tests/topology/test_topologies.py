@@ -23,6 +23,7 @@ def table_row(name: str) -> str:
     return f"| {' | '.join([*cells, f'{report.gap:.3f}', f'{report.rounds:g}'])} |"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_the_table_says_what_the_file_is(name: str) -> None:
     assert load(name).about

@@ -244,6 +244,7 @@ def test_refuses_to_send_what_is_nested_too_deeply(depth) -> None:
         encode(Loose(nested))
 
 
+@pytest.mark.slow
 @given(st.recursive(st.floats() | st.integers() | st.text() | st.binary() | st.none(), st.lists))
 def test_what_is_sent_is_never_altered(value) -> None:
     try:
@@ -464,6 +465,7 @@ class Worded(Message):
     named: dict[str, Word]
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["flag", *fields_of(Everything)]) | words, json_values))
 def test_arbitrary_json_as_fields(fields) -> None:
     with contextlib.suppress(RemoteProtocolError):

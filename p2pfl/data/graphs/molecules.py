@@ -70,7 +70,7 @@ def parse_smiles(texts: Sequence[str | None]) -> Molecules:
                 edges += [ends, ends[::-1]]
                 bonds += [_places(bond, _OF_BONDS)] * 2
             Chem.RemoveStereochemistry(molecule)
-            scaffolds.append(MurckoScaffoldSmiles(mol=molecule))  # type: ignore[no-untyped-call]  # RDKit's
+            scaffolds.append(MurckoScaffoldSmiles(mol=molecule))  # type: ignore[no-untyped-call, unused-ignore]  # RDKit's
     nodes, links = _integers(counts, 2).unbind(1)
     graphs = SmallGraphs.of(nodes, links, _one_hot(atoms, _OF_ATOMS), _integers(edges, 2), _one_hot(bonds, _OF_BONDS))
     return Molecules(graphs, scaffolds, readable)

@@ -35,6 +35,7 @@ def by_the_paper(played, lazy):
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lazy", [True, False])
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4)], ids=repr)
 def test_it_is_the_recursion_of_the_paper(topology, lazy):
@@ -72,6 +73,7 @@ def error(course, settings, **more):
     return np.abs(last_models(played) - optimum()).max()
 
 
+@pytest.mark.slow
 def test_it_reaches_the_optimum_of_all_where_mixing_alone_does_not():
     assert error(D2, D2Settings(rounds=100, evaluators=0)) < 1e-4
     assert error(GRADTRACK, GradtrackSettings(rounds=100, evaluators=0)) < 1e-4

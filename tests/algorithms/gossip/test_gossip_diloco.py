@@ -51,6 +51,7 @@ def by_torch(played):
     return torch.stack([theta.data for theta in thetas]).numpy()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4), build("one-peer-exponential", 4)], ids=repr)
 def test_it_is_torchs_optimizers_with_neighbours_between(topology):
     played = gossip(topology).play()
@@ -71,6 +72,7 @@ def test_with_an_outer_step_of_one_it_is_dpsgd():
     np.testing.assert_allclose(last_models(ours), last_models(theirs.play()), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["ring", "star", "chain", "hypercube"])
 def test_nodes_that_do_not_learn_come_together_and_keep_their_mean(family):
     topology = build(family, 8)

@@ -106,6 +106,7 @@ def noting(seat, roles):
     return (Noted(role._learner, role._settings, role._neighbors),)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("account", ["proactive", "randomized"])
 def test_it_is_merging_and_training_one_after_the_other(account):
     """Every node's model, replayed from what it was sent: x <- train((a x + b y) / (a + b))."""
@@ -127,6 +128,7 @@ def test_it_is_merging_and_training_one_after_the_other(account):
     assert merges > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("account", ["proactive", "simple", "generalized", "randomized"])
 def test_nobody_sends_more_than_its_account_allows(account):
     played = learning(recast=noting, rounds=30, account=account, train=STILL).play()
@@ -138,6 +140,7 @@ def test_nobody_sends_more_than_its_account_allows(account):
         assert played.metric("tokens", seat)[-1] == role.account.tokens
 
 
+@pytest.mark.slow
 def test_with_a_token_account_models_travel_faster_at_the_same_rate():
     """How many steps of others a model has seen, where each node may send as often."""
     ages = {}
@@ -147,6 +150,7 @@ def test_with_a_token_account_models_travel_faster_at_the_same_rate():
     assert ages["randomized"] > 1.3 * ages["proactive"]
 
 
+@pytest.mark.slow
 def test_it_learns_digits():
     played = learning(
         build("full", 8), rounds=30, evaluators=-1, evaluate_every=30, seed=1, data=load_dataset(DataSpec(), 1),
@@ -159,6 +163,7 @@ def test_it_learns_digits():
 # -- what goes wrong ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("account", ["proactive", "randomized"])
 def test_links_that_break_lose_models_and_end_nothing(account):
     network = NetworkSpec(latency_ms=300, loss_every_seconds=10)

@@ -39,6 +39,7 @@ def back(c):
     return (c.reshape(len(c), -1, 16) @ matrix(4)).reshape(len(c), -1)[:, :NUMEL]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4)], ids=repr)
 def test_it_is_the_recursion_of_the_paper(topology):
     played = jwins(topology, fractions=(0.25,)).play()
@@ -119,6 +120,7 @@ def test_what_cannot_be_read_is_refused():
         steps.parts.vector(Tensors(other, [memoryview(bytes(spec.nbytes)) for spec in other]))
 
 
+@pytest.mark.slow
 def test_it_learns_with_half_of_the_bytes_and_the_report_says_so():
     tables = {
         "course": {"name": "jwins", "rounds": 12}, "topology": {"family": "ring", "n": 6}, "seed": 7,

@@ -68,7 +68,7 @@ def in_two_groups(played, kind):
     return played
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @groups
 @pytest.mark.parametrize("seed", [0, 4])
 def test_nodes_find_those_whose_data_are_like_their_own(kind, seed):

@@ -33,6 +33,7 @@ def by_distance(tree, trained, round):
     return np.stack(rows).astype(np.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", TREES, ids=repr)
 def test_every_model_counts_the_same_as_late_as_it_is_far(topology):
     played = relaysgd(topology).play()
@@ -49,6 +50,7 @@ def test_the_mean_delay_is_that_over_all_pairs_of_seats(topology):
     assert slowness(topology) == pytest.approx(1 + np.mean(delays))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "pace"), [full("shallow-tree", 1.0), ("tree", 81 / 201)])
 def test_nine_get_as_far_as_with_a_server_where_the_learning_rate_makes_up_for_the_delay(family, pace):
     """Along a slow direction of a quadratic, of which a step of gradient descent leaves 0.999. The binary tree has no

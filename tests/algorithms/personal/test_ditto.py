@@ -12,6 +12,7 @@ from tests.rounds.by_hand import LR, gradient, is_close, local_of, served, small
 ROUNDS = 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pull", "epochs"), [(0.1, 0), (0.8, 3), (0.0, 1)])
 def test_own_models_are_those_of_the_paper(pull, epochs):
     played = small(DITTO, DittoSettings(rounds=ROUNDS, pull=pull, personal_epochs=epochs)).play()

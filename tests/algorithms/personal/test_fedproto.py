@@ -28,6 +28,7 @@ def descended(model, flat, shard, prototypes, steps=2):
     return flat.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "split", [PartitionSpec("dirichlet", alpha=1.0), PartitionSpec("classes", classes_per_client=4)]
 )
@@ -89,6 +90,7 @@ def test_different_models_share_prototypes(predict):
         torch.testing.assert_close(forward(model, outcome.own[seat], x)[0].softmax(1), logits.softmax(1))
 
 
+@pytest.mark.slow
 def test_hosts_and_restarts_give_the_same_models(tmp_path):
     check_hosts_and_restarts(different("fedproto", course={"predict": "prototype"}), tmp_path)
 

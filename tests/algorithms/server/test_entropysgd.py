@@ -68,7 +68,7 @@ def pitted(found, _):
     return ((found - 2).square() / 2 - torch.exp(-(found / 0.1).square() / 2)).mean()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_it_leaves_a_narrow_pit_for_a_wide_valley():
     """Averaging begins at the bottom of the pit, and stays there."""
     ones = Dataset("ones", torch.ones(40, 1), torch.ones(40), (), torch.arange(40), torch.arange(0))

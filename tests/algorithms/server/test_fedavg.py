@@ -56,6 +56,7 @@ def by_hand(played):
     return models
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", ["examples", "equal"])
 @pytest.mark.parametrize("fraction", [1.0, 0.6, 0.1])
 def test_it_is_the_loop_that_the_paper_has(fraction, weights):
@@ -74,6 +75,7 @@ def test_everybody_ends_with_the_final_model():
     assert str(ended) == "the course ended after round 3: all 3 rounds are done"
 
 
+@pytest.mark.slow
 def test_the_network_does_not_change_the_result():
     still = fedavg().play()
     for seed in range(3):
@@ -222,6 +224,7 @@ def failing(learner, ask):
     raise OSError("the disk is full")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "reason"),
     [
@@ -276,6 +279,7 @@ def test_a_client_that_is_lost_in_a_round_is_named_and_the_course_goes_on():
     assert all(torch.equal(played.params[0], params) for seat, params in enumerate(played.params) if seat != 2)
 
 
+@pytest.mark.slow
 def test_with_all_clients_lost_the_server_waits_for_them():
     played = fedavg(recast=quits(1, 1, 2, 3, 4, 5))
 
@@ -313,6 +317,7 @@ def test_only_clients_are_told_of_the_end():
 # -- evaluation and the end --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("where", "names"),
     [
@@ -358,6 +363,7 @@ def test_what_is_wanted_of_each_client_is_told_beside_the_mean():
         assert metrics[f"{where}cross_entropy"] == pytest.approx(metrics[f"{where}loss"], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_metric_of_the_users_own_can_decide():
     spec = MetricsSpec(own=(OWN,))
     usual = fedavg(rounds=6, metrics=spec).play().metric("cross_entropy")
@@ -385,6 +391,7 @@ def test_a_client_that_cannot_evaluate_in_time_is_left_out():
     assert "client_accuracy" in played.told(RoundEnded, 0)[0].metrics
 
 
+@pytest.mark.slow
 def test_the_target_accuracy_ends_the_course():
     reference = fedavg(rounds=6).play().metric("accuracy")
     target = sorted(reference)[3]
@@ -418,6 +425,7 @@ def test_it_needs_a_hub():
 # -- it learns ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_it_learns_digits_from_skewed_clients():
     """8 clients, Dirichlet(0.3), MLP 64-32-10: here 0.40, 0.89, 0.92 and 0.947 after 1, 5, 10 and 30 rounds."""
     played = Played(
@@ -537,6 +545,7 @@ def test_an_absurd_weight_is_refused():
     assert torch.equal(played.params[0], by_hand(drop(played, 3))[-1])
 
 
+@pytest.mark.slow
 def test_after_the_quorum_the_others_have_a_grace():
     kept = fedavg(recast=slow(2, 4, factor=3), quorum=0.6, grace_seconds=60.0).play()
     assert torch.equal(kept.params[0], fedavg().play().params[0])

@@ -46,6 +46,7 @@ def test_it_is_the_algorithm_of_the_paper():
     assert is_close(played.params[0], params)
 
 
+@pytest.mark.slow
 def test_it_finds_a_rate_that_works_and_leaves_what_diverges():
     tables = {
         "course": {"name": "fedex", "rounds": 12, "over": {"lr": [0.0001, 0.2, 1e6], "batch_size": [8]}},

@@ -182,6 +182,7 @@ def test_sgd_at_a_rate_of_one_is_federated_averaging():
     torch.testing.assert_close(played.params[0], plain.params[0], rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_the_servers_momentum_gets_through_a_valley_in_rounds_in_which_no_learning_rate_does():
     """Each at its best: (99/101)^60 of the way remains of one, about (9/11)^60 of the other."""
     rounds, star, momentum = 60, build("star", 3), (9 / 11) ** 2

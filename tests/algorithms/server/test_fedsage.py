@@ -79,6 +79,7 @@ def test_the_losses_are_those_of_the_paper():
     torch.testing.assert_close(GENERATOR.foreign_gradient(theirs, embeddings, x, store.edge_index, 9), theirs.grad)
 
 
+@pytest.mark.slow
 def test_the_course_is_the_loop_of_the_paper():
     setup = prepare(course())
     learners = {seat: setup.learner(seat, Inline()) for seat in (1, 2, 3)}
@@ -116,6 +117,7 @@ def test_the_course_is_the_loop_of_the_paper():
     torch.testing.assert_close(simulate(setup).params, params, atol=1e-4, rtol=0)
 
 
+@pytest.mark.slow
 def test_all_may_restart_in_every_round():
     setup = prepare(course())
     learners = {seat: setup.learner(seat, Inline()) for seat in (1, 2, 3)}
@@ -139,6 +141,7 @@ def test_clients_may_miss_any_stage():
     assert outcome.rounds[-1].metrics["accuracy"] > 0.7 > outcome.rounds[3].metrics["accuracy"]
 
 
+@pytest.mark.slow
 async def test_hosts_end_with_the_model_of_the_simulation(tmp_path):
     source = site_files(tmp_path)
     config = course(course={"evaluate": "clients"}, data={"source": source}, partition={"scheme": "own"})

@@ -48,6 +48,7 @@ def test_settings_that_make_no_sense(wrong):
         FedSwaSettings(**wrong)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(3), [0]))
 def test_where_steps_are_noisy_the_average_is_nearer_to_the_optimum_than_the_last_model(seed):
     """Steps of one example each keep a model at a distance, in another direction every few rounds."""

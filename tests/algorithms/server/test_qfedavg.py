@@ -101,7 +101,7 @@ def test_settings_that_make_no_sense():
             Played(QFEDAVG, QFedAvgSettings(), build("star", 3), train=train).play()
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("q", "found"), [(0.0, 0.25), (1.0, 0.409), (5.0, 0.475)])
 def test_on_quadratics_the_more_it_counts_the_evener_are_the_losses(q, found):
     """Three want 0 and one wants 1: the sum of F^(q+1) is least where w / (1 - w) = 3^(-1 / (2q + 1))."""

@@ -53,6 +53,7 @@ def halves(played):
     return server._central._control, {seat: each.outbox.local._control for seat, each in enumerate(clients, 1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server_lr", [1.0, 0.6])
 @pytest.mark.parametrize("fraction", [1.0, 0.4])
 def test_it_is_the_loop_that_the_paper_has(fraction, server_lr):
@@ -79,6 +80,7 @@ def slope(course, settings):
     return float(torch.stack(slopes).mean(0).norm())
 
 
+@pytest.mark.slow
 def test_many_local_steps_lead_to_the_minimum_of_all():
     """Averaging stops where the clients' ways cancel out, which is somewhere else."""
     shared = {"rounds": 20, "weights": "equal", "evaluate": "none"}
@@ -86,6 +88,7 @@ def test_many_local_steps_lead_to_the_minimum_of_all():
     assert slope(SCAFFOLD, ScaffoldSettings(**shared)) < averaged / 3
 
 
+@pytest.mark.slow
 def test_cohorts_lead_to_the_minimum_of_all_examples_though_some_clients_have_more():
     settings = ScaffoldSettings(rounds=80, fraction=0.5, evaluate="none")
     assert from_the_optimum(SCAFFOLD, settings, TrainSpec(epochs=5, lr=0.1, batch_size=100)) < 1e-3

@@ -38,6 +38,7 @@ def records(result):
 # -- refusals ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["glm", "cox", "kaplan-meier", "boost"])
 @pytest.mark.parametrize("events", [1, 60])
 @pytest.mark.parametrize("values", [{0: 1, 1: 2}, {0: "no", 1: "yes"}], ids=str)
@@ -47,6 +48,7 @@ def test_an_outcome_that_one_site_codes_differently_is_refused(name, events, val
         of_sites(name, recoded(frame, "y", values))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["glm", "boost", "kmeans"])
 @pytest.mark.parametrize(
     ("usual", "other", "data"),
@@ -65,6 +67,7 @@ def test_a_flag_that_one_site_codes_differently_is_refused(name, usual, other, d
         of_sites(name, recoded(frame, "smokes", dict(zip(usual, other, strict=True))), data)
 
 
+@pytest.mark.slow
 def test_values_that_do_differ_are_kept_if_they_are_listed_or_one_site_has_them_all():
     sites = recoded(patients(), "smokes", {0: 1, 1: 2})
     assert "smokes=2" in column(of_sites("glm", sites, {"categories": {"smokes": ["0", "1", "2"]}}), "p")
@@ -78,6 +81,7 @@ def test_sites_that_are_dealt_different_classes_of_one_table_are_not_refused():
     assert decoded("boost", result.encode()).design.label.values == ["0", "1", "2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["glm", "boost"])
 def test_a_column_with_another_name_is_refused_and_the_cure_works(name):
     sites = [patients()[:200], patients()[200:400], patients()[400:].rename(columns={"smokes": "tobacco"})]
@@ -86,6 +90,7 @@ def test_a_column_with_another_name_is_refused_and_the_cure_works(name):
     assert records(of_sites(name, sites, {"drop": ["smokes", "tobacco"]})) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), [("glm", {}), ("kaplan-meier", {"by": "town"})])
 def test_a_column_that_would_mostly_count_as_other_is_refused_and_the_cure_works(name, settings):
     frame = patients().assign(town=np.where(ROW % 5 > 1, [f"T{row // 5 % 15}" for row in ROW], "Ulm"))
@@ -95,6 +100,7 @@ def test_a_column_that_would_mostly_count_as_other_is_refused_and_the_cure_works
     assert records(result_of(name, frame, SURVIVAL | listed, **settings)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["boost", "statistics"])
 def test_too_many_columns_are_refused_before_any_sum(name, monkeypatch):
     method, tables = method_of(name, patients())
@@ -108,6 +114,7 @@ def test_too_many_columns_are_refused_before_any_sum(name, monkeypatch):
 # -- numbered classes --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(("usual", "rare"), [(0, 1), (1, 0), (1, 2)])
 def test_events_that_are_rare_at_each_site_are_fitted(usual, rare, strict):
@@ -118,6 +125,7 @@ def test_events_that_are_rare_at_each_site_are_fitted(usual, rare, strict):
     assert records(result) == []
 
 
+@pytest.mark.slow
 def test_cox_fits_a_table_with_few_censored_rows_and_does_not_tell_their_number():
     few, fewer = (patients().assign(y=(rows <= ROW) * 1) for rows in (9, 4))
     results = [result_of("cox", each, SURVIVAL) for each in (few, fewer)]
@@ -144,6 +152,7 @@ def untidy(rows):
     return frame.assign(**gaps, town=towns)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [3, 12])
 @pytest.mark.parametrize(
     ("name", "data", "expected"),
@@ -177,6 +186,7 @@ def test_the_count_of_a_record_needs_persons():
     assert {each[2] for each in records(result_of("boost", frame, {"person": "id"}, rounds=1))} == {None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "count"), [(0.0, 0), (7.0, int((patients()["days"] % 7 > 0).sum()))])
 @pytest.mark.parametrize(("name", "settings"), [("kaplan-meier", {}), ("cox", {"baseline": "common"})])
 def test_rounded_times_are_counted(name, settings, step, count):

@@ -40,6 +40,7 @@ def assert_equal(result, expected):
         assert column(result, field).tolist() == pytest.approx(expected[field].tolist(), rel=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [
@@ -85,12 +86,14 @@ def test_start_stop_and_clusters_equal_r():
     assert_equal(result, r_frame(f"m <- coxph({formula} + strata(site), d, eps=1e-11); {ESTIMATES}", frame))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("right", "by"), [("1", ""), ("smoke", "smoke")])
 def test_kaplan_meier_equals_the_course_with_settings(right, by):
     expected = fit("", BIRTHS, "kaplan-meier", {"label": "low", "time": "age"}, by=by)
     assert fit(f"Surv(age, low) ~ {right}", BIRTHS, "kaplan-meier").curves == expected.curves
 
 
+@pytest.mark.slow
 def test_the_linear_predictor_gives_the_scores_of_the_model():
     formula = "low ~ C(race):age + ns(lwt, [120], [80, 250]) * C(smoke, ref=1) + offset(log(age))"
     result = fit(formula)
@@ -132,6 +135,7 @@ def crossed(shared):
     return pd.DataFrame({"y": draws.normal(size=600), "a": a, "b": b, "dose": b * draws.random(600), "c": row % 2})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("right", ["a * b", "C(a) * C(b)", "I(10 + 5 * a):I(1 - b)", "a * dose"])
 def test_each_cell_of_an_interaction_needs_min_rows(right):
     assert fit(f"y ~ {right}", crossed(10), min_rows=10).rows == 600
@@ -140,6 +144,7 @@ def test_each_cell_of_an_interaction_needs_min_rows(right):
             fit(f"y ~ {right}", frame, min_rows=10, privacy=privacy)
 
 
+@pytest.mark.slow
 def test_a_rare_cell_of_an_interaction_and_another_flag_stays_hidden():
     formula = "y ~ I(1 - a) * I(1 - b) + c"
     assert fit(formula, crossed(20), min_rows=10).covariance

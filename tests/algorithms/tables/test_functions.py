@@ -51,7 +51,7 @@ def test_a_mistake_in_a_function_gets_a_sentence(functions, named):
         result_of(*functions)
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("family", ["star", "full"])
 async def test_hosts_that_require_a_secure_sum_find_the_median_of_all_rows(tmp_path, family):

@@ -133,6 +133,7 @@ def test_a_label_is_a_quantity_by_itself_if_it_has_more_than_two_numbers(label, 
     assert agreed(thirds(patients()), Wanted(label="auto"), label=label)[0].label.values == values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wanted", "data", "error", "setting"),
     [

@@ -104,6 +104,7 @@ def test_missing_cells_have_a_bin_and_no_bin_is_small(frame: Any) -> None:
     assert [each.rows for each in found["noise"].bins] == [sum(frame["noise"] <= 0), sum(frame["noise"] > 0)]
 
 
+@pytest.mark.slow
 def test_the_result_tells_no_count_of_a_class_below_min_rows(frame: Any) -> None:
     flag = frame["label"].mask(frame.index.isin(frame.index[frame["label"] == 0][:3]), 1)
     kind = np.where(frame.index == 5, "Zug", frame["town"])
@@ -172,6 +173,7 @@ def test_the_file_of_a_training_is_taken_without_its_training_settings_but_with_
         switched("vertical-boost", send="bins", column_epsilon=4.0)
 
 
+@pytest.mark.slow
 def test_the_terminal_the_report_and_the_files_show_them(capsys: pytest.CaptureFixture[str]) -> None:
     folder, value = run(config(), "mine"), measured(config())["delay"].information_value
     assert f"{value:.3f}" in capsys.readouterr().out
@@ -182,7 +184,7 @@ def test_the_terminal_the_report_and_the_files_show_them(capsys: pytest.CaptureF
     assert STATISTICS in capsys.readouterr().err
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "course"),
     [
@@ -216,12 +218,14 @@ def test_variance_is_that_before_standardising_and_needs_no_labels() -> None:
     assert setup.config.course.survey is None
 
 
+@pytest.mark.slow
 def test_a_pause_keeps_the_selection() -> None:
     setup, kept = prepare(config("vertical-logistic", select={"iv": 0.25})), list[Checkpoint]()
     simulate(setup, start=Checkpoint(RunTotals(every=1)), saved=kept.append, until=2)
     assert simulate(setup, start=kept[-1]).params.equal(simulate(setup).params)
 
 
+@pytest.mark.slow
 async def test_hosts_select_what_the_simulation_does(tmp_path: Path) -> None:
     given = config("vertical-logistic", select={"iv": 0.25}, columns_per_score=0)  # noise depends on a host's key
     models = await played(Sites(tmp_path, given), {1: "table.csv", 2: "table.csv"})
@@ -230,7 +234,7 @@ async def test_hosts_select_what_the_simulation_does(tmp_path: Path) -> None:
     assert torch.cat([models[seat] for seat in range(3)]).equal(simulated.params)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_hosts_get_the_statistics_of_the_simulation_and_their_own_bins(tmp_path: Path, frame: Any) -> None:
     for seat, names in enumerate((["age", "label"], ["delay"], ["town"])):

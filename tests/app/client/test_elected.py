@@ -17,7 +17,7 @@ from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import files, rows, sent
 from tests.end_to_end.process import free_port
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 ROUNDS, FATAL = 6, 3
 COURSE = f"""

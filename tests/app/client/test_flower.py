@@ -96,6 +96,7 @@ def trained_by(text: str, net: nn.Module, tmp_path: Path):
     return vector, told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [AS_LIST, BY_NAME], ids=["list", "names"])
 def test_an_app_gets_and_returns_the_whole_state_dict(text: str, tmp_path: Path) -> None:
     vector, told = trained_by(text, net := Tangled(), tmp_path)
@@ -104,6 +105,7 @@ def test_an_app_gets_and_returns_the_whole_state_dict(text: str, tmp_path: Path)
     assert told == [4, {"loss": 1.0, "epsilon": 2.5}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -185,6 +187,7 @@ async def joined(home: Path, peer: str, name: str) -> Running:
     return Running(await asyncio.create_subprocess_exec(*command, *places(home), "--json", stdout=PIPE, stderr=PIPE))
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> None:
     """One in PyTorch, one in scikit-learn and one over messages, in one course with a p2pfl server."""
@@ -204,7 +207,7 @@ async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> No
     assert metrics["client_loss"] < 1.5
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_apps_gossip_with_an_ordinary_node(tmp_path: Path) -> None:
     course = tmp_path / "course.toml"

@@ -87,6 +87,7 @@ def model(folder: str = ".") -> list:
 # -- simulation --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_strategy_gives_the_closed_form_and_clients_keep_their_state(project, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
     monkeypatch.setattr("flwr.supercore.telemetry.FLWR_TELEMETRY_ENABLED", "1")
@@ -98,6 +99,7 @@ def test_a_strategy_gives_the_closed_form_and_clients_keep_their_state(project, 
     assert sys.modules["flwr.supercore.telemetry"].FLWR_TELEMETRY_ENABLED == "0"
 
 
+@pytest.mark.slow
 def test_a_failed_message_leaves_the_state_alone_and_its_text_at_the_client(project, capsys):
     assert simulate(project(), 2, "fails='2 in 2'") == 0
     np.testing.assert_allclose(model(), [[5 / 3 + 1 + 5 / 3] * 2])
@@ -417,6 +419,7 @@ def test_records_that_cannot_be_read_never_reach_the_app():
 # -- hosts -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_hosts_with_a_site_that_dies_and_one_that_refuses(project, tmp_path):
     app, environment = project(), {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}

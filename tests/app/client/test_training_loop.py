@@ -99,6 +99,7 @@ async def test_a_loop_with_async_trains_evaluates_and_ends_with_the_final_model(
     assert json.loads((rounds.folder / "run.json").read_bytes())["ended"]
 
 
+@pytest.mark.slow
 async def test_a_plain_loop_resumes_after_an_error(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The run stays unfinished, whatever ends the loop. The server goes on without a client that says goodbye."""
     trained = []
@@ -156,6 +157,7 @@ async def test_forked_processes_do_not_hold_the_locks_of_the_client(tmp_path: Pa
                 os.close(end)
 
 
+@pytest.mark.slow
 async def test_a_late_update_is_left_out_and_the_client_goes_on(tmp_path: Path) -> None:
     """The server needs one of two clients for a round. One of them trains until the other one is in round 3."""
     ahead, seen = asyncio.Event(), list[int]()
@@ -188,6 +190,7 @@ async def test_a_loop_announces_that_it_may_hold_the_gil(tmp_path: Path, monkeyp
         assert MAX_PAUSE_SECONDS in announced
 
 
+@pytest.mark.slow
 async def test_mistakes_in_a_loop(tmp_path: Path) -> None:
     model = arrays()
     async with hub(tmp_path) as (address, _):
@@ -231,6 +234,7 @@ def test_mistakes_before_a_loop(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.slow
 async def test_the_server_cannot_compute_what_a_loop_draws(tmp_path: Path) -> None:
     async def drawn(name: str, **policy: Any) -> list[float]:
         """What a loop draws in three rounds and evaluations. It is stopped in the second round, which it repeats."""

@@ -16,7 +16,7 @@ from torch import nn
 import p2pfl
 from tests.end_to_end.process import free_port
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 COURSE = '[course]\nname = "dpsgd"\nrounds = 4\nrejoin_seconds = 60\n[topology]\nfamily = "full"\nn = 2\n'
 

@@ -35,6 +35,7 @@ def starts(lines: list[str]) -> list[str]:
     return [line.split()[0] for line in lines]
 
 
+@pytest.mark.slow
 def test_a_simulation_has_one_line_per_round(capsys: pytest.CaptureFixture[str]) -> None:
     lines = printed(capsys, "simulate", "digits", "--course.rounds", "3", "--runs", "my runs", "--run", "a")
     assert starts(lines[:6]) == ["fedavg", "note:", "round", "round", "round", "the"]
@@ -47,6 +48,7 @@ def test_a_simulation_has_one_line_per_round(capsys: pytest.CaptureFixture[str])
     assert all(line in Path("my runs/a/log.txt").read_text() for line in details)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["-v"]])
 def test_on_a_terminal_a_bar_replaces_the_lines(
     options: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -58,6 +60,7 @@ def test_on_a_terminal_a_bar_replaces_the_lines(
     assert text.count(" MB  accuracy") == (3 if options else 0)
 
 
+@pytest.mark.slow
 def test_the_command_after_a_search_works(capsys: pytest.CaptureFixture[str]) -> None:
     search = ["--over", "train.lr=0.1,0.2", "--scheduler", "grid", "--course.rounds", "1", "--runs", "my runs"]
     lines = printed(capsys, "tune", "digits", *search, "-v")
@@ -72,6 +75,7 @@ def test_a_printed_command_works_without_p2pfl_on_the_path(monkeypatch: pytest.M
     assert subprocess.run(words, capture_output=True, check=True).stdout.startswith(b"p2pfl ")
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_hosts_print_one_line_per_round(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     course = ["--course", "digits", "--topology.n", "2", "--course.rounds", "3", "--listen", ":0"]

@@ -22,6 +22,8 @@ from p2pfl.app.commands import export
 from p2pfl.app.commands.main import main
 from p2pfl.errors import ConfigError
 
+pytestmark = pytest.mark.slow
+
 ODD = 'it\'s "x"'  # a hub chooses the names
 FEATURES = ["x", "predicted", ODD, "town", "visit"]
 
@@ -177,7 +179,6 @@ def test_a_model_that_branches_on_its_inputs_is_refused(capsys: pytest.CaptureFi
     assert "model.name" in line and not (run / "export").exists()
 
 
-@pytest.mark.full
 @pytest.mark.usefixtures("new")
 def test_a_convolutional_model_runs_without_p2pfl() -> None:
     run = trained("cnn", 'source = "digits", subsample = 0.1', 'model.name = "cnn"')

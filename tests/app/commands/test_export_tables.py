@@ -19,6 +19,8 @@ from p2pfl.app.course.config import course_text, from_mapping
 from p2pfl.app.inference import exported, onnx_graph
 from p2pfl.learn.columns import xgboost_file
 
+pytestmark = pytest.mark.slow
+
 MANUAL = Path(__file__).parents[3] / "docs/how-to/metrics.md"
 LABELS = ["two", "three", "price", "count", "days", "exposure"]
 TREES = {"rounds": 5, "depth": 4, "column_share": 1.0}

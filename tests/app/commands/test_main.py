@@ -30,6 +30,7 @@ def test_without_a_command_it_lists_them(capsys: pytest.CaptureFixture[str]) -> 
     assert len(others) > 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [*([name] for name in COMMANDS), ["simulate", DIGITS], ["node", "--course", DIGITS], ["topology", "show"]],
@@ -126,6 +127,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", MISTAKES, ids=" ".join)
 def test_a_mistake_is_one_line_and_exit_code_2(
     arguments: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -162,6 +164,7 @@ def test_an_interrupt_while_torch_is_loaded_is_not_swallowed(monkeypatch: pytest
 RUN = [sys.executable, "-c", "from p2pfl.app.commands.main import run; run()", "simulate", DIGITS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [full(["--json", "--course.rounds", "2"]), ["--help"]], ids=["json", "help"])
 def test_who_reads_no_further_gets_no_traceback(tmp_path: Path, options: list[str]) -> None:
     command = [*RUN, "--runs", str(tmp_path), *options]
@@ -173,6 +176,7 @@ def test_who_reads_no_further_gets_no_traceback(tmp_path: Path, options: list[st
     assert done.stderr == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [["--json"], full([])], ids=["json", "text"])
 def test_a_run_goes_on_while_the_disk_behind_stdout_is_full(tmp_path: Path, options: list[str]) -> None:
     command = [*RUN, "--runs", str(tmp_path), "--run", "a", "--course.rounds", "2", *options]
@@ -198,6 +202,7 @@ def test_help_needs_no_course_file(capsys: pytest.CaptureFixture[str]) -> None:
 _HEAVY = ("torch", "numpy", "aiohttp")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "unneeded"),
     [
@@ -224,6 +229,7 @@ def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: 
     assert set(unneeded).intersection(loaded.split()) == set()
 
 
+@pytest.mark.slow
 def test_help_and_early_mistakes_need_no_torch(tmp_path: Path) -> None:
     program = """
 import contextlib, sys
@@ -241,6 +247,7 @@ assert "torch" not in sys.modules
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_a_method_on_tables_is_written_and_simulated_without_torch(tmp_path: Path) -> None:
     program = """
 import sys
@@ -253,6 +260,7 @@ for line in ("sample a.csv --seed 1", "init --data a.csv --algorithm glm", "simu
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_a_plain_simulation_loads_nothing_that_only_other_courses_need(tmp_path: Path) -> None:
     program = """
 import sys

@@ -98,6 +98,7 @@ def by_hand(run: Path, row: Row) -> float:
     return float(np.exp(z[0]) / np.exp(z).sum())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("standardise", ["auto", "True"])
 def test_predictions_are_those_of_the_weights_whatever_the_order_of_columns(
     place: Path, predict: Predict, standardise: str
@@ -128,6 +129,7 @@ def test_mistakes_in_the_data_are_named(place: Path, capsys: pytest.CaptureFixtu
     assert "is no run folder" in refused(capsys, "predict", "runs", "new.csv")
 
 
+@pytest.mark.slow
 def test_a_file_needs_no_header_if_that_of_the_run_has_none(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -227,6 +229,7 @@ def test_images_need_no_classes(place: Path, predict: Predict) -> None:
     assert found["predicted"] == "light"
 
 
+@pytest.mark.slow
 def test_parties_predict_together_from_the_folder_of_a_simulation(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -252,6 +255,7 @@ def test_a_run_loads_as_a_module(place: Path) -> None:
     assert model(x).softmax(1)[0, 0].item() == pytest.approx(by_hand(place / "runs" / "mine", row), abs=1e-5)
 
 
+@pytest.mark.slow
 def test_each_node_of_a_simulation_keeps_its_own_model(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -270,6 +274,7 @@ def test_each_node_of_a_simulation_keeps_its_own_model(
     assert not (place / "runs" / "mine" / "seats.safetensors").exists(), "all nodes have the same model"
 
 
+@pytest.mark.slow
 def test_ratings_come_from_the_client_of_each_user(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -288,6 +293,7 @@ def test_ratings_come_from_the_client_of_each_user(
     assert evaluated(capsys, "films")["loss"] == pytest.approx(last["client_loss"], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_language_model_is_measured_but_not_applied_to_rows(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("transformers")
     model = save_language_model(place / "llama")
@@ -299,6 +305,7 @@ def test_a_language_model_is_measured_but_not_applied_to_rows(place: Path, capsy
     assert evaluated(capsys, "words", "--data", "texts.csv")["loss"] > 0
 
 
+@pytest.mark.slow
 def test_a_stored_window_beyond_the_places_of_the_model_is_refused(
     place: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -61,6 +61,7 @@ def test_a_picture_of_data_is_an_svg(capsys: pytest.CaptureFixture[str]) -> None
     assert ".svg" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", ["fedavg", "hierarchical", "dpsgd", "adpsgd", str(EXAMPLES / "digits.toml")])
 def test_shipped_courses_are_sound(course: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", course]) == 0

@@ -18,6 +18,7 @@ def test_each_course_is_where_the_catalogue_says() -> None:
     assert {name: course.name for name, course in ALGORITHMS.items()} == {name: name for name in ALGORITHMS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_an_entry_agrees_with_the_declaration(name: str) -> None:
     """Sites decide by the entry, and nodes run the declaration."""

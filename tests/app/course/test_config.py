@@ -58,7 +58,7 @@ def with_value(course: str, section: str, name: str, value: object) -> dict[str,
     }
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("course", algorithms(ALGORITHMS))
 def test_a_wrong_type_anywhere_is_one_line_with_the_field(course: str) -> None:
     for (section, name), wrong in product(fields(course), ({"a": {"b": 1}}, [[1.5]], None)):
@@ -68,6 +68,7 @@ def test_a_wrong_type_anywhere_is_one_line_with_the_field(course: str) -> None:
         assert "\n" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", ALGORITHMS)
 def test_a_course_needs_no_more_than_its_name(course: str) -> None:
     config = from_mapping({"course": {"name": course}})
@@ -166,6 +167,7 @@ def test_the_hash_is_of_what_all_must_agree_on() -> None:
 KEYS = ("course", "name", "train", "model", "data", "topology", "lr", "hidden", "rounds", "parameters")
 
 
+@pytest.mark.slow
 @given(st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text() | st.sampled_from(KEYS), inner, max_size=4),
@@ -202,6 +204,7 @@ def test_an_availability_trace_is_looked_for_beside_the_course_file(tmp_path: Pa
     assert with_topology(elsewhere, tmp_path).availability.trace == "/far/who.csv"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(EXAMPLES.rglob("*.toml")), ids=lambda path: path.stem)
 def test_a_configuration_can_be_written_as_a_course_file(path: Path) -> None:
     config = load_config(path)

@@ -42,6 +42,7 @@ def course(trap: Trap) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["simulate", "check", "data show", "tune", "fuzz"])
 def test_a_course_file_from_elsewhere(command: str, trap: Trap, capsys: pytest.CaptureFixture[str]) -> None:
     file = trap.file.with_name("course.toml")

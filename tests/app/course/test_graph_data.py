@@ -25,6 +25,8 @@ from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS
 from tests.data.graphs.kit import graph_course, planted, site_files
 
+pytestmark = pytest.mark.slow
+
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # it uses parts of torch that are deprecated
     from torch_geometric.data import Data

@@ -195,6 +195,7 @@ def test_a_partition_of_a_graph() -> None:
     assert sum(sizes(setup)) == len(setup.dataset.train)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(
     ("source", "scheme", "server", "clients"),

@@ -157,6 +157,7 @@ name = "{tmp_path}/mine.py:net"
     return tmp_path / "course.toml"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["simulate", "check", "data show", "tune", "audit"])
 def test_a_course_file_from_elsewhere_runs_code_only_with_the_users_word(
     command: str, elsewhere: Path, capsys: pytest.CaptureFixture[str]

@@ -62,6 +62,7 @@ QUESTIONS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("question", QUESTIONS)
 async def test_one_row_changes_no_count_and_moves_no_other_person(question: str, tmp_path: Path) -> None:
     async def seen(positive: int | None) -> tuple[object, set[int]]:
@@ -110,6 +111,7 @@ def test_persons_stay_whole_and_their_shorter_steps_are_noted(tmp_path: Path) ->
     assert not any("DP-SGD" in note for note in data_notes(site(tmp_path, None, {})))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("field", "data", "partition"),
     [
@@ -210,6 +212,7 @@ def test_overlapping_windows_are_refused(tmp_path: Path) -> None:
         prepare(config_of(data={"source": str(path), "task": "language", "window": 8}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["", "prompt"])
 def test_a_record_of_text_is_one_unit_whatever_its_length(text: str, tmp_path: Path) -> None:
     words = str(save_chat_template(save_tokenizer(tmp_path / "words")))

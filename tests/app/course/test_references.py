@@ -64,6 +64,7 @@ def needs_code(run: Path) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_a_received_run_runs_its_code_only_with_permission(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -92,6 +93,7 @@ def test_a_received_run_runs_its_code_only_with_permission(
     assert Path("imported").exists()
 
 
+@pytest.mark.slow
 def test_an_own_run_needs_no_permission_after_it_was_prolonged_or_moved(tmp_path: Path) -> None:
     run = simulated("./models/net.py:Net")
     assert main(["simulate", str(run), "--resume", "--course.rounds", "2"]) == 0

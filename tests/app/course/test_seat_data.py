@@ -41,6 +41,7 @@ def course(folder: Path, **tables: Any) -> Config[Any]:
     return from_mapping({"course": {"name": "fedavg", "rounds": 2, "evaluate": "clients"}, **own, **tables})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "seats"), [(0, (0, 1, 2)), (1, (1, 2))])
 def test_seats_that_prepare_alone_scale_by_the_figures_of_the_first_that_has_data(
     tmp_path: Path, first: int, seats: tuple[int, ...]
@@ -61,6 +62,7 @@ def plain_features(setup: Setup) -> bool:
     return float(setup.dataset.x.max()) > 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "scheme", "scaled"),
     [
@@ -105,6 +107,7 @@ def test_a_host_without_data_has_the_same_model(tmp_path: Path) -> None:
     assert not blank.shards and not data_notes(blank)[1:]
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_server_without_data_ends_with_the_model_of_the_simulation(tmp_path: Path) -> None:
     """Although it is restarted before a client has come, and it and a client in the middle of the run."""

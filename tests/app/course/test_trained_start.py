@@ -52,6 +52,7 @@ def test_the_user_can_still_ask_for_standardised_inputs() -> None:
     assert outcome.rounds[-1].metrics["accuracy"] < 0.6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_an_untrained_module_still_learns_from_large_features(seed: int) -> None:
     torch.manual_seed(seed)
@@ -98,6 +99,7 @@ def test_a_run_from_trained_weights_is_evaluated_as_it_was_trained(capsys: pytes
     assert '"accuracy":1.0' in capsys.readouterr().out.replace(" ", "")
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(("source", "scheme"), [("0.npz", "iid"), ("{seat}.npz", "own")])
 async def test_the_hub_decides_for_sites_that_lack_the_weights(source: str, scheme: str, tmp_path: Path) -> None:

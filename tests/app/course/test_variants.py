@@ -85,6 +85,7 @@ def test_shared_tensors_start_from_the_same_bytes() -> None:
     assert all(each[-12:].equal(firsts[0][-12:]) for each in firsts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedper", "dpsgd"])
 def test_metrics_are_never_averaged_over_tasks(name: str) -> None:
     setup = prepare(tasks(name))
@@ -104,6 +105,7 @@ def test_the_general_metrics_are_those_of_the_general_task() -> None:
         assert outcome.rounds[-1].metrics[f"client_loss{suffix}"] == pytest.approx(alone["loss"])
 
 
+@pytest.mark.slow
 def test_secure_sums_give_the_same_encoder() -> None:
     course = {"rounds": 1, "evaluate": "none"}
     plain, hidden = (simulate(prepare(tasks(course=course | {"privacy": each}))) for each in ("plain", "secagg"))
@@ -119,6 +121,7 @@ def test_a_late_peer_gets_only_the_shared_part() -> None:
     assert taker.vector(sent).tolist() == [*taker.model.initial[:5].tolist(), *range(15, 27)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "scheme"), [("fedper", "iid"), ("dpsgd", "own"), pytest.param("fedper", "own", marks=pytest.mark.full)]
 )
@@ -188,6 +191,7 @@ def test_tables_count_for_the_hash_and_the_terms() -> None:
     assert to_mapping(only_train)["nodes"] == {"1": {"train": {"lr": 0.5}}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "named"),
     [
@@ -222,6 +226,7 @@ def test_an_algorithm_without_private_tensors_takes_other_data_of_the_same_shape
         prepare(setup.config)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedper", "dpsgd"])
 def test_the_model_of_each_seat_is_stored_and_opens(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     Path("tasks.toml").write_text(course_text(tasks(name)))

@@ -6,11 +6,15 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from p2pfl.app.course.config import Config
 from p2pfl.app.status.text import status_text
 from p2pfl.journal.json_lines import rows_of
 from tests.app.host.kit import course
 from tests.app.host.test_open_entry import running
+
+pytestmark = pytest.mark.slow
 
 
 def elected(topology: dict[str, Any], **settings: Any) -> Config[Any]:

@@ -85,6 +85,7 @@ async def test_all_who_join_play_the_same_run_in_seats_of_their_own(site: Site) 
     assert told == f"course fedavg {course_hash(CONFIG)[:8]}: topology.n=3 data.subsample=0.05"
 
 
+@pytest.mark.slow
 async def test_who_is_interrupted_while_its_run_folder_is_made_leaves_it_free(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +125,7 @@ async def test_who_was_killed_goes_on_with_its_run_in_its_seat_without_being_sea
         end(first, after)
 
 
+@pytest.mark.slow
 async def test_who_has_rounds_goes_on_although_nobody_is_there_who_has_the_course(site: Site) -> None:
     """All others are through, or the first node is lost for good."""
     async with site.node("hub") as hub, site.node("a") as a, site.node("b") as b:
@@ -171,6 +173,7 @@ async def test_a_first_node_that_was_killed_knows_run_and_seats(site: Site) -> N
         end(after)
 
 
+@pytest.mark.slow
 async def test_the_seat_of_who_has_lost_its_key_is_given_to_another(site: Site) -> None:
     async with site.node("hub") as hub, site.node("a") as a:
         end(await site.enrol(hub), await site.enrol(a))
@@ -298,6 +301,7 @@ def test_where_a_host_keeps_its_files_is_no_part_of_the_course() -> None:
     assert course_hash(here) != course_hash(from_mapping(course | {"data": {"source": "digits"}}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["model.name", "course.name"])
 async def test_a_peers_course_runs_code_of_this_host_only_with_its_users_word(tmp_path: Path, field: str) -> None:
     """Also with data of its own, and after a restart."""
@@ -391,6 +395,7 @@ async def test_a_host_may_have_another_name_for_the_label(tmp_path: Path) -> Non
         end(first, other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["iid", "own"])
 async def test_the_first_host_may_have_no_data(tmp_path: Path, scheme: str) -> None:
     """Its model is made for what the first client describes, also after a restart with no client there."""
@@ -439,6 +444,7 @@ async def test_a_run_scales_features_as_it_did_when_it_began(tmp_path: Path, old
     assert after.setup.dataset.scaling == (None if older else before.setup.dataset.scaling)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "needed"), [("fedavg", False), ("dpsgd", True), ("fedper", True)])
 async def test_existing_weights_are_needed_where_no_server_sends_them(
     algorithm: str, needed: bool, tmp_path: Path

@@ -19,6 +19,7 @@ ALLOWS = {"hosts_may_set": ["batch_size", "lr", "steps"], "rounds": 2}
 OWN = {1: {"batch_size": 8, "lr": 0.03}, 2: {}, 3: {"steps": 2}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 async def test_a_simulation_of_the_hubs_folder_repeats_the_run(tmp_path, name) -> None:
     config = course(course=ALLOWS | {"name": name})

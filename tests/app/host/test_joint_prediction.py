@@ -15,6 +15,8 @@ from p2pfl import Reveals
 from p2pfl.app.status.sent import read_sent
 from tests.end_to_end.process import Forked, Running, free_port, node, places
 
+pytestmark = pytest.mark.slow
+
 COURSE = """
 course = {ALGORITHM, rounds = 2, key_bits = 256, insecure_keys = true}
 topology = {n = 3}

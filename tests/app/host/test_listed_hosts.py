@@ -87,6 +87,7 @@ async def equal_sites(base: Path, config: Config[Any] | None = None) -> AsyncIte
         await sites.stop(*sites.tasks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", COURSES)
 async def test_a_majority_founds_one_run_that_each_restart_resumes(tmp_path: Path, kind: str) -> None:
     async with equal_sites(tmp_path, small(**COURSES[kind])) as sites:
@@ -116,6 +117,7 @@ async def test_hosts_that_have_a_run_help_to_found_no_other(tmp_path: Path) -> N
         assert await sites.one_run(*LISTED) == run
 
 
+@pytest.mark.slow
 async def test_a_founder_that_has_missed_the_end_of_its_run_joins_the_next(tmp_path: Path) -> None:
     async with equal_sites(tmp_path) as sites:
         sites.start(*LISTED)
@@ -131,6 +133,7 @@ async def test_a_founder_that_has_missed_the_end_of_its_run_joins_the_next(tmp_p
         assert await sites.one_run(*LISTED) == second
 
 
+@pytest.mark.slow
 async def test_a_host_does_not_leave_its_run_for_that_of_a_minority(tmp_path: Path) -> None:
     async with equal_sites(tmp_path) as sites:
         sites.start(*LISTED)
@@ -173,6 +176,7 @@ async def test_the_host_that_asks_for_seat_0_is_the_founder(tmp_path: Path) -> N
         assert sites.marks["c"].is_first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_late", [False, True])
 async def test_a_host_with_another_course_names_the_settings(tmp_path: Path, is_late: bool) -> None:
     async with equal_sites(tmp_path) as sites:

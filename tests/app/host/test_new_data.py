@@ -58,6 +58,7 @@ async def test_new_rows_get_the_agreed_scale(tmp_path):
     assert after.x[-1, 0].item() == pytest.approx((1000 - before.scaling.means[0]) / before.scaling.divisors[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "spoil",
     [

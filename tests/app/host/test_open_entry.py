@@ -93,6 +93,7 @@ async def running(base: Path, config: Config[Any]) -> AsyncIterator[OpenSites]:
             await sites.stop(name)
 
 
+@pytest.mark.slow
 async def test_a_course_outlives_the_nodes_that_began_it(tmp_path: Path) -> None:
     async with running(tmp_path, open_course(rounds=24, finish="agree")) as sites:
         sites.start("hub")

@@ -71,6 +71,7 @@ async def adding(address: str, model: Any, *, examples: int = 20, until: int = 0
     return seen
 
 
+@pytest.mark.slow
 @sockets
 @pytest.mark.parametrize(
     ("course", "options", "from_script"),
@@ -119,6 +120,7 @@ async def test_a_peer_never_trains_on_digits_that_the_course_does_not_name(tmp_p
             await run
 
 
+@pytest.mark.slow
 @sockets
 async def test_a_function_without_a_model_ends_both_with_a_message(tmp_path: Path) -> None:
     async with hub(tmp_path, STAR, "--without-data") as (address, run):
@@ -154,7 +156,7 @@ async def test_a_function_gossips_with_an_ordinary_node_and_imports_nothing(tmp_
 
 
 @sockets
-@pytest.mark.full
+@pytest.mark.slow
 async def test_the_policy_holds_behind_the_roles(tmp_path: Path) -> None:
     noisy = STAR.replace('evaluate = "clients"', "") + OWN + '[privacy]\nmode = "ldp"\nepsilon = 2.0\n'
     strict = {"require": "noise", **files(tmp_path, 1)}
@@ -193,7 +195,7 @@ async def test_the_same_script_starts_and_joins_and_a_stopped_hub_continues(left
 
 
 @sockets
-@pytest.mark.full
+@pytest.mark.slow
 async def test_what_cannot_work_is_refused_with_its_cause(tmp_path: Path) -> None:
     (file := tmp_path / "course.toml").write_text(STAR.replace("fedavg", "scaffold"))
     with pytest.raises(ConfigError, match=r"course\.name.*torch module"):
@@ -209,7 +211,7 @@ async def test_what_cannot_work_is_refused_with_its_cause(tmp_path: Path) -> Non
 
 
 @sockets
-@pytest.mark.full
+@pytest.mark.slow
 async def test_a_script_is_told_how_a_course_takes_its_model_and_can_read_the_terms(tmp_path: Path) -> None:
     async with hub(tmp_path, STAR) as (address, _):
         with pytest.raises(ConfigError, match=r"model\.name = 'own'"):
@@ -219,7 +221,7 @@ async def test_a_script_is_told_how_a_course_takes_its_model_and_can_read_the_te
 
 
 @sockets
-@pytest.mark.full
+@pytest.mark.slow
 async def test_weights_that_each_host_must_bring_are_not_sent(tmp_path: Path) -> None:
     ours, other = (nn.Sequential(nn.Flatten(), nn.Linear(64, 10)) for _ in "12")
     save_file({name: tensor.numpy() for name, tensor in ours.state_dict().items()}, tmp_path / "start.safetensors")
@@ -233,7 +235,7 @@ async def test_weights_that_each_host_must_bring_are_not_sent(tmp_path: Path) ->
 
 
 @sockets
-@pytest.mark.full
+@pytest.mark.slow
 async def test_a_restarted_server_keeps_the_model_of_the_client(tmp_path: Path) -> None:
     course, listen = STAR.replace("fedavg", "fedprox") + OWN, ("--listen", f"127.0.0.1:{free_port()}")
     model, seen = nn.Linear(1, 1), []
@@ -256,7 +258,7 @@ async def test_a_restarted_server_keeps_the_model_of_the_client(tmp_path: Path) 
 
 
 @sockets
-@pytest.mark.full
+@pytest.mark.slow
 async def test_a_script_joins_sites_that_prepare_their_tables_together(tmp_path: Path) -> None:
     table = np.random.default_rng(0).normal(50, 10, (100, 3))
     np.savetxt(tmp_path / "table.csv", table, delimiter=",", header="a,b,y", comments="")

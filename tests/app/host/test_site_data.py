@@ -34,6 +34,7 @@ async def described(tmp_path: Path, table: str, tables: dict[str, Any], **policy
             await asyncio.wait([founding])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "policy", "towns", "classes"),
     [
@@ -80,6 +81,7 @@ async def test_a_course_cannot_make_a_row_of_cells_the_header(tmp_path: Path) ->
         await described(tmp_path, patients(tmp_path / "a.csv"), {"data": {"label": "ill"}})
 
 
+@pytest.mark.slow
 async def test_sites_with_the_same_rare_values_get_the_data_of_a_simulation(tmp_path: Path) -> None:
     for seat in range(4):
         patients(tmp_path / f"{seat}.csv", town=TOWNS, diagnosis=RARE)

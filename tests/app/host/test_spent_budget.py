@@ -26,6 +26,7 @@ def spend(ledgers: Path) -> None:
         ledger.charge("earlier", 0, Spent(4.0), 0.0, 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of_table", [True, False])
 async def test_a_site_without_a_round_left_refuses_and_keeps_no_seat(of_table: bool, tmp_path: Path) -> None:
     table = patients(tmp_path / "p.csv") if of_table else ""
@@ -54,6 +55,7 @@ async def test_a_site_without_a_round_left_resumes_its_run(tmp_path: Path) -> No
             assert (await sites.enrol(a, table, example_epsilon_max=5.0)).kept.folder.path == begun
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_site_that_runs_out_says_so_once_and_counts_its_rounds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture

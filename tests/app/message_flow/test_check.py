@@ -55,6 +55,7 @@ def problem(*roles: type) -> str:
 # -- sound courses -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", algorithms(ALGORITHMS, "swift", "pens", "gossip-diloco", "vertical-boost", "glm"))
 def test_shipped_courses_are_sound(name) -> None:
     flow = check_course(ALGORITHMS[name])
@@ -74,6 +75,7 @@ def test_flow_of_federated_averaging() -> None:
     assert flow.handlers == {"Train": ("Trainer",), "Evaluate": ("Trainer",), "Finish": ("Trainer",)}
 
 
+@pytest.mark.slow
 def test_a_course_with_an_elected_coordinator_is_sound() -> None:
     flow = check_course(ALGORITHMS["fedavg"], FedAvgSettings(coordinator="elect"))
     assert flow.problems == ()

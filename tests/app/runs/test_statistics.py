@@ -44,6 +44,7 @@ def training(tmp_path, **settings):
     return str(tmp_path / "course.toml")
 
 
+@pytest.mark.slow
 def test_the_file_of_a_training_gives_tables_in_the_terminal_the_report_and_the_status(tmp_path, capsys):
     options = ["--course.name", "statistics", "--course.by", "diagnosis", "--course.sites"]
     assert simulate_command([training(tmp_path), *options, "--runs", str(tmp_path), "--run", "run"]) == 0
@@ -85,7 +86,7 @@ def test_a_training_that_leaves_sites_out_cannot_be_described(tmp_path):
         load_config(training(tmp_path, privacy="plain", fraction=0.5), "statistics")
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("family", ["star", "full"])
 async def test_hosts_get_the_bytes_of_the_simulation_and_list_each_answer(tmp_path, family):

@@ -65,6 +65,7 @@ def test_examples() -> None:
     assert doctest.testmod(trackers).failed == 0
 
 
+@pytest.mark.slow
 def test_tensorboard(folder: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     said = play_twice(folder, "tensorboard")
@@ -78,6 +79,7 @@ def test_tensorboard(folder: Path) -> None:
     assert all(path.stat().st_mode & 0o077 == 0 for path in folder.glob("events*"))
 
 
+@pytest.mark.slow
 def test_mlflow(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     where = folder.parents[1].as_uri() + "/store"
     monkeypatch.setenv("MLFLOW_TRACKING_URI", where)
@@ -96,6 +98,7 @@ def test_mlflow(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [(each.step, each.value) for each in history] == [(1, 0.25), (2, 0.5), (3, 0.75)]
 
 
+@pytest.mark.slow
 def test_wandb_is_offline_unless_the_user_says_otherwise(folder: Path) -> None:
     records = pytest.importorskip("wandb.proto.wandb_internal_pb2")
     said = play_twice(folder, "wandb")
@@ -133,6 +136,7 @@ tracker.end({{}})
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["wandb", *(pytest.param(name, marks=pytest.mark.full) for name in ("mlflow", "tensorboard"))]
 )
@@ -182,6 +186,7 @@ def test_a_tracker_that_hangs_holds_up_nothing(
     assert "wandb failed with code 3; the run continues" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_run_that_is_prolonged_has_not_ended(folder: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     (folder / "report.json").write_text(json.dumps({"model_hash": "of the shorter run"}))
@@ -189,6 +194,7 @@ def test_a_run_that_is_prolonged_has_not_ended(folder: Path) -> None:
     assert "model_hash" not in reader.EventAccumulator(str(folder)).Reload().Tags()["tensors"]
 
 
+@pytest.mark.slow
 def test_a_program_in_the_working_folder_is_not_run(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("tensorboard.py").write_text("raise SystemExit(3)")
     monkeypatch.setattr("sys.path", [entry for entry in sys.path if entry not in ("", str(Path.cwd()))])

@@ -14,6 +14,8 @@ import p2pfl
 from p2pfl.errors import ConfigError
 from p2pfl.sim.report import Round
 
+pytestmark = pytest.mark.slow
+
 BOOK = Path(__file__).parents[3] / "examples" / "notebook.ipynb"
 FEW = {"course.rounds": 2, "data.subsample": 0.1}
 

@@ -36,6 +36,7 @@ def star(rounds: int = 2) -> Trial:
     return Trial(FEDAVG, FedAvgSettings(rounds=rounds), build("star", 4), checked(FEDAVG))
 
 
+@pytest.mark.slow
 def test_a_run_under_no_faults_ends_with_a_model_everywhere() -> None:
     trial = star()
     found, history = trial.violations(3, ())
@@ -49,6 +50,7 @@ def test_a_run_under_no_faults_ends_with_a_model_everywhere() -> None:
     assert history.entries[-1].seconds < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "trial",
     [
@@ -95,6 +97,7 @@ def test_a_course_that_cannot_run_on_a_topology_is_refused() -> None:
         Trial(FEDAVG, FedAvgSettings(), build("ring", 5), ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "settings"),
     [

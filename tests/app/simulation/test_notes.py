@@ -18,6 +18,7 @@ X = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
 
 
+@pytest.mark.slow
 def test_python_logs_the_notes_that_the_command_line_prints(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -46,6 +46,7 @@ def filling(usual):
     return server_algorithm("fedavg", Settings, strategy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["fedavg", "scaffold"])
 def test_the_module_has_the_reported_metrics_in_plain_torch(algorithm):
     class Net(nn.Sequential):
@@ -147,6 +148,7 @@ def test_a_mistake_names_its_argument(given):
         p2pfl.sweep(**{"algorithms": ["fedavg"], "model": nn.Linear(4, 2), "data": (X, Y), **given})
 
 
+@pytest.mark.slow
 def test_a_sweep_equals_single_runs_and_draws_their_range():
     found = p2pfl.sweep({"topology": {"n": 4}}, algorithms=["fedavg", "dpsgd"], seeds=[3, 4], data=(X, Y), rounds=2)
     losses = np.array([run(algorithm="dpsgd", settings={"seed": seed}).frame().loss for seed in (3, 4)])
@@ -156,6 +158,7 @@ def test_a_sweep_equals_single_runs_and_draws_their_range():
     assert {*axes.collections[1].get_paths()[0].vertices[:, 1]} == {*losses.flat}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["glm", "statistics", "kmeans", "boost", "cox", "kaplan-meier"])
 def test_results_of_tables_show_themselves(method):
     table = pd.DataFrame({MARKUP: X[:, 0].double(), "y": (X[:, 0] + X[:, 1]).double()})

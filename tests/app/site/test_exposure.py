@@ -30,6 +30,7 @@ SHOWING = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", STRICT)
 @pytest.mark.parametrize("course", SHOWING)
 def test_a_site_that_was_promised_more_refuses_single_rows_unless_it_allows_them(course, policy):
@@ -82,6 +83,7 @@ def test_a_policy_demands_its_column_of_persons():
     assert not broken(policy, named) + broken(policy, named, {"data": {"person": "id"}}, person="Patient")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "column"),
     [

@@ -418,6 +418,7 @@ async def prove(proofs, setup, seats):
 # -- the tests ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in USUAL else pytest.mark.full) for name in (*ALGORITHMS, *VARIANTS)]
 )
@@ -437,6 +438,7 @@ async def test_each_handler_refuses_charges_or_is_listed(name):
             await prove({handler: needed[handler] for handler in needed if handler not in refusals}, setup, seats)
 
 
+@pytest.mark.slow
 def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
     plain = [prepare(from_mapping(tables_of(name))) for name in ALGORITHMS]
@@ -446,6 +448,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
     assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
 
 
+@pytest.mark.slow
 def test_every_protection_and_every_proof_is_used():
     chosen = [setup for name in ("fedavg", "dpsgd", "hierarchical", *VARIANTS) for setup in setups(name)]
     terms = [terms_of(setup.config) for setup in chosen]

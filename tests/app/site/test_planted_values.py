@@ -313,6 +313,7 @@ def cases():
                 yield pytest.param(*case, id=name, marks=() if case in usual else pytest.mark.full)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(("engine", "sums", "noise", "hub_has_data"), list(cases()))
 async def test_no_planted_value_leaves_in_a_course(federation, engine, sums, noise, hub_has_data):
@@ -330,6 +331,7 @@ async def test_no_planted_value_leaves_in_a_course(federation, engine, sums, noi
     assert federation.unrecorded() == set()
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", ["vertical-logistic", pytest.param("vertical-boost", marks=pytest.mark.full)])
 async def test_no_planted_value_leaves_in_a_vertical_course(federation, monkeypatch, name):
@@ -359,6 +361,7 @@ async def test_no_planted_value_leaves_in_a_vertical_course(federation, monkeypa
     assert federation.unrecorded() == set()
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("hub_has_data", [True, pytest.param(False, marks=pytest.mark.full)])
 async def test_a_client_with_its_own_code_sends_what_it_returns_but_not_its_errors(federation, hub_has_data):
@@ -391,6 +394,7 @@ async def ask_for_names(federation, noise):
     return refusals
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_names_that_a_course_makes_features_of_stay_behind_placeholders(federation):
     assert not await ask_for_names(federation, "plain")

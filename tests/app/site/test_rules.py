@@ -179,6 +179,7 @@ def test_the_first_weights_of_a_site_leave_only_with_its_consent() -> None:
     assert not broken(policy, SUM, own_course=True, **giving) and not broken({}, SUM, **giving)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "setting"),
     [

@@ -203,6 +203,7 @@ def test_every_method_has_a_declaration_and_a_case():
     assert tables == {case.course["name"] for case in CASES.values()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_totals_show_a_row_only_where_that_is_declared(name):
     case, run = CASES[name], honest(name)
@@ -239,6 +240,7 @@ def exported(setup, result):
     return [orjson.loads(result), *texts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, case in CASES.items() if not (case.strict and case.rare_pair)])
 def test_no_result_export_or_question_has_a_trace_of_the_outlier(name):
     run = honest(name)
@@ -248,6 +250,7 @@ def test_no_result_export_or_question_has_a_trace_of_the_outlier(name):
         assert [each for each in traces(content) if abs(each) > 1] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["statistics", "kmeans", "linear", "boost of numbers"])
 def test_without_min_rows_the_outlier_is_found(name):
     case = replace(CASES[name], course=CASES[name].course | {"min_rows": 0})
@@ -257,6 +260,7 @@ def test_without_min_rows_the_outlier_is_found(name):
 # -- parties with different columns ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VERTICAL)
 def test_seat_0_gets_values_of_single_rows_only_where_that_is_declared(name, tmp_path, monkeypatch):
     """Seat 0 trains only on columns without an outlier. A reply that has an entry for each row shows these rows."""

@@ -36,6 +36,7 @@ def course(name: str, tables: dict[str, Any], **settings: Any) -> Setup:
     return prepare(from_mapping({**tables_of(name, **settings), **tables}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", algorithms(ALGORITHMS, "vertical-forest"))
 def test_every_node_of_every_algorithm_reports(name: str, tmp_path: Path) -> None:
     rounds = 12 if name == "gossip-learning" else 3  # its nodes save tokens before they send
@@ -76,6 +77,7 @@ def test_a_client_that_is_not_always_asked_does_not_claim_to_know_the_round(tmp_
     assert {sentence(status)[:19] for board in clients for status in board.seen} == {"Last asked in round"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "sums"), [("ldp", "plain"), ("cdp", "plain"), ("ddp", "secagg")])
 def test_each_update_is_listed_with_the_budget_after_it(mode: str, sums: str, tmp_path: Path) -> None:
     noise = {"privacy": {"mode": mode, "epsilon": 8.0, "clip": 1.0}}
@@ -154,6 +156,7 @@ class LargeUpdates:
         return Update(ask.round, params, 1, None)
 
 
+@pytest.mark.slow
 async def test_both_ends_of_a_relayed_link_see_its_carrier_and_the_progress(tmp_path: Path) -> None:
     network, tables = MemoryNetwork(delay=lambda *_: 0.05), to_mapping(from_mapping(tables_of("fedavg")))
     with RunFolder(tmp_path, tables, "x") as here, RunFolder(tmp_path, tables, "y") as there:

@@ -21,6 +21,8 @@ from p2pfl.journal.json_lines import rows_of
 from p2pfl.link.address import parse_address
 from tests.end_to_end.process import node
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[3] / "examples"
 COURSE = (
     "--course", str(EXAMPLES / "digits.toml"), "--topology.n", "3", "--course.rounds", "100000", "--train.epochs", "1",

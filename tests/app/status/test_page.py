@@ -36,7 +36,7 @@ from p2pfl.learn.columns.shown import Bars, Estimate, ForestPlot, ShownResult, S
 from tests.app.status.browser import Browser, serving
 from tests.app.status.run_folders import two_runs
 
-pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.xdist_group("browser")]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True), pytest.mark.xdist_group("browser")]
 
 NOW = 3 * 3600 + 12 * 60.0
 SENT = [

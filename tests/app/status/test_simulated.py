@@ -20,6 +20,7 @@ from tests.app.commands.test_simulate import run
 from tests.matrix.table import prepared
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "plexus"])
 def test_the_page_follows_the_rounds(name: str, tmp_path: Path) -> None:
     setup, seen = prepared(name, rounds=4), []

@@ -19,7 +19,7 @@ from p2pfl.errors import ConfigError
 from tests.app.status.browser import Browser
 from tests.app.studies.kit import SITES, Processes
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 MARKUP = "</pre><img src=x><script>document.title=1</script>"
 
 

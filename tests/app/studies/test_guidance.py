@@ -22,6 +22,7 @@ RARE = {  # a and b meet in one row of each site
 BOTH = {"course": {"name": "glm", "formula": "ill ~ a + b"}}
 
 
+@pytest.mark.slow
 async def test_rare_values_need_a_person_at_each_site_for_each_job(tmp_path):
     async with in_memory(tmp_path, RARE) as sites:
         assert ASK_AGAIN in (await sites.ask(BOTH)).reason
@@ -35,6 +36,7 @@ async def test_rare_values_need_a_person_at_each_site_for_each_job(tmp_path):
         assert ASK_AGAIN in (await sites.ask(BOTH | {"seed": 1})).reason
 
 
+@pytest.mark.slow
 async def test_a_restart_lifts_no_rule(tmp_path):
     async with in_memory(tmp_path, RARE) as sites:
         await sites.configure("north", policy="single_rows = true")
@@ -44,6 +46,7 @@ async def test_a_restart_lifts_no_rule(tmp_path):
         assert await states(sites, view.id) == {"refused"}
 
 
+@pytest.mark.slow
 async def test_jobs_are_shown_with_what_a_person_decides_by(tmp_path, monkeypatch, capsys):
     async with in_memory(tmp_path, RARE) as sites:
         for _ in range(2):
@@ -62,6 +65,7 @@ async def test_jobs_are_shown_with_what_a_person_decides_by(tmp_path, monkeypatc
     assert training.terms and "--data" not in "".join(training.terms)
 
 
+@pytest.mark.slow
 async def test_a_submitter_can_tell_its_mistakes_apart(tmp_path):
     async with in_memory(tmp_path) as sites:
         data = {"ranges": {"age": [20, 90]}, "labels": ["0", "1"]}

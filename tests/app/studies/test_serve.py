@@ -42,7 +42,7 @@ def test_three_sites_answer_an_analyst_and_survive_kills(tmp_path: Path) -> None
     assert not [name for name in sites if "Traceback" in (home / name / "log.txt").read_text()]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
     with Processes(tmp_path, dict.fromkeys(list(usual_frames())[:3])) as sites:
 
@@ -66,12 +66,13 @@ def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
         sites.until(lambda: {v.name for v in sites["ben"].sites() if v.is_online} == {"ben", "north", "south"})
 
 
+@pytest.mark.slow
 def test_without_a_service_the_client_names_the_command(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="p2pfl serve"):
         SiteClient(tmp_path).jobs()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_sites_without_any_port_meet_at_a_relay(tmp_path: Path) -> None:
     sites, address = Processes(tmp_path), f"127.0.0.1:{free_port()}"
     try:

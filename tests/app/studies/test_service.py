@@ -77,6 +77,7 @@ async def altered(sites: MemorySites, by: str, tables: dict[str, Any], /, **chan
     return await sites[by].wait(record.id, 20)
 
 
+@pytest.mark.slow
 async def test_two_submitters_get_the_pooled_fit_and_no_sums(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         jobs = {name: await sites[name].submit(GLM, "heart") for name in ("anna", "east")}
@@ -92,6 +93,7 @@ async def test_two_submitters_get_the_pooled_fit_and_no_sums(tmp_path: Path) -> 
             await sites["anna"].node.peer(sites["north"].node.id).ask(FetchSumKey("", job_id))
 
 
+@pytest.mark.slow
 async def test_finished_jobs_never_start_again(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         view = await sites.ask(GLM)
@@ -106,6 +108,7 @@ async def test_finished_jobs_never_start_again(tmp_path: Path) -> None:
         assert [sent(sites, name, view.id) for name in SITES] == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [["east"], ["north"], [*SITES, "anna"]])
 async def test_a_restart_loses_no_job(tmp_path: Path, lost: list[str]) -> None:
     async with in_memory(tmp_path) as sites:
@@ -122,6 +125,7 @@ def charges(sites: MemorySites) -> list[int]:
     return [len((sites.home / n / "ledgers/examples-default.ledger").read_bytes().splitlines()) for n in SITES]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["east", "north"])
 async def test_each_question_is_charged_once_until_the_budget_is_spent(tmp_path: Path, lost: str) -> None:
     async def left() -> float:
@@ -143,6 +147,7 @@ async def test_each_question_is_charged_once_until_the_budget_is_spent(tmp_path:
         assert charges(sites) == [2, 2, 2]
 
 
+@pytest.mark.slow
 async def test_a_kill_just_after_the_charge_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     charge, killed = Account.charge, asyncio.Event()
 
@@ -162,6 +167,7 @@ async def test_a_kill_just_after_the_charge_loses_nothing(tmp_path: Path, monkey
         assert await states(sites, job_id) == {"done"} and charges(sites) == [1, 1, 1]
 
 
+@pytest.mark.slow
 async def test_an_upgrade_refuses_another_revision_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with in_memory(tmp_path) as sites:
         job_id = await under_way(sites, GLM)
@@ -177,6 +183,7 @@ async def test_an_upgrade_refuses_another_revision_by_name(tmp_path: Path, monke
             await sites.start("north")
 
 
+@pytest.mark.slow
 async def test_a_job_for_an_absent_site_names_it_and_expires(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.stop("south")
@@ -192,6 +199,7 @@ async def test_a_job_for_an_absent_site_names_it_and_expires(tmp_path: Path) -> 
         assert not any(sent(sites, name, view.id) for name in SITES)
 
 
+@pytest.mark.slow
 async def test_the_submitter_may_leave_until_after_the_expiry(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.stop("south")
@@ -202,6 +210,7 @@ async def test_the_submitter_may_leave_until_after_the_expiry(tmp_path: Path) ->
         assert (await (await sites.start("anna")).wait(view.id, 60)).state == "done"
 
 
+@pytest.mark.slow
 async def test_a_cancel_at_any_moment_stays(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         for step in range(8):
@@ -212,6 +221,7 @@ async def test_a_cancel_at_any_moment_stays(tmp_path: Path) -> None:
             assert not any(each.tables.contributors for each in sites.values())
 
 
+@pytest.mark.slow
 async def test_single_rows_wait_for_a_person_unless_they_are_allowed(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.configure("south", policy="single_rows = true")
@@ -233,6 +243,7 @@ async def test_single_rows_wait_for_a_person_unless_they_are_allowed(tmp_path: P
         assert [events.count(each) for each in ("submitted", "refused", "approved", "done")] == [2, 1, 1, 1]
 
 
+@pytest.mark.slow
 async def test_plain_sums_and_a_submitter_that_adds_need_a_person(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         view = await sites.ask(GLM | {"course": {"name": "glm", "privacy": "plain"}})
@@ -241,6 +252,7 @@ async def test_plain_sums_and_a_submitter_that_adds_need_a_person(tmp_path: Path
         assert await objections(sites, "north", view) == ["submitter_may_lead"]
 
 
+@pytest.mark.slow
 async def test_another_set_of_sites_needs_one_approval(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.ask(GLM)
@@ -254,6 +266,7 @@ async def test_another_set_of_sites_needs_one_approval(tmp_path: Path) -> None:
         assert_pooled_fit(await sites["anna"].result(view.id), [patients(seed) for seed in range(4)])
 
 
+@pytest.mark.slow
 async def test_invented_sites_do_not_count(tmp_path: Path) -> None:
     async with in_memory(tmp_path, {"east": patients(0), "north": patients(1), "anna": None}) as sites:
         await sites.start("south", patients(2), personal=False)
@@ -265,6 +278,7 @@ async def test_invented_sites_do_not_count(tmp_path: Path) -> None:
         assert view.state == "refused" and "partners" in view.reason and not sent(sites, "north", view.id)
 
 
+@pytest.mark.slow
 async def test_submitters_and_jobs_per_day(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.app.studies.review._DAY_SECONDS", 100)
     async with in_memory(tmp_path) as sites:
@@ -277,6 +291,7 @@ async def test_submitters_and_jobs_per_day(tmp_path: Path, monkeypatch: pytest.M
         assert (await sites.ask(GLM | {"seed": 1})).state == "done"
 
 
+@pytest.mark.slow
 async def test_jobs_read_the_frozen_copy_until_enough_has_changed(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         file, rows = tmp_path / "north" / "heart.csv", pl.concat([patients(1), patients(7, 60)])
@@ -301,6 +316,7 @@ def with_a_heavy_patient() -> pl.DataFrame:
     return pl.concat([patients(1), patients(8, 1).with_columns(kg=150.0)])
 
 
+@pytest.mark.slow
 async def test_subsets_that_differ_by_one_patient_need_a_person(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
         both = [await sites[by].submit(up_to(kg), "heart") for by, kg in (("anna", 140), ("south", 160))]
@@ -312,6 +328,7 @@ async def test_subsets_that_differ_by_one_patient_need_a_person(tmp_path: Path) 
         assert (await sites["north"].wait(held.id, 20)).state == "done"
 
 
+@pytest.mark.slow
 async def test_noise_without_a_budget_does_not_pass_the_record_of_rows(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
         assert (await sites.ask(up_to(140, NOISY))).state == "done"
@@ -320,6 +337,7 @@ async def test_noise_without_a_budget_does_not_pass_the_record_of_rows(tmp_path:
         assert await states(sites, view.id) == {"done"}
 
 
+@pytest.mark.slow
 async def test_an_approval_covers_only_the_objections_that_were_shown(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
         first, second = [await sites.ask(up_to(kg, TABLE_ONE)) for kg in (140, 160)]
@@ -329,6 +347,7 @@ async def test_an_approval_covers_only_the_objections_that_were_shown(tmp_path: 
         assert not (await sites["north"].approve(second.id)).needs_approval
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_added", [True, False])
 async def test_a_subset_that_a_new_version_changes_by_one_patient(tmp_path: Path, is_added: bool) -> None:
     old, new = (patients(1), with_a_heavy_patient())[:: 1 if is_added else -1]
@@ -341,6 +360,7 @@ async def test_a_subset_that_a_new_version_changes_by_one_patient(tmp_path: Path
         assert await objections(sites, "north", await sites.ask(up_to(160))) == ["min_rows"]
 
 
+@pytest.mark.slow
 async def test_folders_of_the_first_format_go_on(tmp_path: Path) -> None:
     """The sample has a finished glm, and a Table 1 that north has approved and south has not."""
     shutil.unpack_archive(Path(__file__).with_name("format-1.zip"), tmp_path)
@@ -351,6 +371,7 @@ async def test_folders_of_the_first_format_go_on(tmp_path: Path) -> None:
         assert await states(sites, held.id) == {"done"}
 
 
+@pytest.mark.slow
 async def test_each_site_has_its_own_names_and_person_column(tmp_path: Path) -> None:
     frames = {name: patients(seed).with_row_index(f"{name}_id") for seed, name in enumerate(SITES)}
     frames["north"] = frames["north"].rename({"age": "years"}).with_columns(secret=pl.col("kg") ** 2)
@@ -367,6 +388,7 @@ async def test_each_site_has_its_own_names_and_person_column(tmp_path: Path) -> 
         assert without_one.state == "failed"
 
 
+@pytest.mark.slow
 async def test_errors_quote_no_cells_and_no_counts_to_peers(tmp_path: Path) -> None:
     rows = patients(1, 137).cast({"kg": pl.String})
     rows[5, "kg"] = "Mrs Smith"
@@ -382,6 +404,7 @@ async def test_errors_quote_no_cells_and_no_counts_to_peers(tmp_path: Path) -> N
             await sites.ask({**GLM, "data": {"label": "sick"}})
 
 
+@pytest.mark.slow
 async def test_a_job_decides_nothing_local(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         patients(9).write_csv(other := tmp_path / "other.csv")
@@ -412,6 +435,7 @@ async def test_nobody_decides_for_another(tmp_path: Path) -> None:
         assert (await sites["north"].job(record.id)).needs_approval
 
 
+@pytest.mark.slow
 async def test_a_majority_of_the_managers_replaces_the_founder(tmp_path: Path) -> None:
     def founders() -> set[str]:
         return {each.federation.name_of(each.federation.kept.founder) for each in sites.values()}
@@ -448,6 +472,7 @@ def test_new_data_get_the_rules_of_policy_toml(tmp_path: Path) -> None:
             add_data(tmp_path, [pair])
 
 
+@pytest.mark.slow
 async def test_survival_and_estimates_by_site(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         cox = {"name": "cox", "formula": "Surv(kg, ill == 1) ~ log(age) + sex"}
@@ -460,6 +485,7 @@ async def test_survival_and_estimates_by_site(tmp_path: Path) -> None:
         assert b"north" in await sites["anna"].result(view.id)
 
 
+@pytest.mark.slow
 async def test_a_course_that_is_too_deep_is_never_stored(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         job = sites["anna"].store.records[(await sites.ask(GLM)).id].job

@@ -83,6 +83,7 @@ def assert_one_model(sites: Processes, job: str) -> Path:
     return runs["anna"]
 
 
+@pytest.mark.slow
 @real
 @pytest.mark.parametrize("killed", ["north", pytest.param("east", marks=pytest.mark.full)])
 def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_path: Path, killed: str) -> None:
@@ -112,7 +113,7 @@ def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_p
 
 
 @real
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_cancel_frees_the_slots_for_gossip(tmp_path: Path) -> None:
     with Processes(tmp_path, FRAMES) as sites:
         long = approved(sites, course(rounds=10_000, round_seconds=1))
@@ -128,7 +129,7 @@ def test_a_cancel_frees_the_slots_for_gossip(tmp_path: Path) -> None:
 
 
 @real
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_values(tmp_path: Path) -> None:
     ward = pl.when(pl.col("age") > 50).then(pl.lit("old")).otherwise(pl.lit("young"))
     frames = {name: HEART[n::3].select("ill", "age", "rate", ward=ward) for n, name in enumerate(SITES)}
@@ -151,7 +152,7 @@ def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_val
 
 
 @real
-@pytest.mark.full
+@pytest.mark.slow
 def test_allowed_code_trains_on_the_ledger_of_the_data_and_own_models_stay(tmp_path: Path) -> None:
     with Processes(tmp_path, FRAMES) as sites:
         for name in SITES:
@@ -168,7 +169,7 @@ def test_allowed_code_trains_on_the_ledger_of_the_data_and_own_models_stay(tmp_p
 
 
 @real
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_limit_at_one_site_ends_the_job_at_all(tmp_path: Path) -> None:
     with Processes(tmp_path, FRAMES) as sites:
         configure(sites, "north", "[training]\nmemory_gb = 0.05")
@@ -178,7 +179,7 @@ def test_a_limit_at_one_site_ends_the_job_at_all(tmp_path: Path) -> None:
 
 
 @real
-@pytest.mark.full
+@pytest.mark.slow
 def test_gossip_pauses_while_a_site_is_away(tmp_path: Path) -> None:
     with Processes(tmp_path, FRAMES) as sites:
         job = approved(sites, course(name="dpsgd", rounds=8, round_seconds=0.5))
@@ -191,7 +192,7 @@ def test_gossip_pauses_while_a_site_is_away(tmp_path: Path) -> None:
 
 
 @real
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_rule_that_only_the_child_can_check_refuses_the_job(tmp_path: Path) -> None:
     frames = {name: FRAMES[name].with_columns(ward=pl.format("ward-{}", "male")) for name in SITES}
     with Processes(tmp_path, {**frames, "anna": None}) as sites:
@@ -210,6 +211,7 @@ async def test_no_approval_allows_code(tmp_path: Path) -> None:
         assert any(["model.name" in "".join((await sites[name].job(view.id)).objections) for name in SITES])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "field"),
     [

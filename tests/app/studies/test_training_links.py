@@ -17,6 +17,8 @@ from p2pfl.link.trust import AllowList
 from p2pfl.node.forwarding import wrapped
 from p2pfl.node.node import Node
 
+pytestmark = pytest.mark.slow
+
 CONTENT = os.urandom(3 << 20)
 
 

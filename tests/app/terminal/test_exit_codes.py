@@ -67,6 +67,7 @@ with leaving():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "busy", "code", "said"),
     [

@@ -69,6 +69,7 @@ def test_an_unknown_table_gives_the_first_page() -> None:
     assert listed(text) == listed(shown("simulate", "--help"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", NAMES)
 def test_every_option_is_listed_and_explained(command: str) -> None:
     options = [each for each in declared(command)[2] if "unrecognized" not in each.marks]

@@ -53,6 +53,7 @@ def simulated(folder: Path, *options: str) -> None:
     assert main(["simulate", str(folder / "course.toml"), "--runs", str(folder), "--run", "run", *options]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 @pytest.mark.parametrize(
     "train", [{}, {"tier": "plain", "repeat": 2}, {"accumulate": 3}, {"accumulate": 4, "steps": 15, "drop_last": True}]
@@ -81,6 +82,7 @@ def test_the_last_display_restores_the_logger_beside_a_handler_of_the_applicatio
     assert (pulse.PULSE.handlers, pulse.PULSE.propagate, pulse.PULSE.level) == ([own], True, logging.NOTSET)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 def test_a_simulation_shows_the_training_and_its_step(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     simulated(tmp_path)
@@ -89,6 +91,7 @@ def test_a_simulation_shows_the_training_and_its_step(tmp_path: Path, capsys: py
         assert re.search(r"round 2 after 40 s: training 2 of 2, step \d+ of 23", text)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_worker_processes_show_their_steps_but_keep_json_clean(
@@ -100,6 +103,7 @@ def test_worker_processes_show_their_steps_but_keep_json_clean(
     assert all(line.startswith("{") for line in capfd.readouterr().out.splitlines())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 def test_the_trainings_of_the_verdict_are_no_rounds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     simulated(tmp_path, "--compare-alone", "always")
@@ -122,6 +126,7 @@ async def test_a_host_shows_the_steps_of_its_training(tmp_path: Path, capsys: py
     assert "round 5 after 10 s: step 11 of 15" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 def test_a_round_of_very_many_clients_counts_their_replies(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.reference.fields import ROOT
 
 FIELD = """
@@ -35,6 +37,7 @@ for command in ("join", "client"):
 """
 
 
+@pytest.mark.slow
 def test_a_new_option_needs_one_declaration(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "p2pfl", tmp_path / "p2pfl")
     file = tmp_path / "p2pfl/app/host/service/link_options.py"

@@ -19,6 +19,7 @@ def rows():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "changed", "named"),
     [

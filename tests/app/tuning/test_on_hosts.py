@@ -127,7 +127,7 @@ class Hosts(AsyncExitStack):
         return [json.loads((path / "report.json").read_text()) for path, _ in found]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_search_on_hosts_survives_restarts_and_equals_its_simulation(tmp_path):
     search = f"{HELD_OUT} --over train.lr=0.001,1e30,0.3 --scheduler grid"
@@ -155,6 +155,7 @@ async def test_a_search_on_hosts_survives_restarts_and_equals_its_simulation(tmp
     assert model_hash(simulated.params) == reports[-1]["model_hash"]
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_each_trial_is_charged_to_the_ledger(tmp_path):
     search = (

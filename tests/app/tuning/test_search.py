@@ -47,7 +47,7 @@ def searched(folder: Path, workers: int, goal: Goal = Goal(), **model: Any) -> t
                 player.close()
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 3])
 def test_the_best_go_on_and_the_very_best_is_a_course_file(tmp_path: Path, workers: int) -> None:
     search, best = searched(tmp_path, workers)
@@ -56,6 +56,7 @@ def test_the_best_go_on_and_the_very_best_is_a_course_file(tmp_path: Path, worke
     assert load_config(tmp_path / "best.toml") == config(0.3)
 
 
+@pytest.mark.slow
 def test_what_was_found_is_not_played_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first, _ = searched(tmp_path, 1)
     told = capsys.readouterr().out
@@ -67,6 +68,7 @@ def test_what_was_found_is_not_played_again(tmp_path: Path, capsys: pytest.Captu
     assert (tmp_path / "trials.jsonl").read_bytes().splitlines(keepends=True) == lines
 
 
+@pytest.mark.slow
 def test_where_every_trial_fails_it_says_why(tmp_path: Path) -> None:
     with pytest.raises(
         CourseError, match=r"every trial failed; the error of trial 1: model.name: there is no file nobody\.py"
@@ -74,6 +76,7 @@ def test_where_every_trial_fails_it_says_why(tmp_path: Path) -> None:
         searched(tmp_path, 1, name="./nobody.py:Net")
 
 
+@pytest.mark.slow
 def test_a_metric_that_no_round_tells_ends_it_at_once(tmp_path: Path) -> None:
     with pytest.raises(
         ConfigError, match="--metric is 'f1', which no round reports; choose one of accuracy, loss, train_"

@@ -98,6 +98,7 @@ def test_a_site_with_few_rows_gains_and_one_with_other_labels_does_not():
     assert [site["lead"] for site in verdict["comparison"]["sites"][1:]] == [1, -1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("label", "width", "train", "cause"),
     [
@@ -232,6 +233,7 @@ def test_clients_of_a_pooled_course_evaluate_on_held_out_rows():
         assert any("training rows" in note for note in verdict["notes"]) != pooled
 
 
+@pytest.mark.slow
 def test_terminal_report_and_page_tell_the_same(tmp_path: Path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     for seat, (x, y) in sites(lambda x, seat, rng: rng.random(len(x)) < 0.1, rows=200).items():
@@ -271,6 +273,7 @@ class Reader(torch.nn.Module):
         return self.head(self.body(x.ge(0).float()[..., None].expand(-1, -1, 32).contiguous()).mean(1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["texts", "uneven"])
 @pytest.mark.parametrize(("rows", "measures", "compares"), [(3, False, False), (20, True, False), (400, True, True)])
 def test_auto_stays_within_its_budget_with_a_few_long_examples(tmp_path, monkeypatch, kind, rows, measures, compares):

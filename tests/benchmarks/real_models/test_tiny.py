@@ -78,6 +78,7 @@ def lstm(folder: Path) -> Workload:
     return changed("lstm", {"course.rounds": 4}, examples=messages, sites=(160, 80, 40), tests=200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tiny", [resnet, minilm, lora, gpt, lstm])
 def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Workload], tmp_path: Path) -> None:
     found = compare(tiny(tmp_path / "pretrained"), tmp_path)
@@ -105,6 +106,7 @@ def test_a_missed_bound_fails_the_command(found: Comparison, monkeypatch: pytest
     assert command.main(["lstm"]) == 1
 
 
+@pytest.mark.slow
 def test_the_error_of_a_coarse_grid_is_noticed(tmp_path: Path) -> None:
     workload = lstm(tmp_path)
     coarse = {**workload.settings, "course.rounds": 1, "course.secagg.bits": 12}

@@ -153,6 +153,7 @@ def test_without_the_library_the_command_that_installs_it_is_named(
         load_saved(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(importlib.util.find_spec("datasets") is None, reason="pip install datasets")
 def test_the_library_itself(tmp_path: Path) -> None:
     import datasets

@@ -74,6 +74,7 @@ def test_a_table_that_is_read_already_tells_its_rows_and_the_parts_of_expression
     assert parts["m^2"].cells == pytest.approx(raw.m[used.origins] ** 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -102,6 +103,7 @@ def test_new_rows_need_only_the_columns_of_the_file(raw, capsys, settings):
     assert export_command(["runs/run", "--to", "out", "--format", kind]) == 0  # it compares the file with predict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "glm"])
 @pytest.mark.parametrize("setting", [{"where": "nothing > 1"}, {"derive": {"AGE": "kg"}}, {"use": ["nothing"]}])
 def test_a_wrong_column_is_named_with_its_setting(name, setting):
@@ -114,6 +116,7 @@ def test_data_without_columns_take_no_subset():
         load_dataset(DataSpec(where="a > 1"))
 
 
+@pytest.mark.slow
 def test_each_party_derives_from_its_own_columns(raw):
     raw[["name", "state", "age", "sex"]].to_csv("0.csv", index=False)
     raw[["name", "kg", "m", "seen"]].to_csv("1.csv", index=False)
@@ -131,6 +134,7 @@ def test_each_party_derives_from_its_own_columns(raw):
             prepare(course("vertical-logistic", data | {setting: value}, **tables))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "glm"])
 def test_a_site_maps_its_columns_and_its_policy_knows_their_sources(raw, name):
     def read(host):
@@ -177,6 +181,7 @@ def test_a_training_with_noise_takes_expressions_only_from_the_sites_user(own):
     assert any(each.rule == "data.where" and each.binding for each in found) != own
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "family"),
     [
@@ -199,6 +204,7 @@ def test_with_noise_a_site_answers_for_an_empty_subset(name, family, person):
     assert kit.result(setup).shown().sentence
 
 
+@pytest.mark.slow
 def test_with_noise_a_formula_finds_the_true_coefficients():
     frame, data = kit.study("binomial", 30_000, 0)
     data = data | {"ranges": data["ranges"] | {"I(b / 10)": [-10, 10]}}

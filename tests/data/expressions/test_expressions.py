@@ -62,6 +62,7 @@ def test_a_mix_of_kinds_is_an_error_even_without_rows(text):
         values(text, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -110,6 +111,7 @@ def test_random_expressions_equal_those_of_r():
     np.testing.assert_allclose(np.array([*map(values, texts)], float).T, expected)
 
 
+@pytest.mark.slow
 def test_a_damaged_text_is_refused_or_gives_each_row_a_value_of_its_own():
     shapes = [*SHAPES, "{}:{}", "{} in [1, 'f']", "bs({}, [1], [0, 3], 2, 1)", "recode({}, {{1: 'f'}})", "cut({}, [1])"]
     shapes += (f"{name}({{}})" for name in (*FUNCTIONS, "C", "strata"))

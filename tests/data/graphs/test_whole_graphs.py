@@ -21,6 +21,8 @@ from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import fit
 from tests.data.graphs.whole import molecules, pyg, tu_folder
 
+pytestmark = pytest.mark.slow
+
 ROWS = torch.tensor([7, 0, 3, 3, 11])
 
 

@@ -24,6 +24,7 @@ def read(folder: Path, content: str | bytes, name: str = "people.csv", **options
     return read_csv(path, DataSpec(source=str(path), **options))  # type: ignore[arg-type]  # names are checked by the class
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "name"),
     [
@@ -61,6 +62,7 @@ def test_a_table_is_the_same_however_it_is_saved(tmp_path: Path, content: str | 
     assert (found.x.tolist(), found.y.tolist(), found.classes) == (X, [0, 1, 0, 1], ("ill", "well"))
 
 
+@pytest.mark.slow
 def test_files_with_types(tmp_path: Path) -> None:
     frame = pl.read_csv(ROWS.encode())
     frame.write_parquet(tmp_path / "a.parquet")
@@ -124,6 +126,7 @@ def test_one_zero_byte_does_not_make_it_utf_16(tmp_path: Path) -> None:
         read(tmp_path, ROWS.replace("63", "63\0"))
 
 
+@pytest.mark.slow
 def test_cells_of_parquet_files(tmp_path: Path) -> None:
     frame = pl.read_csv(ROWS.encode()).with_columns(
         stay=pl.duration(minutes=pl.col("age")), scores=pl.concat_list("age", "weight"), __index_level_0__="age"

@@ -23,6 +23,8 @@ from p2pfl.data.tables.typed import json_lines, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError
 from tests.data.tables.test_trial_read import workbook
 
+pytestmark = pytest.mark.slow
+
 DOSES = [1.125, 2.375, 3.5]
 ROWS = [{"a": 1.5, "b": "NaN [Infinity]", "label": 0}, {"a": math.nan, "b": 'x"\n', "label": 1}]
 

@@ -66,6 +66,7 @@ def test_short_examples_share_a_row_but_not_with_another_id(words: str, tmp_path
     assert "6 examples fill 4 rows of 9 tokens" in found.notes
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from(WORDS[:4]), min_size=1, max_size=9), min_size=3, max_size=9))
 def test_packing_loses_no_answer(words: str, answers: list[list[str]]) -> None:
     records = [{"prompt": "that", "answer": " ".join(answer)} for answer in answers]
@@ -127,6 +128,7 @@ def test_forms_in_which_people_save_instructions(record: dict[str, Any], expecte
     assert Columns("file", record).conversation(record, 1) == messages
 
 
+@pytest.mark.slow
 def test_kinds_of_files(words: str, tmp_path: Path) -> None:
     records = [{"prompt": "to be", "answer": "or not"}] * 5
     frame = polars.DataFrame(records)
@@ -202,6 +204,7 @@ def test_mistakes_in_files_and_tokenizers(words: str, tmp_path: Path) -> None:
         loaded(chats, str(picky))
 
 
+@pytest.mark.slow
 def test_records_in_memory(words: str) -> None:
     records = [{"prompt": "to be", "answer": "or not"}] * 3
     spec = DataSpec(task="language", tokenizer=words, window=6)
@@ -213,6 +216,7 @@ def test_records_in_memory(words: str) -> None:
         load_dataset(spec, given=Given(5, "./mine.py:chats"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["to be\nor, not\nto be\n", "to\nbe\nor\nnot\n", "to be or not to be"])
 def test_plain_text_with_a_tokenizer_gets_advice_that_works(words: str, tmp_path: Path, text: str) -> None:
     (tmp_path / "plain.txt").write_text(text)

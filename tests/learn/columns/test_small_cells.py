@@ -24,6 +24,7 @@ def possible_range(counts, hidden, cell):
     return [round(way * milp(way * goal, constraints=known, integrality=1, bounds=(low, high)).fun) for way in (1, -1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_no_small_count_follows_from_the_totals(seed):
     rng = np.random.default_rng(seed)

@@ -23,6 +23,7 @@ def there_and_back(transform, vector, seed=0):
     return transform.decode(transform.encode(vector, {}, rng(seed)).payload)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 4, 8])
 @given(data=st.data())
 def test_codes_come_back_from_their_bytes(bits, data):
@@ -45,6 +46,7 @@ PIPELINES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", PIPELINES.values(), ids=PIPELINES)
 @pytest.mark.parametrize("numel", [1, 7, 1000])
 @pytest.mark.parametrize("feedback", [False, True])

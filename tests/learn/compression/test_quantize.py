@@ -67,6 +67,7 @@ def test_qsgd_by_hand_where_nothing_is_left_to_chance():
     assert exact == -2.5, "a single number is its own norm"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, full(4), full(8)])
 def test_qsgd_is_unbiased_within_the_variance_of_the_paper(bits):
     vector, draws = drawn(3, 64), 3000
@@ -78,6 +79,7 @@ def test_qsgd_is_unbiased_within_the_variance_of_the_paper(bits):
     assert (many.mean(0) - vector).norm() <= 4 * math.sqrt(second / draws)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, 4])
 def test_qsgd_scaled_down_is_a_contraction(bits):
     """omega = 1 / (1 + min(d/s^2, sqrt(d)/s))."""

@@ -38,6 +38,7 @@ def test_top_k_keeps_those_numbers_exactly_and_contracts(seed, numel, fraction):
     assert error <= (1 - transform.rest / numel) * vector.square().sum() * 1.00001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unbiased", [True, False])
 def test_random_k_is_right_in_the_mean_or_contracts(unbiased):
     """E|Q(v) - v|^2 = (1 - k/d) |v|^2 unscaled, (d/k - 1) |v|^2 scaled; both exactly."""

@@ -61,6 +61,7 @@ def following(module: Any, tokens: list[int]) -> torch.Tensor:
     return module.eval()(torch.tensor([tokens]))[0, :, -1]
 
 
+@pytest.mark.slow
 def test_rouge_is_that_of_the_reference_package() -> None:
     from rouge_score.rouge_scorer import RougeScorer
 
@@ -73,6 +74,7 @@ def test_rouge_is_that_of_the_reference_package() -> None:
     assert [OVERLAPS["exact_match"](said, "a b") for said in (" a  b\n", "A b", "a b c")] == [1, 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["lora", "prefix", full("prompt")])
 def test_answers_are_those_of_one_token_after_the_other(
     method: str, speller: str, monkeypatch: pytest.MonkeyPatch
@@ -112,6 +114,7 @@ def test_metrics_that_the_data_rule_out(speller: str) -> None:
         check_language_metrics(["perplexity", "rouge_l"], DataSpec(text="note", tokenizer=speller), model)
 
 
+@pytest.mark.slow
 def test_a_course_learns_to_answer(
     speller: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

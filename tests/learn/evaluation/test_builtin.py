@@ -25,6 +25,7 @@ def drawn(seed: int, classes: int) -> tuple[Tensor, Tensor]:
     return torch.tensor(np.round(logits, 1), dtype=torch.float32), torch.from_numpy(targets)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("metric", ["f1", "precision", "recall"])
 @pytest.mark.parametrize("seed", CASES)
 def test_hits(metric: str, seed: int) -> None:
@@ -39,6 +40,7 @@ def test_hits(metric: str, seed: int) -> None:
     assert builtin(metric, logits, y) == pytest.approx(expected, nan_ok=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", CASES)
 def test_area_under_the_curve(seed: int) -> None:
     logits, y = drawn(seed, 4)
@@ -55,6 +57,7 @@ def test_area_under_the_curve(seed: int) -> None:
     assert builtin("auc", logits, y) == pytest.approx(expected, nan_ok=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", CASES)
 def test_calibration(seed: int) -> None:
     reference = pytest.importorskip("torchmetrics.functional.classification")

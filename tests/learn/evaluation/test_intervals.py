@@ -50,7 +50,7 @@ def pooled(found, sites=3):
     return quality_from(sum(map(totals_of, parts)), classes, (), sum(map(unit_totals, parts)))
 
 
-@pytest.mark.one_in(5)
+@pytest.mark.slow
 @pytest.mark.parametrize("quality", [quality_of, pooled])
 @pytest.mark.parametrize("by", ["auc", "accuracy", "rmse"])
 @pytest.mark.parametrize(
@@ -63,12 +63,13 @@ def test_the_interval_covers_the_truth_and_is_not_much_wider_than_needed(quality
     assert np.median(high - low) < (2.8 if units < 15 else 1.8) * 3.92 * values.std()  # few units count as copies
 
 
+@pytest.mark.slow
 def test_an_interval_that_counts_rows_is_too_narrow_for_persons():
     found = [quality_of(drawn(seed, "auc", "rows", 60, 12)).interval for seed in range(TRIALS)]
     assert np.mean([low <= truth_of("auc") <= high for low, high in found]) < 0.8
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("quality", [quality_of, pooled])
 @pytest.mark.parametrize("by", ["auc", "rmse"])
 @pytest.mark.parametrize(("kind", "units", "each"), [("persons", 18, 12), ("times", 100, 3)])

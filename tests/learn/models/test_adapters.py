@@ -66,6 +66,7 @@ def pretrained(folder: str) -> Any:
     return AutoModelForCausalLM.from_pretrained(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings", [*({"method": each} for each in METHODS), {"modules": "v_proj", "alpha": 32}], ids=str
 )
@@ -85,6 +86,7 @@ def test_peft_opens_the_run_and_agrees_on_each_example_of_a_row(settings: Any, l
             torch.testing.assert_close(found[row, :, begin:end].T, expected, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("modules", [("q_proj", "1.mlp.up_proj"), "q_proj, 1.mlp.up_proj"])
 def test_only_chosen_modules_are_adapted(modules: Any, llama: str) -> None:
     names = {each.name.split("layers.")[1].split(".lora")[0] for each in made(llama, modules=modules).layout.entries}
@@ -97,6 +99,7 @@ def test_modules_of_a_built_in_model_need_no_permission(name: str, asked: bool) 
     assert any(each.field == "model.parameters.modules" for each in references(to_mapping(config))) == asked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", [full("fedem"), "fedproto", "fedrep"])
 def test_algorithms_that_wrap_or_freeze_a_model_find_its_adapters(course: str, tmp_path: Path) -> None:
     bert, notes = str(save_encoder(tmp_path / "bert")), tmp_path / "notes.csv"
@@ -110,6 +113,7 @@ def test_algorithms_that_wrap_or_freeze_a_model_find_its_adapters(course: str, t
     assert simulate(prepare(from_mapping(config))).rounds[0].metrics["train_loss"] > 0
 
 
+@pytest.mark.slow
 def test_names_first_weights_and_digest_are_those_of_stored_runs(llama: str) -> None:
     with seeded(0):
         bare = pretrained(llama).requires_grad_(False)
@@ -123,6 +127,7 @@ def test_names_first_weights_and_digest_are_those_of_stored_runs(llama: str) -> 
     model.module.load_state_dict(former.state_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", sweep(METHODS, ["ia3"]))
 def test_smaller_bases_learn(method: str, llama: str) -> None:
     models = [made(llama, method=method, base=base) for base in ("float32", "bfloat16", "int8", "nf4")]
@@ -133,6 +138,7 @@ def test_smaller_bases_learn(method: str, llama: str) -> None:
         learned(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "base"), [full("lora", "nf4"), ("ia3", "bfloat16")])
 def test_a_classifier_learns_on_a_smaller_base(method: str, base: str, tmp_path: Path) -> None:
     data = Dataset("texts", torch.tensor([[4, 5, 6], [7, 8, 9]]), BOTH * 0, ("a", "b"), BOTH, BOTH)
@@ -140,6 +146,7 @@ def test_a_classifier_learns_on_a_smaller_base(method: str, base: str, tmp_path:
     learned(build_model(ModelSpec("text-classifier", parameters=settings), data, 0), data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "error"), [("int8", 0.01), ("nf4", 0.15)])
 @pytest.mark.parametrize("transposed", [False, True])
 def test_a_quantized_layer_has_nearly_the_same_outputs_and_gradients(form: str, error: float, transposed: bool) -> None:
@@ -154,6 +161,7 @@ def test_a_quantized_layer_has_nearly_the_same_outputs_and_gradients(form: str, 
         assert 0 < (found - expected).norm() / expected.norm() < error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["lora", full("ia3"), full("prompt")])
 def test_checkpointing_keeps_less_and_learns_the_same(method: str, llama: str) -> None:
     def kept(model: Model) -> int:
@@ -168,6 +176,7 @@ def test_checkpointing_keeps_less_and_learns_the_same(method: str, llama: str) -
     assert torch.equal(learned(plain), learned(thrifty))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -209,6 +218,7 @@ def test_mistakes_get_one_sentence(settings: Any, sentence: str, llama: str) -> 
         made(llama, **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["peft", "bitsandbytes"])
 def test_a_missing_package_is_named(package: str, llama: str, monkeypatch: pytest.MonkeyPatch) -> None:
     made(llama, base="nf4")  # peft remembers which packages it has found

@@ -52,6 +52,7 @@ def twin(pyg, layer):
     return other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("density", [1.0, 0.05])
 @pytest.mark.parametrize("kind", [GcnLayer, SageLayer, GatLayer, GinLayer, GprLayer])
 def test_layer_agrees_with_torch_geometric(pyg, kind, density):

@@ -93,6 +93,7 @@ def own_training(params: Tensor, model: Any, shard: Any, spec: TrainSpec, seed: 
         return params, len(shard), model.loss(model.module(x), y).item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"tier": "functional"}, {"function": f"{__name__}:own_training"}], ids=str)
 async def test_trainings_and_evaluations_flatten(settings: Any, kernels: set[str]) -> None:
     rows, every = torch.arange(20).view(4, 5) % 7, torch.arange(4)

@@ -29,6 +29,7 @@ def model_of(module: nn.Module, digits: Dataset) -> Model:
     return Model.of(nn.Sequential(nn.Flatten(), module), functional.cross_entropy, *digits.batch(torch.arange(2)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "spec", "tier"),
     [
@@ -205,6 +206,7 @@ def mixed(digits: Dataset) -> list[Fit]:
     ]
 
 
+@pytest.mark.slow
 def test_everybody_gets_the_same_alone(digits: Dataset) -> None:
     fits = mixed(digits)
     for work, found in zip(fits, fit_all(fits), strict=True):

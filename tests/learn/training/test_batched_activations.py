@@ -30,6 +30,7 @@ def test_values_and_gradients_are_torchs(name: str) -> None:
     assert torch.allclose(activation.backward(d, before, outputs), gradient, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PAIRS)
 @pytest.mark.parametrize("size", [1, 3, 30, 63, 64, 97])
 def test_bits_do_not_depend_on_the_place(name: str, size: int) -> None:

@@ -92,6 +92,7 @@ def assert_like_autograd(found: FitResult, work: Fit) -> None:
     assert (found.loss, found.steps) == (pytest.approx(plain.loss, rel=1e-4, abs=1e-6), plain.steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(25), *map(full, range(25, 300))])
 def test_any_chain_trains_as_by_autograd_and_with_the_same_bits_in_any_group(seed: int) -> None:
     draw = random.Random(seed)
@@ -116,6 +117,7 @@ def test_any_chain_trains_as_by_autograd_and_with_the_same_bits_in_any_group(see
             assert_same(found, alone[at])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [10, 64, *map(full, (2, 5, 16, 32, 50))])
 def test_lenet_has_the_same_bits_in_any_group(batch_size: int) -> None:
     dataset = images((1, 28, 28), rows=80)
@@ -152,6 +154,7 @@ class WithView(nn.Module):
         return self.last(self.conv(x).view(-1, self.size))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_device", [False, True])
 @pytest.mark.parametrize(("make", "shape"), [(ByFunctions, (72,)), (WithView, (2, 6, 6))])
 def test_modules_of_users(make: Callable[[], nn.Module], shape: tuple[int, ...], on_device: bool) -> None:
@@ -259,6 +262,7 @@ HABITS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flat", "end", "loss"), HABITS)
 def test_habits_of_tutorials_train_in_a_cohort_but_only_with_images(
     flat: Callable[[Tensor], Tensor], end: Callable[[Tensor], Tensor], loss: Callable[..., Tensor]

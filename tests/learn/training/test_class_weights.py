@@ -49,6 +49,7 @@ def plain_gradient(model: Model, shard: Shard) -> Tensor:
     return torch.cat([each.flatten() for each in found])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", LOSSES)
 def test_without_clipping_the_mean_gradient_is_that_of_the_weighted_loss(name: str, way: str) -> None:
@@ -57,6 +58,7 @@ def test_without_clipping_the_mean_gradient_is_that_of_the_weighted_loss(name: s
     torch.testing.assert_close(found, plain_gradient(model, shard))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", LOSSES)
 def test_clipped_examples_keep_their_weights(name: str, way: str) -> None:

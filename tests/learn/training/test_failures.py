@@ -53,6 +53,7 @@ def warnings_of(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("there", [False, True])
 @pytest.mark.parametrize("tier", BACKENDS)
 def test_a_broken_backend_is_reported_once(tier, there, monkeypatch, caplog):

@@ -62,6 +62,7 @@ SPECS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("drift", [False, True])
 def test_it_gives_what_the_plain_tier_gives(spec: TrainSpec, drift: bool) -> None:

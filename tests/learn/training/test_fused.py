@@ -78,12 +78,14 @@ FORWARDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forward", FORWARDS.values(), ids=FORWARDS)
 @pytest.mark.parametrize("momentum", [0.0, 0.8])
 def test_any_module(forward, momentum: float) -> None:
     assert_alike(work_of(Layered(forward), momentum=momentum, weight_decay=0.1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("momentum", "weight_decay", "proximal", "drift"),
     list(itertools.product([0.0, 0.9], [0.0, 0.2], [0.0, 0.3], [False, True])),
@@ -93,6 +95,7 @@ def test_every_pull(momentum: float, weight_decay: float, proximal: float, drift
     assert_alike(work_of(Layered(FORWARDS["a residual"]), drift=drift, **spec))
 
 
+@pytest.mark.slow
 def test_what_it_is_pulled_towards_follows() -> None:
     work = work_of(Layered(FORWARDS["a residual"]), proximal=0.5, repeat=3, follow=0.4)
     assert_alike(work)

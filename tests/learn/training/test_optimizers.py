@@ -46,6 +46,7 @@ def spec_of(steps: int = 3, **more: object) -> TrainSpec:
     return TrainSpec(steps=steps, batch_size=24, lr=0.05, **more)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("given", "kind", "parameters"), KINDS.values(), ids=KINDS)
 def test_three_trainings_with_what_is_remembered_are_one_three_times_as_long(given, kind, parameters):
     model, spec = model_of(), spec_of(**given)
@@ -146,6 +147,7 @@ VARIANTS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks")  # from torch's Adagrad
 @pytest.mark.parametrize(("name", "parameters"), VARIANTS, ids=str)
 def test_rounds_with_awkward_gradients_and_idle_layers_equal_a_torch_loop(name, parameters):
@@ -169,6 +171,7 @@ def test_rounds_with_awkward_gradients_and_idle_layers_equal_a_torch_loop(name, 
     torch.testing.assert_close(flat, flatten(twin), rtol=0, atol=2e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{"sam_rho": 0.1}, {"clip": 0.1}, {"proximal": 0.5}, {"accumulate": 2}], ids=str)
 def test_a_fused_optimizer_takes_the_usual_steps_with_other_settings(more):
     torch.manual_seed(0)
@@ -189,6 +192,7 @@ def test_a_momentum_of_zero_is_not_taken_for_none():
     torch.testing.assert_close(rested, fresh / 2)  # torch dampens all gradients but the first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "parameters"),
     [("AdamW", {}), ("NAdam", {}), ("ASGD", {}), ("Adam", {"fused": True}), ("NAdam", {"capturable": True})],

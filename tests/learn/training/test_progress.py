@@ -110,6 +110,7 @@ def check(model: Model, digits: Dataset, folder: Path, monkeypatch: pytest.Monke
     assert 0 < len(steps) <= expected.steps - 6  # the first five steps were not repeated
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_each_optimizer_continues(
     name: str, mlp: Model, digits: Dataset, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -118,6 +119,7 @@ def test_each_optimizer_continues(
     check(mlp, digits, tmp_path, monkeypatch, optimizer=name, optimizer_parameters=parameters)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "train",
     [
@@ -154,6 +156,7 @@ def test_a_state_in_attributes_is_not_lost_silently(
     assert [*tmp_path.iterdir()] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -190,6 +193,7 @@ def test_a_damaged_checkpoint_or_a_full_disk_costs_only_time(
     assert "would begin again after a crash: no space left" in second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "count", "older"), [("cuda", 12, False), ("cuda", 12, True), ("xpu", 2, False), ("mps", 1, False)]
 )

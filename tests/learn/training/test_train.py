@@ -47,6 +47,7 @@ def small(digits: Dataset) -> Shard:
     return Shard(digits, digits.train_indices[100:147])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("momentum", "weight_decay", "tolerance"), [(0.0, 0.0, 0.0), (0.9, 0.0, 0.0), (0.0, 0.1, 1e-6), (0.8, 0.05, 1e-6)]
 )
@@ -165,6 +166,7 @@ def test_smoothed_labels_in_the_fused_tier(digits: Dataset) -> None:
     assert torch.allclose(fit_one(work).params, fit_plainly(work).params, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"momentum": 0.9}, {"clip": 0.1}, {"sam_rho": 0.2}, {"optimizer": "Adam"}])
 @pytest.mark.parametrize("batch", [2, 5, 7])
 def test_accumulated_batches_are_a_large_one(digits: Dataset, batch: int, more: dict[str, float]) -> None:
@@ -303,7 +305,7 @@ def test_mistakes(digits: Dataset, spec: TrainSpec, words: str) -> None:
         fit(model.initial, model, small(digits), spec, 0)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_federated_averaging_learns_the_digits(digits: Dataset) -> None:
     """Eight clients with Dirichlet(0.3) labels. Known accuracies: about 0.41, 0.88, 0.94 after 1, 5, 10 rounds."""
     shards = partition(digits, PartitionSpec(scheme="dirichlet", alpha=0.3), clients=8, seed=2)

@@ -103,6 +103,7 @@ def assert_sound(graph):
     assert sum(degrees) / len(degrees) == pytest.approx(DEGREE, abs=1)
 
 
+@pytest.mark.slow
 def test_nodes_that_dial_one_contact_form_a_random_graph_and_know_few_others():
     async def test(crowd):
         await crowd.grow(50)
@@ -214,7 +215,7 @@ def test_a_forged_record_in_a_sample_is_refused():
     with_crowd(test)
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 10))])
 def test_nobody_is_accused_or_forgotten_while_slow_dials_cross_after_partitions(seed):
     rng, count = Random(seed), 10

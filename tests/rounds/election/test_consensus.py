@@ -281,7 +281,7 @@ def following(net, candidates, crashes, most_rounds):
             yield net.crash(seat)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("candidates", "crashes", "states"),
     [({1: 2}, (0,), 9000), ({1: 2, 2: 2}, (), 10000)],

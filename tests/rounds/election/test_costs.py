@@ -11,6 +11,7 @@ from tests.sweeps import full
 SMALLER = 20  # than the benchmark's model, on links that are so many times slower
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["plain", "secagg"])
 def test_eight_peers_need_a_quarter_of_the_time_of_a_star(privacy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slicer, "_TURN_SECONDS", slicer._TURN_SECONDS * SMALLER)  # small messages are slower too
@@ -19,6 +20,7 @@ def test_eight_peers_need_a_quarter_of_the_time_of_a_star(privacy: str, monkeypa
     assert among.seconds <= 0.25 * star.seconds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [full("plain"), full("secagg")])
 def test_the_busiest_of_32_peers_sends_about_two_models(privacy: str) -> None:
     among, star = (cost(each, privacy, 32, 1_000_000) for each in ("elect", "fixed"))

@@ -60,6 +60,7 @@ def dies_in_round(run, round):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EACH)
 def test_each_algorithm_gives_the_bits_of_a_fixed_server_whoever_leads(name):
     """Seat 0 has no examples here, so its death changes nothing but the leader."""
@@ -72,6 +73,7 @@ def test_each_algorithm_gives_the_bits_of_a_fixed_server_whoever_leads(name):
     assert not calm.told(StateDiffers) and not stricken.told(StateDiffers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
 def test_all_peers_end_with_the_bits_of_a_fixed_server_that_trains(feature):
     fixed = peers("fedopt", 5, coordinator="fixed", **FEATURES[feature]).run()
@@ -82,7 +84,7 @@ def test_all_peers_end_with_the_bits_of_a_fixed_server_that_trains(feature):
     assert run.troubles == []
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
 def test_the_survivors_of_a_leader_that_trains_end_with_one_model(feature):
     run = dies_in_round(peers("fedopt", 5, **FEATURES[feature]), 2).run()

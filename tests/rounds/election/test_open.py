@@ -51,6 +51,7 @@ def test_after_the_first_term_any_two_quorums_of_successive_rounds_overlap(befor
     assert before & present <= now <= before | present
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
 def test_the_course_outlives_all_peers_with_which_it_began(privacy):
     run = open_peers(4, privacy=privacy)

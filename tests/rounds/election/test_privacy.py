@@ -76,6 +76,7 @@ def committed(run):
     return candidate.council.committed, candidate.replica[candidate.council.committed.state].state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_slices", [False, True])
 @pytest.mark.parametrize("protection", sweep(PROTECTIONS, ("plain", "masks", "ddp")))
 def test_peers_send_only_the_kinds_that_the_terms_list(protection, by_slices, monkeypatch):

@@ -52,6 +52,7 @@ def test_each_algorithm_gives_the_bits_of_a_fixed_server(name):
     assert not run.told(StateDiffers)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 @pytest.mark.parametrize(
     "course", [{}, {"privacy": "secagg"}, {"privacy": "secagg", "weights": "equal", "more": DDP}], ids=str

@@ -70,6 +70,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("course", "settings", "step"), CASES.values(), ids=CASES)
 def test_what_is_private_is_trained_and_never_mixed(course, settings, step):
     played = gossip(course, settings).play()
@@ -82,6 +83,7 @@ def test_what_is_private_is_trained_and_never_mixed(course, settings, step):
     assert played.world.seats[0].roles[0].parts.numel in ((64 * 6 + 6), 2 * (64 * 6 + 6)), "and only the rest travels"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "settings"),
     [
@@ -95,6 +97,7 @@ def test_it_is_a_course_like_any_other(course, settings):
     check_course(course, replace(settings, rounds=3, private=("1.bias",)), RING)
 
 
+@pytest.mark.slow
 def test_models_are_measured_on_their_own_examples_and_better_there():
     data, found = load_dataset(DataSpec(), 1), {}
     for private in ((), ("3.*",)):
@@ -141,6 +144,7 @@ def test_what_is_private_is_not_given_to_who_comes_late_either():
     assert torch.equal(given, own * played.model.initial + (1 - own) * 7)
 
 
+@pytest.mark.slow
 def test_who_was_away_keeps_what_is_its_own():
     played = gossip(DPSGD, DpsgdSettings(), own={"rounds": 30}, devices=DeviceSpec(examples_per_second=24))
     played.world.mortal = True

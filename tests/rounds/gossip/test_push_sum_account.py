@@ -179,6 +179,7 @@ class Nodes:
             self.purses[receiver].take(seat, share)
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(150), deadline=None)
 @given(actions)
 def test_mass_is_kept_whatever_is_lost_and_comes_again(actions):

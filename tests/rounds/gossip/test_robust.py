@@ -35,10 +35,12 @@ def unhindered():
     return played("mean", "").rounds[-1].metrics["accuracy"]
 
 
+@pytest.mark.slow
 def test_the_mean_learns_nothing():
     assert played("mean").rounds[-1].metrics["accuracy"] < unhindered() - 0.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", sweep(RULES, ["median", "self-centered-clipping", "balance", "nearest"]))
 def test_a_robust_rule_hardly_notices(rule):
     assert played(rule).rounds[-1].metrics["accuracy"] > unhindered() - 0.08
@@ -52,6 +54,7 @@ def test_models_that_are_no_numbers_are_reported_and_left_out():
     assert {event.peer for event in reported} == {"seat 11"} and len(reported) == 6 * 5
 
 
+@pytest.mark.slow
 def test_who_hears_too_few_keeps_its_own_model(tmp_path):
     """Bulyan needs all seven models of a neighbourhood for f = 1, and seat 8 is on its own."""
     trace, events = tmp_path / "trace.csv", []

@@ -92,6 +92,7 @@ def compared(name: str, privacy: str = "secagg", tables: Any = None, **course: A
     return secure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 @pytest.mark.parametrize("name", ["scaffold", "feddyn", "fednova", "qfedavg"])
 def test_further_parts_and_differences_are_masked(name: str, course: Any) -> None:
@@ -128,6 +129,7 @@ def test_parts_that_one_client_may_fill_alone_are_refused(name: str) -> None:
         tapped(name, privacy="secagg")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, {**ELECTED, "server_trains": True}], ids=["fixed", "elected"])
 def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
     found = compared("ditto", rounds=12, **course)
@@ -138,7 +140,7 @@ def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
     assert all(min(abs(int(each.counts["examples"][0])), abs(each.reals["loss"][0])) > 1e9 for each in alone)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 @pytest.mark.parametrize(
     "name", ["apfl", "fedbabu", "fedem", "fedper", "fedproto", "fedrep", "perfedavg", "pfedme", "local"]
@@ -190,6 +192,7 @@ def test_the_record_is_bounded_but_has_the_last_hour(tmp_path: Path, monkeypatch
         sum_record.SumRecord(path, "third").begin(35)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 def test_an_endless_course_keeps_nothing_for_each_sum(course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(masked_client, "_MAX_REMEMBERED", 3)
@@ -244,6 +247,7 @@ def test_the_terms_of_a_hierarchy_are_those_of_its_smallest_edge() -> None:
     assert terms.cohort == 3 and {Reveals.UPDATE, Reveals.METRICS} <= barred(Policy(), terms)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(
     ("course", "topology", "nodes"),

@@ -71,6 +71,7 @@ def plain(*absent: int, **settings: object) -> torch.Tensor:
     return replace(fedavg(privacy="plain", **settings), recast=recast, events=[]).play().params[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
 @pytest.mark.parametrize("settings", [{}, {"weights": "equal"}, {"fraction": 0.7, "over_selection": 0.3}])
 def test_it_is_federated_averaging_but_for_rounding(privacy: str, settings: dict[str, object]) -> None:
@@ -161,7 +162,7 @@ def test_nothing_that_leaves_a_client_tells_of_it() -> None:
     assert sizes[0] == sizes[1]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_two_hundred_clients() -> None:
     """With neighbours by the rule: 30 for each."""
     spec = SecAggSpec(most_examples=4, bits=20, dropouts=0.05)

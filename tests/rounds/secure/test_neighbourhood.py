@@ -287,6 +287,7 @@ def test_who_comes_late_is_told_the_round_and_no_model() -> None:
     assert torch.equal(mixer._public(), mixer._learner.model.initial)
 
 
+@pytest.mark.slow
 def test_who_was_cut_off_goes_on_where_its_neighbours_are_and_links_that_break_stall_nobody() -> None:
     slow = {"devices": DeviceSpec(examples_per_second=24), "network": NetworkSpec(loss_every_seconds=60.0)}
     played = replace(summed(rounds=40), **slow)

@@ -65,6 +65,7 @@ def assert_sound(state):
         assert state[name][DEAD].numpy().tobytes() == first[name][DEAD].numpy().tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "course",
     [

@@ -77,17 +77,20 @@ def unhindered():
 FAR = {"knowledge": "all", "strength": 10.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "how"), [("sign-flip", {}), ("ipm", FAR)])
 def test_the_mean_learns_nothing_where_two_attack(attack, how):
     assert played("mean", attack, how=how).rounds[-1].metrics["accuracy"] < unhindered() - 0.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "how"), [("sign-flip", {}), full("ipm", FAR)])
 @pytest.mark.parametrize("rule", sweep(COORDINATED, ["median", "krum", "centered-clipping"]))
 def test_a_robust_rule_hardly_notices(rule, attack, how):
     assert played(rule, attack, how=how).rounds[-1].metrics["accuracy"] > unhindered() - 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "more"),
     [
@@ -105,6 +108,7 @@ def test_other_coordinators_withstand_attackers_as_well(course, more):
 IN_GROUPS = {"privacy": "secagg", "secagg": {"most_examples": 200, "clip": 1.0}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [full("mean"), "median"])
 def test_groups_that_add_up_in_secret_withstand_attackers(rule):
     """Nobody sees an update, and yet the two who attack can spoil but two of six sums."""

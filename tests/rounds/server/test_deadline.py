@@ -45,6 +45,7 @@ def test_the_rule() -> None:
         assert found.seconds == then
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"server_trains": True, "min_clients": 4}, {"name": "scaffold"}])
 def test_a_short_start_is_doubled_and_costs_no_update(settings) -> None:
     events = []
@@ -72,6 +73,7 @@ def test_a_resumed_run_goes_on_with_its_deadline() -> None:
     assert len(set(deadlines(whole))) == 3
 
 
+@pytest.mark.slow
 async def test_hosts_commit_it_with_the_round(tmp_path) -> None:
     course = config(deadline_seconds=1000.0, rounds=6)
     sites = Sites(tmp_path, course)
@@ -94,7 +96,7 @@ def test_courses_that_cannot_have_it(settings) -> None:
         config(**settings)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_phones_end_within_a_factor_of_two_of_a_good_deadline() -> None:
     good = good_deadline()
     for factor in (0.01, 100):

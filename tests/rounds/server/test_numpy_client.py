@@ -61,6 +61,7 @@ def mlp_by_hand(x: Floats, y: npt.NDArray[np.int64]) -> Callable[..., Any]:
     return fit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "settings"),
     [

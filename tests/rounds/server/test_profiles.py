@@ -64,6 +64,7 @@ def test_a_client_that_claims_too_many_examples_counts_as_unknown() -> None:
     }
 
 
+@pytest.mark.slow
 async def test_hosts_draw_as_a_simulation_does(tmp_path) -> None:
     config = course(course=ASKS, **UNEQUAL)
     models = await played(Sites(tmp_path, config), dict.fromkeys((1, 2, 3), ""), code=(ASKS["sampler"],))
@@ -137,6 +138,7 @@ def test_an_impossible_profile_is_no_message(values) -> None:
         ClientProfile(*values)
 
 
+@pytest.mark.slow
 def test_the_flow_of_messages_has_the_question_only_if_the_course_asks() -> None:
     asking, usual = (check_course(ALGORITHMS["fedavg"], each.course) for each in (course(course=ASKS), course()))
     assert not asking.problems

@@ -102,6 +102,7 @@ class Open:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"name": "fedbuff", "rounds": 16}])
 async def test_clients_join_beyond_n_and_leave(tmp_path, settings):
     run = Open(tmp_path, config(least=3, n=3, **settings))
@@ -119,6 +120,7 @@ async def test_clients_join_beyond_n_and_leave(tmp_path, settings):
     assert [run.nodes[name].seat for name in "bcd"] == [2, 3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["secagg", "additive"])
 async def test_secure_sums_follow_the_cohort_and_wait_for_three(tmp_path, privacy):
     run = Open(tmp_path, config(least=4, privacy=privacy, rounds=8))
@@ -136,6 +138,7 @@ async def test_secure_sums_follow_the_cohort_and_wait_for_three(tmp_path, privac
     assert len(run.told(AggregationFailed)) <= 1
 
 
+@pytest.mark.slow
 async def test_a_site_sits_out_until_the_sum_meets_its_floor(tmp_path):
     run = Open(tmp_path, config(least=4, privacy="secagg", rounds=6, exclude_after=0))
     await run.start("hub", "a", "b")
@@ -146,6 +149,7 @@ async def test_a_site_sits_out_until_the_sum_meets_its_floor(tmp_path):
     assert (run.updates[:2], run.updates[-2:]) == ([0, 0], [4, 4])
 
 
+@pytest.mark.slow
 async def test_a_restarted_server_keeps_the_seats_and_waits_for_its_clients(tmp_path):
     run = Open(tmp_path, config(n=2))
     await run.start("hub", "a", "b", "c")
@@ -158,6 +162,7 @@ async def test_a_restarted_server_keeps_the_seats_and_waits_for_its_clients(tmp_
     assert (run.updates[4:6], run.updates[-1], run.nodes["d"].seat) == ([3, 3], 4, 4)
 
 
+@pytest.mark.slow
 async def test_a_client_that_is_cut_off_is_waited_for_once(tmp_path):
     run = Open(tmp_path, config(least=4))
     await run.start("hub", "a", "b", "c")
@@ -213,6 +218,7 @@ def test_what_needs_a_fixed_number_is_refused(tables, field):
         prepare(from_mapping({**tables, "topology": {"open": True}}))
 
 
+@pytest.mark.slow
 async def test_the_first_sites_prepare_the_data_and_later_ones_get_the_result(tmp_path):
     sizes = {"hub": 60, "a": 80, "late": 200}  # without equal rows, exactly a fifth is held out
     files = [patients(tmp_path / f"{name}.csv", n, pressure=[*map(str, range(n))]) for name, n in sizes.items()]

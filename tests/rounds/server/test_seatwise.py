@@ -51,6 +51,7 @@ def whole(central):
 HALFWAY = whole(Halfway)
 
 
+@pytest.mark.slow
 def test_by_default_it_has_the_bits_of_federated_averaging():
     settings = FedAvgSettings(rounds=3, fraction=0.7)
     assert small(whole(Seatwise), settings).play().bytes == small(FEDAVG, settings).play().bytes

@@ -75,6 +75,7 @@ def test_a_compressed_update_of_the_server_counts() -> None:
     torch.testing.assert_close(coded.params, simulate(prepared()).params, atol=1e-3, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sampler", ["uniform", "power-of-choice", "oort", "responsiveness", "grouped"])
 def test_the_server_is_drawn_like_a_client(sampler: str) -> None:
     outcome = simulate(prepared({"topology": {"n": 4}}, sampler=sampler, fraction=0.5, groups=2, rounds=4))
@@ -98,6 +99,7 @@ def test_courses_that_cannot_have_it_refuse_it(course: dict[str, Any]) -> None:
         prepared(**course)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
 def test_a_secure_sum_of_three_sites_gives_the_plain_model(privacy: str) -> None:
     setup = prepared(privacy=privacy, rounds=2, secagg={"bits": 24, "most_examples": 144})

@@ -29,6 +29,7 @@ def assert_ends_at(planes, outcome, seats, **weights):
     assert not planes.told(StateDiffers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", sweep(CASES, [*USUAL, ("scaffold with feedback", "fixed, masked")]), ids=", ".join)
 def test_the_dead_are_forgotten(tmp_path, case):
     planes = Planes(tmp_path)
@@ -37,6 +38,7 @@ def test_the_dead_are_forgotten(tmp_path, case):
     assert [each.seats for each in planes.told(ClientsForgotten)] == [(3,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", sweep(CASES, [("scaffold", "fixed"), ("ef21", "fixed")]), ids=", ".join)
 def test_a_forgotten_client_is_taken_in_again(tmp_path, case):
     planes = Planes(tmp_path)
@@ -45,6 +47,7 @@ def test_a_forgotten_client_is_taken_in_again(tmp_path, case):
     assert_ends_at(planes, outcome, range(5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", sweep(["elected", "elected, masked"], ["elected"]))
 def test_a_dead_leader_is_forgotten_in_sums_by_slices(tmp_path, place, monkeypatch):
     monkeypatch.setattr(sliced, "SLICED_FROM", 1)
@@ -52,6 +55,7 @@ def test_a_dead_leader_is_forgotten_in_sums_by_slices(tmp_path, place, monkeypat
     assert_ends_at(planes, planes.run(COURSE | SCAFFOLD | PLACES[place], {0: [6.5]}), [1, 2, 3, 4])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", ["examples", "equal"])
 def test_cohorts_forget_the_dead(tmp_path, weights):
     planes = Planes(tmp_path)
@@ -59,6 +63,7 @@ def test_cohorts_forget_the_dead(tmp_path, weights):
     assert_ends_at(planes, planes.run(course, {3: [9.5]}), [0, 1, 2, 4], equal=weights == "equal")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sweep(["scaffold", "feddyn", "scaffold with feedback"], ["scaffold"]))
 def test_an_update_that_is_too_late_is_taken_back(tmp_path, name):
     planes = Planes(tmp_path, rows=[30] * 5)  # so that chance decides who is late
@@ -69,6 +74,7 @@ def test_an_update_that_is_too_late_is_taken_back(tmp_path, name):
     assert_ends_at(planes, outcome, range(5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sweep(["scaffold", "feddyn", "ef21"], ["feddyn"]))
 def test_an_open_course_takes_in_a_newcomer_and_forgets_who_leaves(tmp_path, name):
     planes = Planes(tmp_path)
@@ -77,6 +83,7 @@ def test_an_open_course_takes_in_a_newcomer_and_forgets_who_leaves(tmp_path, nam
     assert_ends_at(planes, outcome, [0, 1, 3, 4])
 
 
+@pytest.mark.slow
 def test_the_step_of_ef21_is_the_mean_over_the_survivors(tmp_path):
     """With all entries sent in each round, its estimates are exact, and it takes the steps of plain averaging."""
     plain = COURSE | {"course.name": "fedavg", "train.lr": 0.001}

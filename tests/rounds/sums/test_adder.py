@@ -190,6 +190,7 @@ async def test_two_sites_cannot_mask():
             sites.adder(IDS[:2])
 
 
+@pytest.mark.slow
 def test_sums_need_no_torch():
     program = "import sys, p2pfl.rounds.sums.adder; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

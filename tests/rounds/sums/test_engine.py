@@ -63,6 +63,7 @@ def world_of(setup, roles=None, **options):
     return World(setup.topology.n, roles or setup.roles, Inline(), coordinators=setup.servers, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{}, {"family": "full"}, {"server_trains": True}, {"privacy": "plain"}, {"family": "full", "privacy": "plain"}],
@@ -115,6 +116,7 @@ def crashing(setup, seat, event, roles):
     return [each.roles[0].result for each in world.seats.values()], rounds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", [(RoundStarted, 1), (RoundStarted, 2), (RoundStarted, 3), (RoundEnded, 4)])
 @pytest.mark.parametrize(("family", "seat"), [("star", 0), ("star", 2), ("full", 1)])
 def test_a_killed_node_changes_nothing(family, seat, event):

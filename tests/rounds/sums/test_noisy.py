@@ -44,6 +44,7 @@ def posed(content, share, held_out=False):
     return msgspec.msgpack.encode((msgspec.msgpack.encode(content), share, held_out))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["star", "full"])
 @pytest.mark.parametrize("name", COURSES)
 def test_all_nodes_get_one_result_from_masked_sums_alone_and_pay_epsilon_once(name, family):
@@ -56,6 +57,7 @@ def test_all_nodes_get_one_result_from_masked_sums_alone_and_pay_epsilon_once(na
     assert setup.report().epsilon == pytest.approx(1, abs=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COURSES)
 def test_two_runs_have_other_noise(name):
     assert simulate(course(name)).result != simulate(course(name)).result
@@ -71,6 +73,7 @@ def test_two_sites_each_add_all_the_noise():
     assert msgspec.json.decode(simulate(setup).result)["rows"][0] == pytest.approx(2000, abs=150)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 @pytest.mark.parametrize(("family", "seat", "round"), [("star", 0, 1), ("star", 0, 4), ("star", 2, 3), ("full", 1, 3)])
 def test_a_killed_node_changes_nothing_and_pays_nothing_more(family, seat, round):
@@ -128,6 +131,7 @@ def test_a_site_tells_nothing_exact_to_an_adder_that_runs_the_method_without_noi
         played(world_of(setup, lambda seat, compute: (setup if seat else exact).roles(seat, compute)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COURSES)
 async def test_no_row_makes_an_answer_fail(name):
     """A failure would tell of the row without noise."""
@@ -144,6 +148,7 @@ async def test_no_row_makes_an_answer_fail(name):
     msgspec.json.decode(question, type=method.result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "change", "field"),
     [

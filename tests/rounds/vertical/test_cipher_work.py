@@ -32,6 +32,7 @@ def course(name: str, speed: float = 5.0, **settings: Any) -> Config[Any]:
     return from_mapping(tables)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_encryption_takes_virtual_time_and_short_noise_less_for_the_same_model(name: str) -> None:
     usual, fast, short = (

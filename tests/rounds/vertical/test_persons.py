@@ -16,6 +16,8 @@ from p2pfl.errors import ConfigError, CourseError
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 
+pytestmark = pytest.mark.slow
+
 VISITS = np.arange(600)
 PERSONS = VISITS // 5
 VALUES = np.random.default_rng(0).normal(size=(3, 120))[:, PERSONS]

@@ -80,6 +80,7 @@ def sentences(violations: Sequence[Violation]) -> str:
     return "\n".join(map(str, violations))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", [FEDAVG, DPSGD, ADPSGD], ids=lambda course: course.name)
 @pytest.mark.parametrize(
     "faults", [full(()), full((Cut(0.5, 0.5, 0, 1),)), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"]
@@ -104,6 +105,7 @@ def test_i1_and_i2_see_an_update_that_counts_twice(monkeypatch: pytest.MonkeyPat
 COMPRESSED = CompressSpec(up=UpSpec(select="top-k", fraction=0.1), down=DownSpec(values="uniform"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "compress"), [(FEDAVG, COMPRESSED), (SCAFFOLD, CompressSpec()), full(FEDOPT, CompressSpec())]
 )
@@ -175,6 +177,7 @@ def secret(*invariants: str, recast: Callable[[object], object] = lambda role: r
     return Trial(changed, settings, build("star", 7), invariants or checked(FEDAVG, settings))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "faults", [full(()), full((Cut(0.5, 0.5, 0, 1),)), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"]
 )
@@ -188,7 +191,7 @@ class Unmasked(SecretTrainer):
     @Mask.handler
     async def mask(self, ask: Mask, peer: Peer) -> Masked:
         await super().mask(ask, peer)
-        words = await self._encoded(self._pledged(ask.session))
+        words = await self._encoded(peer.node, self._pledged(ask.session))
         return Masked(tensors_of(words), self._pledged(ask.session).client.sign_masked(await digest(words)))
 
 
@@ -211,11 +214,13 @@ class Curious(Server):
         return await super().lead(node)
 
 
+@pytest.mark.slow
 def test_i4_sees_what_is_not_masked() -> None:
     violations = found(secret("I4", recast=as_a(Unmasked, SecretTrainer)))
     assert "seat 1 has sent an update as masked that is not masked" in sentences(violations)
 
 
+@pytest.mark.slow
 def test_i4_sees_an_update_in_the_clear() -> None:
     def recast(role: object) -> object:
         return as_a(Talkative, SecretTrainer)(as_a(Curious, Server)(role))
@@ -240,6 +245,7 @@ def private(mode: str, *invariants: str, course: Algorithm = FEDAVG, **spec: Any
 CRASH = Crash(0.5, 0.9, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [full("cdp"), "ldp", full("ddp")])
 def test_where_noise_is_paid_for_all_are_silent(mode: str) -> None:
     assert "I5" in private(mode).invariants and "I12" not in private(mode).invariants
@@ -247,6 +253,7 @@ def test_where_noise_is_paid_for_all_are_silent(mode: str) -> None:
     assert not found(private("ldp", course=DPSGD), CRASH)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "course", "seats"),
     [("ldp", FEDAVG, range(1, 7)), ("ddp", FEDAVG, range(1, 7)), ("cdp", FEDAVG, range(7)), ("ldp", DPSGD, range(7))],
@@ -260,6 +267,7 @@ def test_i5_sees_what_is_not_paid_for(
         assert f"seat {seat} has made 1 releases, but its ledger was charged for 0" in sentences(violations)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("course", [FEDAVG, DPSGD])
 def test_i5_counts_the_trainings_of_dp_sgd(course: Algorithm, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not found(private("ldp", course=course, unit="example"), CRASH)
@@ -325,6 +333,7 @@ def replace_one(seeds: Seeds, owner: str) -> Seeds:
     return Seeds(seeds.session, own, {owner: seeds.own[owner]}, seeds.signature)
 
 
+@pytest.mark.slow
 def test_i6_sees_a_second_reveal() -> None:
     violations = found(secret("I6", recast=as_a(RevealsForAnybody, SecretTrainer)))
     assert "seat 1 has revealed shares for two sets of clients in session" in sentences(violations)
@@ -469,6 +478,7 @@ def leaky(role: object) -> object:
     return role
 
 
+@pytest.mark.slow
 def test_i12_sees_weight_that_nobody_accounts_for() -> None:
     violations = found(trial(PUSHSUM, "I12 of weights", recast=leaky))
     assert "the total push-sum weight is " in sentences(violations)

@@ -27,6 +27,8 @@ from p2pfl.topology.families import build
 from tests.rounds.without_torch import MIXED
 from tests.sweeps import SEEDS, full
 
+pytestmark = pytest.mark.slow
+
 Case = tuple[str | Algorithm, dict[str, Any], dict[str, Any]]
 SECRET = {"privacy": CONSISTENT, "weights": "equal", "secagg": SecAggSpec(bits=20)}
 SUMMED = {"privacy": "secagg-hood", "secagg": HoodSpec(bits=20)}

@@ -49,6 +49,7 @@ def beyond_the_common(algorithm: Algorithm, *settings: Any) -> set[str]:
     return found - {"I3", "I7", "I8", "I11", "I16"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [1, pytest.param(20, marks=pytest.mark.full)])
 @pytest.mark.parametrize("name", algorithms(OF_ROWS, "gradtrack"))
 def test_an_algorithm_keeps_its_invariants(name: str, seeds: int) -> None:

@@ -153,6 +153,7 @@ def test_a_cut() -> None:
     assert len(beats(world).failed) <= 1 and len(beats(world).answered) > 400
 
 
+@pytest.mark.slow
 def test_a_partition_and_a_clog_hold_up_and_let_go() -> None:
     for fault in (Partition(10.0, 12.0, (0,)), Clog(10.0, 12.0, (0,))):
         world, events, _ = beaten(fault)
@@ -235,6 +236,7 @@ STAMPS = {
 }
 
 
+@pytest.mark.slow
 def test_no_deadline_depends_on_a_wall_clock() -> None:
     """Static: what waits goes by the clock of its loop."""
     root = Path(__file__).parents[3] / "p2pfl"

@@ -32,6 +32,7 @@ def seats_with(history, kind):
     return {entry.seat for entry, _ in history.of(kind)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dpsgd", "fedavg"])
 def test_newcomers_finish_and_those_that_went_do_not(name):
     faults = [Arrival(1.5, 1.5, 6), Expulsion(2.0, 2.0, 3), Departure(2.5, 2.5, 1), Departure(3.0, 3.0, 2, killed=True)]
@@ -50,12 +51,14 @@ def test_i13_sees_a_node_that_ignores_a_removal(monkeypatch):
     assert {each.invariant for each in violations} == {"I13"}
 
 
+@pytest.mark.slow
 def test_i16_sees_a_node_that_accuses_a_newcomer(monkeypatch):
     monkeypatch.setattr(Overlay, "seat_of", lambda self, peer: require_seat(peer, *range(6)))
     violations, _ = trial_of("dpsgd").violations(0, [Arrival(1.5, 1.5, 6)])
     assert any(each.invariant == "I16" and "accuses seat 6" in str(each) for each in violations)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "seeds"),
     [("pushsum", range(8, 10)), *(pytest.param(name, range(60), marks=pytest.mark.full) for name in OPENING)],
@@ -68,6 +71,7 @@ def test_invariants_hold_while_nodes_come_and_go(name, seeds):
             assert failure is None, "\n".join(failure.lines())
 
 
+@pytest.mark.slow
 def test_fuzz_takes_turnover_only_for_an_open_course(tmp_path, capsys):
     (tmp_path / "open.toml").write_text('course.name = "dpsgd"\ntopology = { open = true, n = 5 }\n')
     assert fuzz_command([str(tmp_path / "open.toml"), "--seeds", "1", "--faults", "join,leave,remove"]) == 0

@@ -11,10 +11,12 @@ from scipy import stats
 from sklearn.metrics import adjusted_rand_score, roc_auc_score
 
 from tests.algorithms.tables.noisy.kit import TRUE, coverage, listing, result, setup_of, study, table_of
+from tests.sweeps import sweep
 
 HUGE = 1e5  # an epsilon whose noise hardly shows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["binomial", "gaussian", "poisson"])
 def test_with_hardly_any_noise_glm_is_the_pooled_model_with_robust_errors(family):
     frame, data = study(family, 3000, 1)
@@ -29,13 +31,14 @@ def test_with_hardly_any_noise_glm_is_the_pooled_model_with_robust_errors(family
     assert [each.error for each in model.coefficients] == pytest.approx(fit.bse, rel=0.05)
 
 
+@pytest.mark.slow
 def test_the_intervals_of_glm_include_the_noise():
     covered, given = coverage("binomial", 3000, 40)
     assert given.mean() > 0.95 and covered.sum() / given.sum() >= 0.93
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("rows", [1500, 2000, 5000, 30_000])
+@pytest.mark.slow
+@pytest.mark.parametrize("rows", sweep([1500, 2000, 5000, 30_000], [1500]))
 @pytest.mark.parametrize("family", ["binomial", "gaussian", "skewed", "poisson"])
 def test_the_intervals_of_glm_cover_the_truth_in_200_studies(family, rows):
     covered, given = coverage(family, rows, 200)
@@ -65,6 +68,7 @@ def curved(rows, seed, kind):
     return pl.DataFrame({"a": a, "b": b, "town": town, "y": y[kind]}), signal
 
 
+@pytest.mark.slow
 def test_trees_come_near_the_truth_and_their_verdict_covers_new_rows():
     (frame, _), (new, signal) = curved(9000, 0, "two"), curved(9000, 1, "two")
     setup, rows, covered = setup_of("boost", frame, rounds=40), table_of(new), 0
@@ -80,6 +84,7 @@ def test_trees_come_near_the_truth_and_their_verdict_covers_new_rows():
     assert [*model.files()] == ["model.json"] and not model.shown().pictures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["three", "number"])
 def test_trees_learn_several_classes_and_numbers(kind):
     (frame, _), (new, _) = curved(9000, 0, kind), curved(3000, 1, kind)
@@ -110,6 +115,7 @@ def trial(rows, seed, ratio):
     return setup_of("kaplan-meier", frame, data | {"categories": {"arm": ["a", "b"]}}, by="arm")
 
 
+@pytest.mark.slow
 def test_survival_bands_cover_the_true_curve_and_the_test_keeps_its_level():
     results = [result(trial(900, seed, 1.0), seed) for seed in range(100)]
     steps = [step for each in results for curve in each.curves for step in curve.steps]
@@ -121,6 +127,7 @@ def test_survival_bands_cover_the_true_curve_and_the_test_keeps_its_level():
     assert result(trial(900, 0, 2.0)).log_rank.p < 0.01
 
 
+@pytest.mark.slow
 def test_statistics_lie_within_their_margins():
     frame, data = study("binomial", 6000, 0)
     setup, within = setup_of("statistics", frame, data | {"categories": listing(frame, "")["categories"]}, by="y"), []
@@ -148,6 +155,7 @@ def test_values_that_the_course_does_not_list_get_a_note():
     assert all(setting in notes for setting in ("data.ranges", "data.categories", "data.labels"))
 
 
+@pytest.mark.slow
 def test_a_verdict_that_the_noise_drowns_gives_no_number():
     frame, _ = curved(3000, 0, "two")
     frame = frame.with_columns(y=pl.when(pl.col("a") > 1.6).then(pl.lit("yes")).otherwise(pl.lit("no")))

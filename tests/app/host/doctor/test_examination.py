@@ -48,6 +48,7 @@ async def examining(
         yield Examination(doctor, knock, lambda _: "open", Thoroughness(**thoroughness), clock), doctor
 
 
+@pytest.mark.slow
 async def test_a_peer_that_is_well() -> None:
     network = MemoryNetwork(lambda *_: 0.05)
     node = probed(network, "b")

@@ -79,6 +79,7 @@ async def test_a_guest_cannot_change_the_course_of_a_restarted_one(tmp_path: Pat
     assert stored_text(after.kept.journal) == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["none", "no signature", "other scaling"])
 async def test_a_new_node_gets_the_hubs_course_through_another(tmp_path: Path, change: str) -> None:
     sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), course={"min_clients": 1}))

@@ -49,6 +49,7 @@ async def enrol(stack, sites, **sources):
     return {name: task.result() for name, task in tasks.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "seats", "sums"),
     [
@@ -74,6 +75,7 @@ async def test_hosts_agree_with_the_simulation(tmp_path, settings, seats, sums):
         assert not any("Leprosarium" in str(host.courier.course) for host in hosts.values())
 
 
+@pytest.mark.slow
 async def test_late_and_restarted_sites_take_the_stored_figures(tmp_path):
     files = tables(tmp_path, range(4))
     sites = Sites(tmp_path, course(files[0], course={"min_clients": 2}))
@@ -86,6 +88,7 @@ async def test_late_and_restarted_sites_take_the_stored_figures(tmp_path):
         assert not again["late"].setup.dataset.x[:, 2:].any() and Reveals.DESCRIPTION not in sites.told["late"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fresh", [False, True])
 async def test_a_waiting_site_outlasts_a_restart_of_the_hub(tmp_path, fresh):
     files = tables(tmp_path, range(3))
@@ -106,6 +109,7 @@ async def test_a_waiting_site_outlasts_a_restart_of_the_hub(tmp_path, fresh):
                 assert {host.setup.dataset.pooled_rows for host in hosts} == {144}
 
 
+@pytest.mark.slow
 async def test_a_site_that_has_left_is_not_awaited_in_the_sum(tmp_path):
     files = tables(tmp_path, range(4))
     sites = Sites(tmp_path, course(files[0], course={"min_clients": 2}))
@@ -155,6 +159,7 @@ async def test_the_hub_does_not_wait_for_code_that_reads_its_own_data(tmp_path):
         assert kind == kind_of((await founding).setup.dataset) and kind.scaling and kind.label_scale is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("names", "masked"), [("a", False), ("abc", False), ("abh", True)])
 async def test_a_secure_course_gives_no_sum_that_singles_a_site_out(tmp_path, names, masked):
     files = tables(tmp_path, range(5))

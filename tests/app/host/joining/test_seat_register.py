@@ -47,6 +47,7 @@ async def test_newcomers_get_the_parts_that_nobody_trains_on(sites: Sites) -> No
     assert sorted(each % 4 for each in later) == [0, 2, 3] and 0 not in later
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", [0, 7])
 async def test_the_seat_of_a_dead_node_stays_taken_after_a_restart_and_at_a_newcomer(sites: Sites, wanted: int) -> None:
     async with sites.node("hub") as hub, sites.node("a") as a, sites.node("giver") as giver:

@@ -30,6 +30,7 @@ def grant(signer=HUB, **changed):
     return Grant.signed(signer, 1, **{"run": "run", "seat": 2, "holder": SITE.peer_id, **changed})
 
 
+@pytest.mark.slow
 def test_the_steps_lead_from_an_offer_to_a_ready_node():
     accepted = Offered(DRAFT).accept([Breach("min_rows", "only a warning", binding=False)])
     assert accepted.seated_alone(SITE.peer_id, None, ()) is None

@@ -83,6 +83,7 @@ def test_a_damaged_one_is_refused(sent: Invitation, data: st.DataObject) -> None
         assert text[10:30] not in str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", range(len(ONE.text)))
 def test_a_part_is_refused(length: int) -> None:
     with pytest.raises(ConfigError, match=r"^(this is not an invitation|the invitation is incomplete); copy"):

@@ -13,7 +13,7 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 
 async def opened(folder: Path, **given: Any) -> tuple[list[str], list[str]]:

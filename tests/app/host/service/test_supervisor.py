@@ -16,7 +16,7 @@ from tests.chaos.cluster import HUB, children, cluster
 from tests.chaos.record import committed, undisturbed
 from tests.end_to_end.process import node
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 
 @asynccontextmanager

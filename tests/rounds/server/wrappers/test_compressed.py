@@ -255,6 +255,7 @@ def simulated(compress, **more):
     return simulate(prepare(from_mapping({**TABLES, "compress": compress, **more})))
 
 
+@pytest.mark.slow
 def test_the_bytes_on_the_wire_shrink_by_the_ratio_and_digits_are_learned_all_the_same():
     plain = simulated({})
     up = {"select": "top-k", "fraction": 0.1, "values": "qsgd", "bits": 4, "feedback": False}
@@ -273,6 +274,7 @@ def test_the_bytes_on_the_wire_shrink_by_the_ratio_and_digits_are_learned_all_th
     assert plain.rounds[-1].metrics["accuracy"] > 0.93 and small.rounds[-1].metrics["accuracy"] > 0.92
 
 
+@pytest.mark.slow
 def test_entropy_coding_changes_bytes_and_no_model():
     fine = {"values": "uniform"}
     tight = {**fine, "entropy": "zlib"}
@@ -286,6 +288,7 @@ def test_entropy_coding_changes_bytes_and_no_model():
     assert saved > 0.1 * plain.bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "compress",
     [
@@ -300,6 +303,7 @@ def test_it_learns_under_heavy_compression(compress):
     assert simulated(compress, course=course).rounds[-1].metrics["accuracy"] > 0.9
 
 
+@pytest.mark.slow
 def test_every_rule_can_be_compressed():
     compress = {"up": {"values": "uniform"}, "down": {"values": "uniform"}}
     for name in ("scaffold", "fedopt", "fednova"):

@@ -299,6 +299,7 @@ def test_a_whole_course_charges_every_round(mode: str) -> None:
 SECRET = {"privacy": "secagg+consistency", "secagg": {"dropouts": 0.25, "bits": 20}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["secagg", full("secagg+consistency")])
 def test_shares_of_noise_add_up_to_noise_in_the_sum(privacy: str) -> None:
     """But for its noise, the model is that of a server that clips, and hardly adds any. Two of four count."""
@@ -324,6 +325,7 @@ def test_without_noise_to_speak_of_the_sum_is_exact() -> None:
     assert torch.allclose(found.params, exact.params, rtol=0, atol=2e-4)
 
 
+@pytest.mark.slow
 def test_shares_of_noise_are_paid_for_before_they_are_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
     """T-D5."""
     setup = prepared({"mode": "ddp", **NOISY}, course=SECRET)
@@ -359,6 +361,7 @@ def test_who_has_spent_its_budget_gives_no_share() -> None:
     assert any("the privacy budget is spent" in sentence for sentence in told)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [full("fedprox"), "fedopt", full("feddyn")])
 def test_relatives_of_fedavg_share_noise_too(name: str) -> None:
     setup = prepared({"mode": "ddp", **NOISY}, course={"name": name, **SECRET})
@@ -458,6 +461,7 @@ def test_small_cohorts_have_no_adaptive_bound() -> None:
         prepared({"mode": "cdp", "quantile": 0.5, **NOISY})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedprox", "fedopt", "fedavgm", "feddyn", "fedper", "ditto"])
 def test_relatives_of_fedavg_have_noise_too(name: str) -> None:
     setup = prepared(
@@ -534,6 +538,7 @@ def _proven(scores: dict[bool, list[float]]) -> float:
     return math.log((_at_least(hits, len(inside)) - DELTA) / (1 - _at_least(quiet, len(outside))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["cdp", "ldp"])
 async def test_an_attack_proves_no_more_than_is_claimed_and_more_if_noise_is_halved(
     mode: str, known: Callable[[], Keyed], monkeypatch: pytest.MonkeyPatch
@@ -564,7 +569,7 @@ def _audit_shares(way: Distributed) -> float:
     return _proven(scores)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_an_attack_on_shares_proves_no_more_than_is_claimed_and_more_if_noise_is_halved() -> None:
     """T-D4."""
     way = Distributed(512, 512, CLIP, 2.0, absent=0.0, dishonest=0.0)

@@ -1,0 +1,49 @@
+"""The quick and the slow part together run each test function."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+CONFTEST = "from tests.conftest import pytest_addoption, pytest_configure\n"
+FILES = {
+    "test_mixed.py": """
+import pytest
+def test_quick(): pass
+@pytest.mark.slow
+def test_slow(): pass
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
+def test_seeds(seed): pass
+def test_optional(): pytest.importorskip("large_package")
+""",
+    "test_heavy.py": "import pytest, large_package\npytestmark = [pytest.mark.slow]\ndef test_heavy(): pass\n",
+    "test_oracle.py": "import pytest\npytest.importorskip('large_package')\ndef test_oracle(): pass\n",
+}
+
+
+def run(folder, part):
+    (folder / "conftest.py").write_text(f"import sys\nsys.path.append({str(ROOT)!r})\n{CONFTEST}")
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-rp", "-m", "not full", f"--part={part}"]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+
+
+def passed(folder, part):
+    done = run(folder, part)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return set(re.findall(r"^PASSED \S+::test_(\S+)", done.stdout, re.MULTILINE))
+
+
+def test_the_slow_part_runs_what_the_quick_one_leaves_or_skips(tmp_path):
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
+    assert passed(tmp_path, "quick") == {"quick", "seeds[1]"}
+    (tmp_path / "large_package.py").touch()
+    assert passed(tmp_path, "slow") == {"slow", "optional", "heavy", "oracle"}
+
+
+def test_a_function_with_only_full_cases_is_refused(tmp_path):
+    (tmp_path / "test_hidden.py").write_text("import pytest\n@pytest.mark.full\ndef test_hidden(): pass\n")
+    done = run(tmp_path, "slow")
+    assert done.returncode != 0
+    assert "test_hidden.py::test_hidden" in done.stderr

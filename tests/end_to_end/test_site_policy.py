@@ -143,7 +143,8 @@ async def test_sites_that_require_a_secure_sum_train_a_sensible_model(tmp_path):
     for name in HOSPITALS:
         sent = nodes.sent(name)
         assert sent.count(Reveals.MASKED_UPDATE.value) == 10
-        hidden = (Reveals.MASKED_UPDATE, Reveals.MASKED_SUMS, Reveals.DESCRIPTION, Reveals.COURSE)
+        masked = (Reveals.MASKED_UPDATE, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUMS)
+        hidden = (*masked, Reveals.DESCRIPTION, Reveals.COURSE)
         assert set(sent) <= {kind.value for kind in hidden}
 
 

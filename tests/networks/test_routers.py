@@ -15,6 +15,7 @@ import pytest
 from p2pfl.app.commands.main import main
 from tests.networks.internet import Internet, LoggedHost
 from tests.networks.test_open_course import PROGRAM
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -64,8 +65,7 @@ def seconds_until_three(count: Callable[[Peer], int], peers: list[Peer]) -> floa
     return time.monotonic() - began
 
 
-@pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4", "IPv6"])
-@pytest.mark.parametrize("elected", [False, True], ids=["gossip", "elected"])
+@pytest.mark.parametrize(("elected", "ipv6"), [(False, False), (True, True), full(False, True), full(True, False)])
 def test_six_peers_behind_four_routers_outlive_a_relay(
     elected: bool, ipv6: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -98,8 +98,10 @@ def test_six_peers_behind_four_routers_outlive_a_relay(
             peer.wait_for('"round": ?[1-9]')
         relays[0].kill()
         peers[3].wait_for("all your links depend on one node")  # alone behind a symmetric NAT, it has no direct link
-        status = net.run(hosts[3], f"cd {peers[3].home}; HOME=$PWD {sys.executable} -m p2pfl status")
-        assert "All your links depend on one node" in status
+        asking = f"cd {peers[3].home}; HOME=$PWD {sys.executable} -m p2pfl status"
+        until = time.monotonic() + 60  # the command reads a file, which the node writes only now and then
+        while "All your links depend on one node" not in (status := net.run(hosts[3], asking)):
+            assert time.monotonic() < until, status
         healed = seconds_until_three(count, peers)
         Path("hold").unlink()
         for peer in peers:

@@ -38,6 +38,8 @@ def peer_tables(*names: str, folder: Path) -> dict[str, Any]:
         chosen["course.privacy"] = written["course.privacy"]
         if "robust rule" in names:
             chosen = _GROUPS | chosen
+    if "`ditto`" in names:  # a personal model learns from one peer's rows, and only in that peer's rounds
+        chosen = {"course.rounds": 24} | chosen
     trace = folder / "death.csv"
     trace.write_text(_DEATH)
     return nested(written | _SMALL | chosen | {"availability.trace": str(trace)})

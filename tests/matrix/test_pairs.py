@@ -93,6 +93,8 @@ def accuracy(module, dataset, rows):
 
 def is_refused_among_peers(pair):
     """Whether the manual's grid has a "no" for two of these features and those of peers."""
+    if "open course" in pair and set(pair) & {"robust rule", "clients' metrics", "`ditto`"}:  # it has such metrics
+        return True  # only with secure sums as well: sums of changing sets of peers would show single ones
     names = {*pair, "elected server", "secure sums"}
     return any(refusal(*two) for two in combinations(names, 2) if tables(*two))
 

@@ -201,7 +201,7 @@ class Founding:
                 self._node.emit(event)
 
     def _awaited(self) -> str:
-        """What this node waits for, in words."""
+        """Describe the hosts that this node waits for."""
         hosts = self.hosts
         heard = {peer: self._vote.heard[peer] for peer in self._agreeing()}
         promise = self._vote.promise

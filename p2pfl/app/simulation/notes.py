@@ -1,4 +1,4 @@
-"""What a simulation says besides its metrics. The command line prints it, and a program gets it in its log."""
+"""Collects the notes of a simulation. The command line prints them, and a program gets them in its log."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ Labelled = tuple[str, str]
 
 @dataclass(frozen=True)
 class Workload:
-    """What a user brings: data, a model and an optimizer."""
+    """The data, the model and the optimizer that a user brings."""
 
     examples: Callable[[], Sequence[Any]]
     write: Callable[[Path, Sequence[Any]], str]

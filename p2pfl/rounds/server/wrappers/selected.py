@@ -75,7 +75,7 @@ class _Selection:
         return torch.from_numpy(sizes.cumsum() - sizes + (drawn + round) % sizes), torch.from_numpy(sizes)
 
     def ahead(self, received: Tensor, unsent: Tensor) -> Tensor:
-        """What the server has sent, with a client's unsent changes in the model."""
+        """The server's vector, with a client's unsent changes in the model."""
         if len(unsent) != self._strategy.up.numel:  # nothing is kept yet
             return received
         start = received.clone()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib.util
 import os
+import secrets
 import sys
 import warnings
 from collections.abc import Iterator
@@ -25,6 +26,8 @@ from tests.compute.kit import Call, blobs, check_compute, fit_job
 from tests.compute.test_processes import deadly_jobs, jobs_of_one_model
 
 needs_ray = pytest.mark.skipif(importlib.util.find_spec("ray") is None, reason="needs Ray: pip install ray")
+# A process reads its token only once. Without this one, its second cluster would look for it in a new, empty home.
+RAY_TOKEN = secrets.token_hex(32)
 
 
 @contextmanager
@@ -34,6 +37,7 @@ def local_cluster(home: Path, gpus: int = 0) -> Iterator[None]:
     (home / "ray_bootstrap_config.yaml").write_text("{}")
     with warnings.catch_warnings(), pytest.MonkeyPatch.context() as patch:
         patch.setenv("HOME", str(home))
+        patch.setenv("RAY_AUTH_TOKEN", RAY_TOKEN)
         patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
         warnings.simplefilter("ignore")  # Ray's own
         import ray

@@ -19,11 +19,12 @@ from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.learn.metrics.definitions import title_of
 
-__all__ = ["FEW_ROWS", "FORCE", "MAX_SITES", "Comparison", "SiteGain", "Verdict", "split_of"]
+__all__ = ["FEW_ROWS", "FORCE", "HIDDEN", "MAX_SITES", "Comparison", "SiteGain", "Verdict", "split_of"]
 
 MAX_SITES = 20  # that are trained alone, unless the user asks for more
 FEW_ROWS = 100
 FORCE = "--compare-alone always does it"
+HIDDEN = "a site predicts a class for fewer rows than its min_rows, and hides those predictions"
 
 _OUTCOMES = {1: "gains", -1: "does better alone", 0: "shows no clear difference"}
 _MERGED = (
@@ -91,6 +92,8 @@ class Verdict:
         """The entry `verdict` of report.json. `seat`: that of this host; None in a simulation."""
         lines = [*self._headline(classes), *self._comparison(seat), *self._warnings(classes)]
         notes = (*self.notes, *[_MERGED] * bool(self.quality and self.quality.merged))
+        if self.quality is not None and self.quality.left_out:
+            notes += (f"left out, because {HIDDEN}: {', '.join(map(title_of, self.quality.left_out))}",)
         return {**asdict(self), "lines": [*lines, *(f"note: {note}" for note in notes)]}
 
     def _headline(self, classes: Sequence[str]) -> Iterator[str]:

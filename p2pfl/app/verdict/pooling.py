@@ -23,7 +23,7 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.seats import training_seats
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.site.terms import Terms
-from p2pfl.app.verdict.findings import split_of
+from p2pfl.app.verdict.findings import HIDDEN, split_of
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.errors import ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
@@ -62,7 +62,7 @@ def _guarded_totals(found: Predictions, persons: npt.NDArray[np.int64], least: i
 
 
 def _spoils_accuracy(found: Predictions, persons: npt.NDArray[np.int64], least: int) -> bool:
-    """Whether merging would change too many predictions. Two classes are judged by the AUC, which bears that."""
+    """Whether merging would change too many predictions. Two classes are judged by the AUC, without the accuracy."""
     if not found.of_classes or not found.finite or found.outputs.shape[1] <= 2:
         return False
     return bool(np.mean(merged_classes(found, persons, least) != found.outputs.argmax(axis=1)) > _MOST_CHANGED)
@@ -124,6 +124,8 @@ class MetricsPool:
             few = "fewer than three sites are there, or " * self._may_lack_sites
             gone = "another site has gone, or cannot take part; its own verdict says why"
             return Pooled(reason=refusal or few + gone)
+        if quality.by in quality.left_out:
+            return Pooled(reason=HIDDEN)
         return Pooled(quality, len(self._summed), seats=self._summed if self._is_elected else ())
 
     def _why_not(self) -> str:
@@ -234,7 +236,9 @@ class MetricsPool:
         classes, own = len(dataset.classes), self._setup.config.metrics.own
         size = totals_size(classes, dataset.y[:1].numel())
         if len(totals) == size + self._related and 1 <= totals[0] < 2**53:
-            quality = quality_from(totals[:size], classes, own, totals[size:] if self._related else None, self._least)
+            units = totals[size:] if self._related else None
+            checked = classes > 2  # by each site, in `_spoils_accuracy`
+            quality = quality_from(totals[:size], classes, own, units, self._least, trusts_accuracy=checked)
             if quality.is_sound(classes):
                 return quality.of_merged_rows() if totals[0] % 1 else quality
         raise CourseError("the totals of the sites are malformed")

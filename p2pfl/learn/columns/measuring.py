@@ -72,10 +72,16 @@ def event_units(events: Numbers, units: RowUnits | None, *, enough: bool) -> dic
 
 
 def pooled_quality(totals: Sequence[float] | Numbers, classes: int, design: Design, reals: _Reals) -> Quality | None:
-    """The metrics from the totals of all sites; None without rows. `classes`: 0 for numbers. Raises CourseError."""
+    """The metrics from the totals of all sites; None if too few rows leave none. `classes`: 0 for numbers.
+
+    Raises CourseError.
+    """
     found = _checked(totals, totals_size(classes, 1))
     least = math.inf if design.by_person and design.min_rows > 1 else design.min_rows  # the totals count only rows
-    return quality_from(found, classes, (), _units(reals), least) if found[0] >= 1 else None
+    if found[0] < 1:
+        return None
+    quality = quality_from(found, classes, (), _units(reals), least)
+    return None if quality.by in quality.left_out else quality
 
 
 def concordance_totals(risks: Numbers, times: Numbers, events: Numbers) -> Numbers:

@@ -35,7 +35,8 @@ class Quality:
 
     rows: int
     by: str
-    """The metric to judge by: `rmse`, `auc` with two classes or a rare one, else `accuracy`; `loss` for tokens."""
+    """The metric to judge by: `rmse`, `auc` with two classes, a rare one or a spoilt accuracy, else `accuracy`;
+    `loss` for tokens."""
     metrics: dict[str, float]
     """Empty if the model's outputs are not finite. `rare_recall` is the recall of the class `rare`."""
     guessing: dict[str, float]
@@ -51,6 +52,8 @@ class Quality:
     """The rows of each true class by their predicted class. None if it is not known, or would have a small count."""
     calibration: list[tuple[float, float, int]] | None = None
     """Of two classes, for groups of rows: the mean probability of the second, its observed share, and the rows."""
+    left_out: tuple[str, ...] = ()
+    """Metrics that would be wrong, because a site has hidden its few predictions of a class."""
 
     @property
     def lead(self) -> float:
@@ -87,7 +90,7 @@ class Quality:
         usual = {*METRICS, "rare_recall"}, ("accuracy", "auc") if classes else ("rmse",)
         names, by = (_OF_RISKS, _OF_RISKS) if risks else usual
         values = (*self.metrics.values(), *self.guessing.values(), self.chance, *(self.interval or ()))
-        known = {*self.metrics, *self.guessing} <= names and self.by in by and self.by in self.guessing
+        known = {*self.metrics, *self.guessing, *self.left_out} <= names and self.by in by and self.by in self.guessing
         rare = "rare_recall" not in self.metrics if self.rare is None else 0 <= self.rare < classes
         square = self.confusion is None or [*map(len, self.confusion)] == [classes] * classes
         points = self.calibration or ()
@@ -113,7 +116,8 @@ def totals_of(found: Predictions, least: int = 0, persons: Keys | None = None) -
     errors, the squared targets and the targets. For classes: the rows, the predictions and the correct predictions of
     each class, and then histograms of the log-odds of rows with and without it.
 
-    `least`: rows are merged until each of these counts is taken among so many persons, which the rows must have.
+    `least`: rows are merged until each of these counts is taken among so many persons, which the rows must have. If
+    that changes a predicted class, the totals say so by having one prediction more than rows.
     `persons`: a key for each row; by default, each is one.
     """
     rows, width = found.outputs.shape
@@ -125,7 +129,9 @@ def totals_of(found: Predictions, least: int = 0, persons: Keys | None = None) -
     said, keys = found.outputs.argmax(axis=1), np.arange(rows) if persons is None else persons
     if least > 1:
         said = merged_classes(found, keys, least)
-    counts = [class_counts(said[:, None] == np.arange(width), y).ravel()]
+    by_class = class_counts(said[:, None] == np.arange(width), y)
+    by_class[1, by_class[1].argmax()] += (said != found.outputs.argmax(axis=1)).any()
+    counts = [by_class.ravel()]
     for each, odds in definitions.log_odds(found.outputs).items() if width <= MAX_RANKED else ():
         bins = definitions.score_bins(odds)
         for side in (said == each, said != each) if least > 1 else ():  # a group across them would show as a difference
@@ -171,17 +177,26 @@ def quality_from(
     units: Floats | None = None,
     least: float = 0,
     found: Predictions | None = None,
+    *,
+    trusts_accuracy: bool = False,
 ) -> Quality:
     """The quality that follows from totals of at least one row. `classes`: 0 for numbers.
 
     `wanted`: names of further metrics. `units`: the `unit_totals`, if rows belong together. `least`: the smallest count
-    that may be shown. `found`: the rows themselves, if they are all here.
+    that may be shown. `found`: the rows themselves, if they are all here. `trusts_accuracy`: whether sites hide so few
+    predictions that the accuracy hardly changes.
     """
     rows, rest = int(totals[0]), totals[2:]
     known: dict[object, Floats]  # by the function that gives these totals
+    spoilt: set[str] = set()
     if classes:
         counts, ranked = rest[: 3 * classes].reshape(3, classes), rest[3 * classes :].reshape(-1, 2, BINS).clip(0)
-        known, quality = {class_counts: counts, histograms: ranked}, _of_classes(rows, counts, ranked, "auc" in wanted)
+        known = {class_counts: counts, histograms: ranked}
+        if counts[1].sum() > rows:  # a site has hidden predictions
+            spoilt = {name for name, metric in METRICS.items() if metric.totals is class_counts}
+        if trusts_accuracy:
+            spoilt.discard("accuracy")
+        quality = _of_classes(rows, counts, ranked, wants_auc="auc" in wanted, needs_auc="accuracy" in spoilt)
     else:
         known, quality = {error_sums: np.array([rows * len(rest[3:]), *rest[:2]])}, _of_numbers(rows, *rest[2:])
     if totals[1] > 0:
@@ -200,7 +215,15 @@ def quality_from(
     quality = replace(quality, metrics={name: values[name] for name in quality.guessing} | quality.metrics | values)
     trials = trials_of(quality.by, known[METRICS[quality.by].totals], rows)
     quality = quality.with_interval(trials, SampleDesign.of(rows, quality.by, units))
+    if spoilt:
+        return _without(quality.of_merged_rows(), spoilt)
     return _with_plots(quality, counts, ranked[0], least) if classes == 2 else quality
+
+
+def _without(quality: Quality, spoilt: Collection[str]) -> Quality:
+    left_out = tuple(name for name in quality.metrics if name in spoilt)
+    metrics = {name: value for name, value in quality.metrics.items() if name not in spoilt}
+    return replace(quality, metrics=metrics, left_out=left_out, interval=quality.interval if metrics else None)
 
 
 def _of_numbers(rows: int, squares: float, *sums: float) -> Quality:
@@ -208,13 +231,13 @@ def _of_numbers(rows: int, squares: float, *sums: float) -> Quality:
     return Quality(rows, "rmse", {}, {"rmse": spread})
 
 
-def _of_classes(rows: int, counts: Floats, ranked: Floats, wants_auc: bool) -> Quality:
+def _of_classes(rows: int, counts: Floats, ranked: Floats, *, wants_auc: bool, needs_auc: bool) -> Quality:
     """The metric to judge by, the values of guessing, and the recall of a rare class."""
     (there, _, correct), classes = counts, counts.shape[1]
     rarest = int(np.where(there > 0, there, math.inf).argmin())
     rare = rarest if classes <= MAX_RANKED and 0 < there[rarest] < _RARE * rows / classes else None
     has_auc = any(good.any() and bad.any() for good, bad in ranked)
-    by = "auc" if has_auc and (classes == 2 or rare is not None) else "accuracy"
+    by = "auc" if has_auc and (classes == 2 or rare is not None or needs_auc) else "accuracy"
     guessing = {"auc": 0.5} if has_auc and (by == "auc" or wants_auc) else {}
     metrics = {} if rare is None else {"rare_recall": float(correct[rare] / there[rare])}
     return Quality(rows, by, metrics, guessing | {"accuracy": float(there.max() / rows)}, rare=rare)

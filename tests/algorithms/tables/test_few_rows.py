@@ -211,6 +211,15 @@ def test_without_rare_cells_a_strict_site_changes_no_estimate(name, data):
     assert strict.quality.merged == (name == "glm" and not data)
 
 
+@pytest.mark.parametrize(("name", "settings"), [("glm", {}), ("boost", {"rounds": 10, "holdout": 0.2})])
+def test_an_accuracy_that_hidden_predictions_would_falsify_is_left_out(name, settings):
+    ages = 50 + 20 * (ROW % np.where(ROW < 200, 25, 3) == 0) + np.sin(ROW)  # the first site has eight old patients
+    frame = pd.DataFrame({"age": ages, "y": (ages > 60) ^ (ROW % 17 == 1)}).astype({"y": int})
+    usual, strict = (result_of(name, frame, strict=each, **settings).quality for each in (False, True))
+    assert "accuracy" in usual.metrics
+    assert (list(strict.metrics), strict.left_out) == (["auc"], ("accuracy",))
+
+
 def test_without_masks_a_strict_site_checks_its_own_rows():
     frame = patients()[["age", "y"]].assign(a=THIRD, b=np.where(ROW < 200, APART, FIFTH))
     assert result_of("glm", frame, privacy="plain").rows == result_of("glm", frame, strict=True).rows

@@ -36,10 +36,10 @@ from tests.node.kit import until
 NAMES = ("hub", "a", "b")
 
 
-def pooled_course(source, n=3, topology=None, person="", **settings):
+def pooled_course(source, n=3, topology=None, person="", metrics=(), **settings):
     tables = {
         "topology": topology or {"n": n},
-        "metrics": {"pooled": True},
+        "metrics": {"pooled": True, "own": list(metrics)},
         "data": {"standardise": False, "prepare": "alone", "person": person},
     }
     return course(source, course={"server_trains": True, "rounds": 2, **settings}, **tables)
@@ -361,7 +361,7 @@ def test_merged_totals_have_enough_persons_behind_each_number_and_nearly_the_sam
         assert min(said[said > 0].min(), by_bin[by_bin > 0].min()) >= 8 * visits + 2  # two may be split
         assert classes > 2 or said[1] in by_bin[0, ::-1].cumsum()
     exact = quality_of(Predictions.joined(parts), ["auc"]).metrics
-    merged = quality_from(sum(totals), classes, ["auc"]).of_merged_rows().metrics
+    merged = quality_from(sum(totals), classes, ["auc"], trusts_accuracy=classes > 2).of_merged_rows().metrics
     assert merged == pytest.approx({name: exact[name] for name in ("auc", "accuracy")}, abs=0.02)
 
 
@@ -389,3 +389,51 @@ async def test_a_site_refuses_if_merging_would_falsify_the_accuracy(tmp_path, mo
         assert all(each.quality.metrics["accuracy"] >= 0.95 for each in results)
     else:
         assert all(each.quality is None and "min_rows" in each.reason for each in results)
+
+
+async def pooled_verdict(tmp_path, monkeypatch, said, labels):
+    """The pooled result and the lines of three strict sites, each with these predicted and true classes."""
+    classes = max(said) + 1
+
+    def table(file, rows):
+        columns = {"pressure": [str(100 + row) for row in range(rows)], "diagnosis": [*"abc"[:classes] * rows][:rows]}
+        return patients(file, rows, **columns)
+
+    monkeypatch.setattr(Judge, "predictions", Predictions(5 * np.eye(classes)[said], labels))
+    monkeypatch.setattr(Judge, "person_keys", np.arange(len(labels)))
+    async with hosts(tmp_path, strict=True, table=table, metrics=["f1", "precision", "recall"]) as found:
+        results = await ends(found)
+        return results[1], (await found[1].judge.verdict(results[1]))["lines"]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "shown"),
+    [
+        ((20, 9), {"auc"}),
+        ((99, 1), {"auc"}),
+        ((20, 10), {"auc", "accuracy", "f1", "precision", "recall"}),
+        ((20, 20, 2), {"auc", "accuracy"}),
+    ],
+)
+async def test_metrics_that_hidden_predictions_would_falsify_are_left_out(tmp_path, monkeypatch, sizes, shown):
+    labels = np.arange(len(sizes)).repeat(sizes)
+    result, lines = await pooled_verdict(tmp_path, monkeypatch, labels, labels)
+    assert result.quality.metrics.keys() == shown
+    assert any("left out" in line and "min_rows" in line for line in lines) == (min(sizes) < 10)
+    assert ("accuracy" in lines[0]) == ("accuracy" in shown)
+    if min(sizes) >= 10:
+        assert result.quality.metrics == dict.fromkeys(shown, 1.0)
+
+
+async def test_nothing_is_pooled_if_hidden_predictions_leave_no_metric(tmp_path, monkeypatch):
+    result, _ = await pooled_verdict(tmp_path, monkeypatch, np.arange(2).repeat((20, 9)), np.zeros(29, np.int64))
+    assert result.quality is None and "min_rows" in result.reason
+
+
+def test_totals_tell_that_predictions_are_hidden_but_not_how_many_or_whether_they_are_right():
+    labels = np.arange(2).repeat(20)
+    counts = [
+        totals_of(Predictions(np.eye(2)[np.isin(np.arange(40), rows) * 1], labels), 10)[:8].tolist()
+        for rows in ([0], [39], range(15, 24))
+    ]
+    assert counts == [counts[0]] * 3

@@ -36,7 +36,6 @@ class OwnCompute:
     spec: TrainSpec  # of this seat, for evaluations
     shard: Shard | None  # stands for all examples of the site
     corrects: bool = False  # whether the proximal term of a job is the algorithm's, and so must be applied
-    by_step_length: bool = False  # whether the algorithm calculates with the learning rate and the number of steps
     secret: bytes = b""  # mixed into the seeds of evaluations
     trained: Callable[[int, ArrayResult], None] = lambda round, result: None
     """Gets each training's round, from 0, and its result. If it raises an error, the training has failed."""
@@ -81,13 +80,13 @@ class OwnCompute:
         return FitResult(params, found.num_examples, math.nan if found.loss is None else found.loss, steps)
 
     def _correction(self, job: FitJob) -> Correction | None:
-        if job.drift is None and not (self.corrects or self.by_step_length):
+        if job.drift is None and not (self.corrects or job.by_step_length):
             return None
         if not self.functions.corrects:
             raise ComputeError("the algorithm corrects every gradient, which needs a torch module in p2pfl.join")
         drift = {} if job.drift is None else self.functions.layout.views(job.drift.numpy())
         proximal = job.spec.proximal if self.corrects else 0.0
-        return Correction(drift, proximal, job.lr if self.by_step_length else None, job.spec.momentum)
+        return Correction(drift, proximal, job.lr if job.by_step_length else None, job.spec.momentum)
 
     async def _evaluate(self, job: EvaluateJob) -> Evaluation:
         if not self.functions.evaluates:

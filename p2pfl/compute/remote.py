@@ -111,6 +111,7 @@ class JobOrder(msgspec.Struct, array_like=True):
     pull: SentPull | None = None
     features: tuple[str, int | None] | None = None  # the layer and the seed of a `FeaturesJob`
     private: PrivateSteps | None = None
+    by_step_length: bool = False
 
 
 class JobOrders(msgspec.Struct, array_like=True):
@@ -135,7 +136,7 @@ class JobOrders(msgspec.Struct, array_like=True):
                 drift, memory = (None if at is None else vectors[at] for at in (order.drift, order.memory))
                 task = None if order.pull is None else order.pull.around(model.task)
                 training = params, model, shard, self.specs[spec], seed, round, drift, memory, place, order.checkpoints
-                jobs.append(FitJob(*training, task=task, private=order.private))
+                jobs.append(FitJob(*training, task=task, private=order.private, by_step_length=order.by_step_length))
         return jobs
 
 
@@ -164,6 +165,7 @@ def orders_of(
             order.training = specs.setdefault(id(job.spec), (len(specs), job.spec))[0], job.seed, job.round
             order.drift, order.memory = (None if each is None else place(each) for each in (job.drift, job.memory))
             order.checkpoints, order.private = job.checkpoints if local else None, job.private
+            order.by_step_length = job.by_step_length
             order.pull = job.task.packed() if isinstance(job.task, PulledTask) else None
         return order
 

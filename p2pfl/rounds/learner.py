@@ -85,6 +85,7 @@ class Learner:
     variety: Variety | None = field(default=None, kw_only=True)  # None: all seats have the same task and model
     public: Shard | None = field(default=None, kw_only=True)  # the examples of data.public; their labels mean nothing
     private: PrivateTraining | None = field(default=None, kw_only=True)  # makes every training DP-SGD
+    by_step_length: bool = field(default=False, kw_only=True)  # see `Fit.by_step_length`
     parts: Payload = field(init=False)
     """Converts between a flat vector and the tensors of a message."""
 
@@ -200,7 +201,8 @@ class Learner:
             refuse_read("a training outside of the secure sum" if task is None else "a task of its own")
         shard, limit = unsealed((newer and newer.shard) or self.training_shard).at(round), spec.limit_seconds
         private = None if self.private is None else self.private.charged(shard, spec, round, seed)
-        job = FitJob(params, self.model, shard, spec, seed, round, drift, memory, task=task, private=private)
+        arguments = params, self.model, shard, spec, seed, round, drift, memory
+        job = FitJob(*arguments, task=task, private=private, by_step_length=self.by_step_length)
         watchdog = asyncio.timeout(limit) if limit else None
         try:
             training = self.speed.run(self.compute, job) if spec.within_seconds else self.compute.run(job)

@@ -170,7 +170,6 @@ class ModelRun(SeatRun):
             spec=setup.trains[seat],
             shard=setup.shards.get(seat),
             corrects=terms.corrects_gradients,
-            by_step_length=terms.entry.counts_steps,
             secret=self._secret(),
             trained=trained,
             evaluated=lambda rows: self.policy.check(terms, replace(facts, measured_rows=rows or None)),

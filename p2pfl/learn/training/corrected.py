@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import SGD, Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim import Optimizer
 
-from p2pfl.errors import require
 from p2pfl.learn.arrays import Floats
+from p2pfl.learn.training.step_hooks import StepArguments, StepHook, require_sgd
 
 __all__ = ["CorrectedSteps"]
 
@@ -43,7 +41,7 @@ class CorrectedSteps:
         self._proximal = proximal
         self._lr = lr
         self._momentum = momentum
-        self._hook = register_optimizer_step_pre_hook(self._before_step)
+        self._hook = StepHook(self._before_step)
 
     @property
     def steps(self) -> int:
@@ -56,9 +54,7 @@ class CorrectedSteps:
 
     def _before_step(
         self, optimizer: Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        if isinstance(getattr(optimizer, "optimizer", None), Optimizer):  # it wraps another one, whose step follows
-            return None
+    ) -> StepArguments | None:
         weights = self._stepped(optimizer)
         closure: Callable[[], Any] | None = arguments[1] if len(arguments) > 1 else keywords.get("closure")
         if closure is None:
@@ -78,7 +74,7 @@ class CorrectedSteps:
         for group in optimizer.param_groups:
             ours = [weight for weight in group["params"] if id(weight) in self._steps]
             if ours and self._lr is not None:
-                _require_sgd(optimizer, group, self._lr, self._momentum)
+                require_sgd(optimizer, group, self._lr, self._momentum, "round.settings")
             found += ours
         for weight in found:
             self._steps[id(weight)] += 1
@@ -94,31 +90,3 @@ class CorrectedSteps:
             if self._starts:
                 term = (weight.detach() - self._starts[key]).mul_(self._proximal).add_(term)
             weight.grad = weight.grad.to_dense() + (term if scale is None else term * scale)
-
-
-def _require_sgd(optimizer: Optimizer, group: Mapping[str, Any], lr: float, momentum: float) -> None:
-    """Raise ConfigError unless a group of weights moves as with the built-in SGD.
-
-    Some algorithms infer the gradients from how far the model has moved, and diverge if it moves further.
-    """
-    require(
-        isinstance(optimizer, SGD),
-        f"the algorithm calculates with the steps of train.optimizer, which is sgd, but your optimizer is "
-        f"{type(optimizer).__name__}; use torch.optim.SGD, or an algorithm such as fedavg or fedprox",
-    )
-    require(
-        math.isclose(float(group["lr"]), lr, rel_tol=1e-5),
-        f"the algorithm calculates with train.lr, which is {lr:g} in this round, but your optimizer has "
-        f"{float(group['lr']):g}; set it to round.settings.lr in each round, and use no scheduler",
-    )
-    require(
-        math.isclose(group["momentum"], momentum, rel_tol=1e-5),
-        f"the algorithm calculates with train.momentum, which is {momentum:g}, but your optimizer has "
-        f"{group['momentum']:g}; set it to round.settings.momentum, or use an algorithm such as fedavg or fedprox",
-    )
-    for variant in ("nesterov", "dampening") if momentum else ():
-        require(
-            not group[variant],
-            f"the algorithm calculates with train.momentum as a heavy ball, but your optimizer has {variant}; "
-            "leave that out",
-        )

@@ -88,6 +88,7 @@ class Fit:
     pieces: int = 1  # parts of each batch that are computed one after the other, because memory is short
     task: Task | None = None  # in place of the model's own
     private: PrivateSteps | None = None  # trains by DP-SGD. Batches and noise then do not follow from `seed`
+    by_step_length: bool = False  # whether the algorithm calculates with the learning rate and the number of steps
 
     def room(self) -> Tensor:
         """Memory for the result, with arbitrary content."""

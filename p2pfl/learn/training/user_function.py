@@ -28,6 +28,9 @@ loss. An example:
 With `--compute.device`, params, drift, the model and its batches are on the device: see `params.device`. But a function
 that takes numpy arrays trains on the CPU.
 
+If the algorithm calculates with the length of the steps, an optimizer of torch must be SGD with `spec.lr` and
+`spec.momentum`; see checked_steps.py.
+
 Equal arguments must give equal bytes, or a run cannot be repeated. While the function runs, the default generators of
 torch, numpy and Python are seeded with `seed`. The function has to seed any other generator itself.
 """
@@ -36,6 +39,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import fields, replace
 from functools import lru_cache
 from typing import Any
@@ -52,6 +56,7 @@ from p2pfl.learn.seeded import restart_loaders, seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.flat_losses import flat_losses
 from p2pfl.learn.training.batches import Work
+from p2pfl.learn.training.checked_steps import CheckedSteps
 from p2pfl.learn.training.train import Fit, FitResult
 
 __all__ = ["fit_by_own", "own_function", "takes_arrays"]
@@ -89,9 +94,10 @@ def takes_arrays(path: str) -> bool:
 
 
 def fit_by_own(work: Fit) -> FitResult:
-    """Train a client by the user's function. If this returns no step count, `steps` is that of the spec.
+    """Train a client by the user's function. If this returns no step count, `steps` is that counted, or of the spec.
 
-    Raises ConfigError if the result has the wrong form, and any exception of the function.
+    Raises ConfigError if the result has the wrong form or the optimizer does not suit the algorithm, and any exception
+    of the function.
     """
     path = work.spec.function
     function, names = own_function(path)
@@ -111,10 +117,12 @@ def fit_by_own(work: Fit) -> FitResult:
     if work.spec.proximal and "spec" in names:
         offered["spec"] = _WatchedSpec.of(offered["spec"])
     restart_loaders()
-    with seeded(work.seed), flat_losses(work.shard.dataset.y, vector.device):
+    checked = CheckedSteps(vector, work.lr, work.spec.momentum, path)
+    watching = checked if work.by_step_length else nullcontext()
+    with seeded(work.seed), flat_losses(work.shard.dataset.y, vector.device), watching:
         found = function(**offered)
     if not isinstance(found, FitResult):
-        found = _result(path, found, work, vector)
+        found = _result(path, found, work, vector, checked.count)
     if work.spec.proximal and found.num_examples and not ("spec" in names and offered["spec"].is_read):
         raise ConfigError(
             f"train.function {path!r} does not read spec.proximal, so the pull of this course has no effect; add "
@@ -125,6 +133,8 @@ def fit_by_own(work: Fit) -> FitResult:
         raise ConfigError(
             f"train.function {path!r} returns no float32 vector of shape {tuple(work.params.shape)}; return the params"
         )
+    if work.by_step_length:
+        checked.require_of([params, *work.model.layout.views(params.detach().contiguous())])
     return FitResult(params.detach(), found.num_examples, found.loss, found.steps)
 
 
@@ -144,8 +154,8 @@ def _offered(work: Fit, vector: Tensor, names: tuple[str, ...]) -> dict[str, Any
     return offered
 
 
-def _result(path: str, found: Any, work: Fit, vector: Tensor) -> FitResult:
-    steps = Work.of(len(work.shard), work.spec, work.model.least).steps
+def _result(path: str, found: Any, work: Fit, vector: Tensor, counted: int) -> FitResult:
+    steps = counted or Work.of(len(work.shard), work.spec, work.model.least).steps
     match found:
         case (Mapping() | np.ndarray() as trained, num_examples, loss) if operator.index(num_examples) >= 0:
             vector = vector.cpu()

@@ -71,3 +71,18 @@ def test_other_steps_than_the_algorithm_assumes_are_refused(
     finally:
         steps.remove()
     assert steps.steps == 1
+
+
+def test_a_training_may_end_while_another_node_in_the_process_is_in_its_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    module = nn.Linear(3, 2)
+    ours, *others = (
+        CorrectedSteps(dict(each.named_parameters()), {}, 0.0, None)
+        for each in (module, nn.Linear(3, 2), nn.Linear(3, 2))
+    )
+    monkeypatch.setattr(ours, "_correct", lambda *_: others[0].remove())  # as another thread can at this moment
+    try:
+        SGD(module.parameters(), lr=0.1).step()
+    finally:
+        for each in (ours, *others):
+            each.remove()
+    assert ours.steps == 1

@@ -243,6 +243,7 @@ class Setup:
         return Learner(
             seat, config.seed, model, train, compute, shard, validation, test, own_test,
             own.config.metrics, newer=newer, variety=variant.variety if variant else None, public=public,
+            by_step_length=config.shape.entry.counts_steps,
         )  # fmt: skip
 
     def renew(self, seat: int, data: Any = None) -> None:

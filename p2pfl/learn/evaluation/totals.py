@@ -192,10 +192,7 @@ def quality_from(
     if classes:
         counts, ranked = rest[: 3 * classes].reshape(3, classes), rest[3 * classes :].reshape(-1, 2, BINS).clip(0)
         known = {class_counts: counts, histograms: ranked}
-        if counts[1].sum() > rows:  # a site has hidden predictions
-            spoilt = {name for name, metric in METRICS.items() if metric.totals is class_counts}
-        if trusts_accuracy:
-            spoilt.discard("accuracy")
+        spoilt = _spoilt(counts, trusts_accuracy=trusts_accuracy)
         quality = _of_classes(rows, counts, ranked, wants_auc="auc" in wanted, needs_auc="accuracy" in spoilt)
     else:
         known, quality = {error_sums: np.array([rows * len(rest[3:]), *rest[:2]])}, _of_numbers(rows, *rest[2:])
@@ -218,6 +215,15 @@ def quality_from(
     if spoilt:
         return _without(quality.of_merged_rows(), spoilt)
     return _with_plots(quality, counts, ranked[0], least) if classes == 2 else quality
+
+
+def _spoilt(counts: Floats, *, trusts_accuracy: bool) -> set[str]:
+    """The metrics that these `class_counts` would get wrong, because a site has hidden predictions."""
+    there, said, _ = counts
+    if said.sum() <= there.sum():
+        return set()
+    names = {name for name, metric in METRICS.items() if metric.totals is class_counts}
+    return names - {"accuracy"} if trusts_accuracy else names
 
 
 def _without(quality: Quality, spoilt: Collection[str]) -> Quality:

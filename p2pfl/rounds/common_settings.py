@@ -133,6 +133,12 @@ class CommonSettings:
     # Parties with different columns
     send = Setting("sums")
     key_bits = Setting(0)
+
+    @property
+    def has_server_momentum(self) -> bool:
+        """Whether the server's step also depends on earlier rounds. A course as it is sent may not show that."""
+        return self.server_optimizer != "none" or self.name == "feddyn"
+
     short_noise = Setting(False)
     rows_per_column = Setting(0)
     columns_per_score = Setting(0)

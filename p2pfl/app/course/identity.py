@@ -15,7 +15,9 @@ import msgspec
 import orjson
 
 from p2pfl.app.course.catalogue import CATALOGUE, entry_of
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import CourseError
+from p2pfl.learn.compression.settings import USUAL_FRACTION
 from p2pfl.rounds.endless import ENDLESS
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
 from p2pfl.rounds.server.optimizer_settings import DEFAULTS
@@ -131,11 +133,22 @@ FORMER: Mapping[str, Mapping[str, Any]] = {
 _SETTLED = ((False, "auto"), ("alone", "together"))  # what the hub makes of a default that its data do not need
 _OWNERS = {"DpsgdSettings": "dpsgd", "BoostSettings": "vertical-boost", "FedAvgMSettings": "fedavgm"}
 _CHECKPOINTS = "checkpoint_seconds"
+_WAYS = ("up", "down")
 _NAME = re.compile(r"[a-z0-9-]{1,64}", re.ASCII)
 
 
 def portable(course: Mapping[str, Any]) -> dict[str, Any]:
     """A course, given as nested tables, without the newer settings that it does not use. This is sent and hashed."""
+    return _without_newer(_without(course, _idle_fractions(course)))
+
+
+def _idle_fractions(course: Mapping[str, Any]) -> dict[str, Any]:
+    """The automatic fractions of [compress] that come out as the usual one, which is the default of older hosts."""
+    chosen = CourseShape(course).compression
+    return {"compress": {way: {"fraction": 0} for way in _WAYS if not getattr(chosen, way).fraction}}
+
+
+def _without_newer(course: Mapping[str, Any]) -> dict[str, Any]:
     kept = _without(_without(course, ADDED), {"data": {"former_split": True}})
     if isinstance(kept.get("course"), Mapping) and (name := kept["course"].get("name")) in CATALOGUE:
         added = ChainMap(*(ADDED.get(owner, {}) for owner in (name, *entry_of(name).bases)))
@@ -226,12 +239,15 @@ def _flattened(table: Mapping[str, Any], where: str) -> Iterator[tuple[str, str]
 
 def _agreed(course: Mapping[str, Any]) -> dict[str, Any]:
     """The tables of a course, as they are hashed."""
-    course = portable(course)
+    course = _without_newer(course)
     agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
     if has_bounds(agreed):  # automatic bounds count as the former defaults, so that course files keep their hashes
         table = agreed["course"]["secagg"]
         bounds = {name: table.get(name) or value for name, value in _former_bounds(agreed).items()}
         agreed["course"] = {**agreed["course"], "secagg": {**table, **bounds}}
+    if "compress" in agreed:  # so do automatic fractions
+        ways = agreed["compress"].items()
+        agreed["compress"] = {way: {**each, "fraction": each.get("fraction") or USUAL_FRACTION} for way, each in ways}
     if "model" in agreed:
         agreed["model"] = {name: value for name, value in agreed["model"].items() if name != "start"}
     if "train" in agreed:
@@ -293,5 +309,7 @@ def _differences(given: Mapping[str, Any], usual: Mapping[str, Any], where: str)
         value, other = given[name], usual[name]
         if value and other and isinstance(value, Mapping) and isinstance(other, Mapping):
             yield from _differences(value, other, f"{where}{name}.")
+        elif name == "fraction" and given.get("select") in ("all", "low-rank"):
+            continue  # it has no effect, and older releases wrote another default
         elif value != other and (value, other) not in _SETTLED and (where + name, value) != ("course.rounds", ENDLESS):
             yield f"{where}{name}={orjson.dumps(value).decode()}"  # a peer wrote it: no control characters

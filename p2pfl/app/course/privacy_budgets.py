@@ -152,7 +152,7 @@ def budgets_of(
     if config.privacy.plain:
         return None
     if config.privacy.mode in ("cdp", "ddp"):  # only the selected entries get noise
-        numel = config.compress.up.count(numel)
+        numel = config.shape.compression.up.count(numel)
     plans = _plans(config, topology, holders, numel, samplings or {})
     public = tuple(f"data.{name}" for name in ("ranges", "categories", "labels") if getattr(config.data, name))
     unsafe, minority = "", 1.0

@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl.app.course.catalogue import CATALOGUE, FLOWER, AlgorithmEntry, Family, Result, entry_of
 from p2pfl.data.specs import DataSpec, PartitionSpec
+from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.spec import PrivacySpec
@@ -77,6 +78,8 @@ class CourseShape:
     model_name = Setting("", "model.name")
     model_start = Setting("", "model.start")
     wire = Setting("float32", "model.wire")
+    up_feedback = Setting(True, "compress.up.feedback")
+    up_memory = Setting("error", "compress.up.memory")
     noise_mode = Setting("plain", "privacy.mode")
     noise_unit = Setting("node", "privacy.unit")
     has_known_noise = Setting(False, "privacy.deterministic_noise")  # anybody can subtract it
@@ -102,6 +105,13 @@ class CourseShape:
     def is_built_in(self) -> bool:
         """Whether p2pfl has the algorithm, and so knows what it sends."""
         return self.algorithm in CATALOGUE
+
+    @property
+    def compression(self) -> CompressSpec:
+        """The table [compress], with the fractions that p2pfl chooses for this course."""
+        given = value_at(self.tables, "compress") or {}
+        spec = given if isinstance(given, CompressSpec) else msgspec.convert(given, CompressSpec)
+        return spec.for_server(has_momentum=self.settings.has_server_momentum) if self.flow == "server" else spec
 
     @property
     def is_flower_app(self) -> bool:

@@ -45,6 +45,7 @@ def with_stored_defaults(
             continue
         before = _with_former_defaults(config, stored)
         if course_hash(before) == now:
+            before = _with_stored_fractions(before, stored)
             begun = _with_stored_bounds(before, stored)
             if (shown := begun if chooses_bounds(to_mapping(config)) else before) != config:
                 changed = differences(to_mapping(shown), to_mapping(config))
@@ -69,6 +70,14 @@ def _with_stored_bounds(config: Config[Any], stored: Config[Any]) -> Config[Any]
     if not has_bounds(to_mapping(stored)):
         return config
     return replace(config, course=replace(config.course, secagg=stored.course.secagg))
+
+
+def _with_stored_fractions(config: Config[Any], stored: Config[Any]) -> Config[Any]:
+    """The course with the stored one's [compress], if that sends another share. The hash does not show this either."""
+    own, then = config.shape.compression, stored.shape.compression
+    if (own.up.share, own.down.share) == (then.up.share, then.down.share):
+        return config
+    return replace(config, compress=stored.compress)
 
 
 def _restored(given: Any, stored: Any, usual: Any, former: Mapping[str, Any]) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from p2pfl.bounds import bounded, check_bounds
@@ -15,7 +15,10 @@ if TYPE_CHECKING:
     from p2pfl.learn.compression.pipeline import Stage, Transform
     from p2pfl.learn.params import Layout
 
-__all__ = ["CompressSpec", "DownSpec", "UpSpec"]
+__all__ = ["USUAL_FRACTION", "CompressSpec", "DownSpec", "UpSpec"]
+
+USUAL_FRACTION = 0.01
+"""What top-k and random-k send, unless the course sets a fraction or `CompressSpec.for_server` chooses one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +30,8 @@ class DownSpec:
     select: Literal["all", "top-k", "random-k", "low-rank"] = "all"
     """The numbers that are sent: `all`, the largest (`top-k`), a random draw (`random-k`), or two factors of each
     matrix (`low-rank`)."""
-    fraction: float = bounded(0.01, above=0, most=1)
-    """The share of the numbers that top-k and random-k send."""
+    fraction: float = bounded(0.0, least=0, most=1)
+    """The share of the numbers that top-k and random-k send. 0: a hundredth, or more where that learns too little."""
     rank: int = bounded(2, least=1)
     """The rank of the factors of low-rank."""
     values: Literal["float32", "float16", "bfloat16", "uniform", "qsgd", "sign", "ternary", "codebook"] = "float32"
@@ -57,6 +60,11 @@ class DownSpec:
         return self.lossless and self.entropy == "none"
 
     @property
+    def share(self) -> float:
+        """The fraction in effect."""
+        return self.fraction or USUAL_FRACTION
+
+    @property
     def lossless(self) -> bool:
         """Whether the receiver gets exactly the numbers that were encoded."""
         return self.select == "all" and self.values == "float32"
@@ -78,9 +86,9 @@ class DownSpec:
 
         stages: list[Callable[[int], Stage]] = []
         if self.select == "top-k":
-            stages.append(top_k(self.fraction))
+            stages.append(top_k(self.share))
         elif self.select == "random-k":
-            stages.append(random_k(self.fraction, unbiased=unbiased))
+            stages.append(random_k(self.share, unbiased=unbiased))
         elif self.select == "low-rank":
             if layout is None:
                 raise ConfigError(
@@ -141,7 +149,7 @@ class UpSpec(DownSpec):
 
     def count(self, numel: int) -> int:
         """The number of entries that are sent of so many, if all clients select the same ones."""
-        return math.ceil(self.fraction * numel) if self.select == "random-k" else numel
+        return math.ceil(self.share * numel) if self.select == "random-k" else numel
 
     def contraction(self, numel: int, layout: Layout | None) -> Transform:
         """The pipeline without feedback, for callers that make up for the compression error themselves."""
@@ -161,3 +169,24 @@ class CompressSpec:
     def plain(self) -> bool:
         """Whether nothing is compressed."""
         return self.up.plain and self.down.plain
+
+    def for_server(self, *, has_momentum: bool) -> CompressSpec:
+        """The table with a fraction wherever it sets none and a course with a server needs more than the usual one."""
+        up = self.up.fraction or _needed_up(self.up, has_momentum=has_momentum)
+        down = self.down.fraction or _needed_down(self.down)
+        return CompressSpec(replace(self.up, fraction=up), replace(self.down, fraction=down))
+
+
+def _needed_up(spec: UpSpec, *, has_momentum: bool) -> float:
+    """The fraction with which updates learn in some tens of rounds; 0 if the usual one does."""
+    if spec.incremental and has_momentum:
+        # The server repeats an estimate until it is corrected, about 1 / fraction rounds later. Momentum piles these
+        # steps up. top-k corrects the worst estimates first, and so needs less.
+        return {"top-k": 0.25, "random-k": 0.75}.get(spec.select, 0.0)
+    # Each weight has to be sent several times in a run. Without feedback, the variance grows with 1 / fraction.
+    return 0.25 if spec.select == "random-k" else 0.0
+
+
+def _needed_down(spec: DownSpec) -> float:
+    """The same for models. No feedback makes up for what they lack."""
+    return 0.25 if spec.select == "top-k" else 0.0

@@ -67,15 +67,21 @@ def _selects(context: SeatContext) -> bool:
     return (context.settings.privacy != "plain" or context.privacy.mode == "cdp") and not context.compress.plain
 
 
+def _compression(context: SeatContext) -> CompressSpec:
+    return context.compress.for_server(has_momentum=CommonSettings(context.settings).has_server_momentum)
+
+
 def _selected(strategy: Strategy, context: SeatContext) -> Strategy:
     if not _selects(context):
         return strategy
     unsent = ("selection",) if strategy.summed else ()  # what a client has not sent yet is not in the sum
-    return replace(selected(strategy, context.learner, context.compress.up), summed=strategy.summed + unsent)
+    return replace(selected(strategy, context.learner, _compression(context).up), summed=strategy.summed + unsent)
 
 
 def _compressed(strategy: Strategy, context: SeatContext) -> Strategy:
-    spec = CompressSpec(down=context.compress.down) if _selects(context) else context.compress
+    spec = _compression(context)
+    if _selects(context):
+        spec = CompressSpec(down=spec.down)
     return compressed(strategy, context.learner, spec, context.tally)
 
 

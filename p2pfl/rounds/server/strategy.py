@@ -83,7 +83,8 @@ class Strategy:
     summed: tuple[str, ...] = field(default=(), kw_only=True)
     """If the server adds up changes of the clients' states: the names of these states and of their sum, in both halves.
 
-    A client then takes back an update that has not counted, and all of them begin again when a client is gone.
+    A client then takes back an update that has not counted, and all of them begin again when a client is gone. A part
+    of `up` with such a name holds these changes, and is always compressed with error feedback.
     """
     needs_fixed_total: bool = field(default=False, kw_only=True)
     """Whether `share` must refer to all seats of the course, also to those that a sum of states has forgotten."""

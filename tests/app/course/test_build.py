@@ -289,6 +289,8 @@ def test_algorithms_for_compressed_messages_say_when_nothing_is_compressed() -> 
 
 
 @pytest.mark.parametrize(("rounds", "is_too_short"), [(30, True), (300, False)])
-def test_a_note_says_when_a_run_is_too_short_for_random_k(rounds: int, is_too_short: bool) -> None:
-    config = from_mapping({"course": {"name": "fedavg", "rounds": rounds}, "compress": {"up": {"select": "random-k"}}})
+@pytest.mark.parametrize("feedback", [True, False])
+def test_a_note_says_when_a_run_is_too_short_for_random_k(rounds: int, is_too_short: bool, feedback: bool) -> None:
+    up = {"select": "random-k", "fraction": 0.01, "feedback": feedback}
+    config = from_mapping({"course": {"name": "fedavg", "rounds": rounds}, "compress": {"up": up}})
     assert ["compress.up.fraction" in note for note in compression_notes(config)] == [True] * is_too_short

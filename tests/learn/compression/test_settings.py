@@ -80,7 +80,7 @@ def test_who_remembers():
         ({"select": "topk"}, "select is 'topk'; it must be one of all, top-k"),
         ({"values": "int8"}, "values is 'int8'; it must be one of float32"),
         ({"entropy": "gzip"}, "entropy is 'gzip'; it must be one of none, zlib, zstandard"),
-        ({"fraction": 0.0}, r"fraction is 0.0; it must lie in \(0, 1\]"),
+        ({"fraction": -0.1}, r"fraction is -0.1; it must lie in \[0, 1\]"),
         ({"bits": 5}, "bits is 5; it must be 2, 3, 4 or 8"),
         ({"values": "ternary"}, "values is 'ternary'.*set .*select to top-k"),
         ({"rank": 0}, "rank is 0; it must be at least 1"),

@@ -43,9 +43,9 @@ def attack_notes(config: Config[Any]) -> list[str]:
 
 def compression_notes(config: Config[Any]) -> list[str]:
     """A note if an algorithm for compressed messages has no compression, or if a run is too short for random-k."""
-    up = config.compress.up
+    up = config.shape.compression.up
     rounds = config.course.rounds
-    if config.shape.flow == "server" and up.select == "random-k" and up.feedback and rounds * up.fraction < 2:
+    if config.shape.flow == "server" and up.select == "random-k" and rounds * up.fraction < 2:
         return [
             f"compress.up.fraction is {up.fraction:g}, so in {rounds} rounds random-k sends most weights once or "
             "never, and the model learns little; raise compress.up.fraction or course.rounds"

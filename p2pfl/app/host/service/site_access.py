@@ -31,11 +31,12 @@ from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 
 __all__ = ["OUTDATED", "REVISIONS", "SiteAccess", "access_of", "appoint_managers", "new_run", "refuse_outdated"]
 
-REVISIONS = {"elections": 2, "sums": 2}
+REVISIONS = {"elections": 2, "sums": 2, "controls": 2}
 """Part of each host's handshake: the revisions of those protocols that all nodes of a run must have in common."""
 OUTDATED = {
     "elections": "a run with an elected server cannot mix p2pfl 0.3.0 or older with newer releases; upgrade all nodes",
     "sums": "a run with secure sums cannot mix p2pfl 0.4.0 or older with newer releases; upgrade all nodes",
+    "controls": "scaffold with this compression cannot mix p2pfl 0.4.0 or older with newer releases; upgrade all nodes",
 }
 
 log = logging.getLogger("p2pfl.app")
@@ -57,6 +58,7 @@ class _ToldCourse:
     topology: _ToldTopology = field(default_factory=_ToldTopology)
     course: dict[str, object] = field(default_factory=dict)
     privacy: dict[str, object] = field(default_factory=dict)
+    compress: dict[str, object] = field(default_factory=dict)
 
 
 def new_run() -> str:
@@ -96,7 +98,8 @@ def refuse_outdated(peer: Peer, shape: CourseShape) -> None:
 def _why_outdated(shape: CourseShape, link: Link) -> str:
     shares_noise = shape.noise_mode == "ddp"  # those sums have not changed
     has_scaled_sums = shape.settings.privacy in (*PRIVACY[1:], HOOD) and not shares_noise
-    needed = {"elections": shape.settings.is_elected, "sums": has_scaled_sums}
+    codes_controls = shape.algorithm == "scaffold" and (shape.up_memory == "ef21" or not shape.up_feedback)
+    needed = {"elections": shape.settings.is_elected, "sums": has_scaled_sums, "controls": codes_controls}
     lacking = (name for name in REVISIONS if needed[name] and link.remote_caps.get(name) != REVISIONS[name])
     return next((OUTDATED[name] for name in lacking), "")
 

@@ -7,6 +7,9 @@ running statistics of normalisation layers are sent uncompressed.
 Each client keeps its own error feedback. If an update arrives too late, it is lost, as without compression.
 With random-k, a client trains from the model plus what it has not sent yet; selected.py says why.
 
+A part that the server adds up, such as the change of SCAFFOLD's control variate, always has plain error feedback. Any
+other error would stay in the sum for ever, and an estimate of EF21 would be added again in each round.
+
 With `compress.up.memory = "ef21"`, the server keeps a mean h of what it knows of all N clients. The clients of the
 cohort S send only changes c_i, and h <- h + (1/N) sum over S of c_i replaces the mean of the updates. This is EF21-PP
 of I. Fatkhullin, I. Sokolov, E. Gorbunov, Z. Li, P. Richtárik: "EF21 with Bells & Whistles: Practical Algorithmic
@@ -16,8 +19,9 @@ client's share of all examples takes the place of 1/N. summed_state.py keeps h r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
+from types import MappingProxyType
 from typing import NamedTuple
 
 import numpy as np
@@ -81,14 +85,16 @@ class Coded(Payload):
         pipeline: Pipeline,
         codec: Codec | None = None,
         tally: ByteCount | None = None,
+        own_pipelines: Mapping[str, Pipeline] = MappingProxyType({}),
     ) -> None:
-        """`codec`: entropy coding for the encoded bytes; `tally`: counts the bytes before and after it.
+        """`codec`: entropy coding for the encoded bytes; `tally`: counts the bytes before and after it;
+        `own_pipelines`: of the parts that do not take `pipeline`, by name.
 
         Raises ConfigError if the pipeline does not fit the parts.
         """
         self.sizes = plain.sizes
         self._spans = plain.spans
-        self._pieces = tuple(_pieces(plain, model, pipeline))
+        self._pieces = tuple(_pieces(plain, model, pipeline, own_pipelines))
         self._schemas = [piece.schema for piece in self._pieces]
         self.schema = tuple(each for schema in self._schemas for each in schema)
         self.numel = plain.numel
@@ -126,11 +132,11 @@ class Coded(Payload):
         """The length of the encoded part of the model, which comes first."""
         return self._pieces[0].stop
 
-    def of_coded(self, vector: Tensor) -> Tensor:
-        """A copy of the vector, with zeros in place of the numbers that are sent unencoded."""
+    def of_coded(self, vector: Tensor, without: Collection[str] = ()) -> Tensor:
+        """A copy of the vector, with zeros for the numbers that are sent unencoded, and for the parts `without`."""
         found = vector.clone()
         for piece in self._pieces:
-            if piece.transform is None:
+            if piece.transform is None or piece.name in without:
                 found[piece.start : piece.stop] = 0
         return found
 
@@ -227,13 +233,13 @@ def coded_lengths(plain: Payload, model: Model) -> dict[str, int]:
     return {name: 0 if name == STATISTICS else coded.get(size, 0) for name, size in plain.sizes.items()}
 
 
-def _pieces(plain: Payload, model: Model, pipeline: Pipeline) -> Iterator[_Piece]:
+def _pieces(plain: Payload, model: Model, pipeline: Pipeline, own: Mapping[str, Pipeline]) -> Iterator[_Piece]:
     start, layout = 0, model.layout
     for name, coded in coded_lengths(plain, model).items():
         size = plain.sizes[name]
         if coded:
             known = layout if coded == layout.trainable_numel else None
-            yield _Piece(name, start, start + coded, pipeline(coded, known))
+            yield _Piece(name, start, start + coded, own.get(name, pipeline)(coded, known))
         if coded < size:
             yield _Piece(f"{name}.buffers" if coded else name, start + coded, start + size, None)
         start += size
@@ -250,10 +256,13 @@ class _Codec:
     def __init__(self, learner: Learner, strategy: Strategy, spec: CompressSpec, tally: ByteCount | None) -> None:
         model = learner.model
 
-        def coded(plain: Payload, spec: DownSpec) -> Payload:
-            return plain if spec.plain else Coded(plain, model, spec.transform, codec(spec.entropy), tally)
+        def coded(plain: Payload, spec: DownSpec, own: Mapping[str, Pipeline]) -> Payload:
+            return plain if spec.plain else Coded(plain, model, spec.transform, codec(spec.entropy), tally, own)
 
-        self.up, self.down = coded(strategy.up, spec.up), coded(strategy.down, spec.down)
+        self.summed = strategy.summed
+        with_feedback = replace(spec.up, feedback=True, memory="error")
+        self.up = coded(strategy.up, spec.up, dict.fromkeys(self.summed, with_feedback.transform))
+        self.down = coded(strategy.down, spec.down, {})
         self.stateful, self.incremental = spec.up.stateful, spec.up.incremental
         self._seed, self._seat = learner.seed, learner.seat
         self._numel = strategy.up.numel
@@ -328,7 +337,9 @@ class _Sender(WrappedAveraging):
 
     def resume(self, state: RoleState) -> None:
         if self._codec.incremental:
-            self._known = as_tensor(state[_KNOWN])
+            assert isinstance(self._codec.up, Coded), "only encoded updates can be sent as changes"
+            stored = as_tensor(state[_KNOWN])  # older releases also estimated the summed parts
+            self._known = self._codec.up.of_coded(stored, without=self._codec.summed)
         self._inner.resume({name: value for name, value in state.items() if name != _KNOWN})
 
     def _whole(self, mean: Tensor, share: float) -> Tensor:
@@ -336,7 +347,7 @@ class _Sender(WrappedAveraging):
         if not self._codec.incremental:
             return mean
         assert isinstance(self._codec.up, Coded), "only encoded updates can be sent as changes"
-        new = self._codec.up.of_coded(mean)
+        new = self._codec.up.of_coded(mean, without=self._codec.summed)
         self._known = torch.add(self._known, new, alpha=share)
         return mean - new + self._known
 

@@ -1,7 +1,8 @@
 """Compression for sums: all clients of a round send the same entries of their updates, so masks and noise still work.
 
 The entries form groups of about 1 / `compress.up.fraction`. A round takes one of each group, in turn from a random
-start, so no entry waits long. Without feedback, the server scales what it gets, which is right in the mean.
+start, so no entry waits long. Without feedback, the server scales what it gets, which is right in the mean. A part
+that the server adds up always has feedback; compressed.py says why.
 
 With feedback, a client adds up what it has not sent yet, and trains from the server's model plus this sum. From the
 server's model alone, it would make the same correction in each round until an entry's turn, and all of them together
@@ -63,6 +64,10 @@ class _Selection:
             )
         )
         self.up = Payload(learner.model, **sizes).laid_out(tuple(spans))
+        parts = strategy.up.sizes.items()
+        self.has_feedback = torch.cat([torch.full((n,), spec.feedback or name in strategy.summed) for name, n in parts])
+        """For each entry of an update, whether its client keeps what it has not sent."""
+        self.is_stateful = not spec.lossless and bool(self.has_feedback.any())
 
     def at(self, round: int) -> tuple[Tensor, Tensor]:
         """The places of a round's entries, and the sizes of their groups."""
@@ -100,7 +105,7 @@ class _Spreading(WrappedAveraging):
 
     def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
         whole, (places, sizes) = self._selection.reference(self._sent).clone(), self._selection.at(round)
-        whole[places] += mean if self._selection.spec.feedback else mean * sizes
+        whole[places] += mean.where(self._selection.has_feedback[places], mean * sizes)
         return self._inner.absorb(params, whole, share, round)
 
 
@@ -110,7 +115,7 @@ class _Selecting(WrappedTraining):
     def __init__(self, inner: Training, selection: _Selection) -> None:
         super().__init__(inner)
         self._selection, self._unsent = selection, torch.zeros(1)
-        self.stateful |= selection.spec.stateful
+        self.stateful |= selection.is_stateful
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         start = await offload(len(received), self._selection.ahead, received, self._unsent)
@@ -121,8 +126,10 @@ class _Selecting(WrappedTraining):
     def _split(self, update: Tensor, start: Tensor, round: int) -> tuple[Tensor, Tensor]:
         owed = update - self._selection.reference(start) + self._unsent
         places, _ = self._selection.at(round)
-        remembers = self._selection.spec.stateful and math.isfinite(owed.sum())
-        return owed[places], owed.index_fill_(0, places, 0) if remembers else self._unsent
+        sent = owed[places]
+        if not self._selection.is_stateful or not math.isfinite(owed.sum()):
+            return sent, self._unsent
+        return sent, owed.index_fill_(0, places, 0).mul_(self._selection.has_feedback)
 
     def state(self) -> RoleState:
         return {**self._inner.state(), _UNSENT: self._unsent}

@@ -1,21 +1,24 @@
-"""Sweeps over many cases: CI runs a few cases of each, and `make test-all` runs them all."""
+"""Which cases of a test run when.
+
+Each method and each fault has a named case in CI, in the tests that are about it. `full` cases wait for
+`make test-all`, and are of two kinds:
+
+- further seeds and sizes;
+- further pairings of things that each have a case in CI, such as an algorithm with a fault, two features, a fault on
+  another event loop, or a program of the examples with another release.
+"""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import hypothesis
 import pytest
 
-__all__ = ["REPRESENTATIVES", "SEEDS", "algorithms", "full", "scaled", "sweep"]
+__all__ = ["SEEDS", "full", "mostly_slow", "scaled", "slow", "sweep"]
 
-REPRESENTATIVES = (
-    *("fedavg", "fedavg, compressed", "scaffold", "ditto", "hierarchical"),  # a server with rounds
-    *("fedbuff", "vertical-logistic"),  # a server without rounds, and split columns
-    *("dpsgd", "choco", "pushsum", "adpsgd", "epidemic", "plexus"),  # gossip in step, asynchronous, and sampled
-)
 SEEDS = int(os.environ.get("P2PFL_SEEDS", "200"))
 """The number of seeds of faults that `make test-all` tries."""
 
@@ -25,17 +28,25 @@ def full(*values: Any) -> Any:
     return pytest.param(*values, marks=pytest.mark.full)
 
 
+def slow(*values: Any) -> Any:
+    """A case of a quick test that is left to `make test-slow`."""
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def mostly_slow(cases: Iterable[Any], quick: Collection[Any]) -> list[Any]:
+    """The values of one parameter. `make test` runs the `quick` ones, and `make test-slow` the others."""
+    return _marked(cases, quick, slow)
+
+
 def sweep(cases: Iterable[Any], usual: Collection[Any]) -> list[Any]:
-    """The values of one parameter. CI runs only the `usual` ones."""
+    """Seeds, sizes or pairings, of which CI runs only the `usual` ones."""
+    return _marked(cases, usual, full)
+
+
+def _marked(cases: Iterable[Any], unmarked: Collection[Any], mark: Callable[[Any], Any]) -> list[Any]:
     cases = list(cases)
-    assert not [each for each in usual if each not in cases], "a usual case is not among the cases"
-    return [each if each in usual else full(each) for each in cases]
-
-
-def algorithms(names: Iterable[str], *also: str) -> list[Any]:
-    """A sweep over algorithms. CI runs the representatives of the engines, and `also` these."""
-    names = list(names)
-    return sweep(names, {*REPRESENTATIVES}.intersection(names).union(also))
+    assert not [each for each in unmarked if each not in cases], "a named case is not among the cases"
+    return [each if each in unmarked else mark(each) for each in cases]
 
 
 def scaled(examples: int) -> int:

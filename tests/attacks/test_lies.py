@@ -16,7 +16,7 @@ from p2pfl.rounds.gossip.own_pace import ForgedNote
 from p2pfl.rounds.streaming.exchange import ModelUnconfirmed
 from tests.benchmarks import liars
 from tests.end_to_end.process import free_port, node
-from tests.sweeps import sweep
+from tests.sweeps import mostly_slow
 
 LIES = ["rounds", "endings", "models"]
 KINDS = {
@@ -59,7 +59,7 @@ def away(folder, seat, since, until):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", sweep(KINDS, ["dpsgd", "epidemic", "adpsgd", "gossip-learning", "swift", "streaming"]))
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_robust_rule_withstands_a_liar(kind):
     course = KINDS[kind] | {"robust": {"rule": "norm-bound" if kind == "streaming" else "median"}}
     outcome, events = run(config(course, attack={"name": "sign-flip", "seats": [0], "lies": LIES}))
@@ -74,7 +74,7 @@ def test_a_fifth_of_the_peers_lie_in_vain(kind):
     assert liars.accuracy(kind, liars=True, rule=liars.KINDS[kind][1]) > honest - 0.05
 
 
-@pytest.mark.parametrize("kind", sweep(KINDS, ["adpsgd"]))
+@pytest.mark.parametrize("kind", mostly_slow(KINDS, ["adpsgd"]))
 def test_the_same_liar_ruins_the_mean(kind):
     outcome, _ = run(config(KINDS[kind], attack={"name": "sign-flip", "seats": [0], "lies": LIES}))
     assert accuracy(outcome) < 0.5

@@ -27,7 +27,7 @@ BACKDOOR = {"name": "backdoor", "target": 1}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trigger", ["warp", *(pytest.param(each, marks=pytest.mark.full) for each in TRIGGERS[:-1])])
+@pytest.mark.parametrize("trigger", TRIGGERS)
 def test_each_trigger_succeeds_without_a_defence(trigger: str) -> None:
     metrics = last({"trigger": trigger}, {}, seed=1)
     assert metrics["attack_success"] > 0.9 and metrics["accuracy"] > 0.9

@@ -108,10 +108,7 @@ def test_a_scenario_runs_the_code_of_its_tree_and_no_other(tmp_path: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=() if name in ("empty-round", "idle-node") else pytest.mark.full) for name in SCENARIOS],
-)
+@pytest.mark.parametrize("name", SCENARIOS)
 def test_each_scenario_runs_at_toy_size(name: str) -> None:
     [costs] = measure(SCENARIOS[name], [ROOT], toy=True)
     assert costs is not None

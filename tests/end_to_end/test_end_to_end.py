@@ -37,7 +37,7 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.wire.packet import Packet
 from tests.end_to_end.process import Running, execute, node, places
-from tests.sweeps import full
+from tests.sweeps import slow
 
 pytestmark = pytest.mark.sockets
 
@@ -93,7 +93,7 @@ def blameless(*processes: Running) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "count"), [(FEDAVG, 3), full(DPSGD, 2), (HIERARCHICAL, 3)], ids=["fedavg", "dpsgd", "hierarchical"]
+    ("text", "count"), [(FEDAVG, 3), slow(DPSGD, 2), (HIERARCHICAL, 3)], ids=["fedavg", "dpsgd", "hierarchical"]
 )
 async def test_nodes_on_hosts_end_with_the_models_of_the_simulation(text: str, count: int, tmp_path: Path) -> None:
     """`count` nodes are processes of their own; the others share this one."""

@@ -76,9 +76,7 @@ async def run_until(tmp_path, hub, rounds):
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
-@pytest.mark.parametrize(
-    "name", ["fedavg", *(pytest.param(name, marks=pytest.mark.full) for name in ("dpsgd", "dpsgd open"))]
-)
+@pytest.mark.parametrize("name", ["fedavg", "dpsgd", "dpsgd open"])
 async def test_a_stopped_node_reports_and_resumes_and_its_files_stay_small(tmp_path, monkeypatch, capsys, name):
     monkeypatch.setattr(run_folder, "_RECENT_BYTES", 3000)
     monkeypatch.setattr(ledger, "_RECENT_ROUNDS", 5)

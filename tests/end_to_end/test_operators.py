@@ -16,7 +16,6 @@ import pytest
 
 from tests.chaos.proxy import Proxy
 from tests.end_to_end.process import Running, Start, free_port, launch, node, places
-from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
@@ -103,7 +102,7 @@ async def test_no_round_has_fewer_clients_after_an_outage_at_the_hub(tmp_path: P
 
 
 @pytest.mark.sockets
-@pytest.mark.parametrize("name", ["fedavg", full("dpsgd")])
+@pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 async def test_a_host_with_a_copied_identity_is_told_so(name: str, tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path, 3, name=name)
     key = tmp_path / "b" / "identity.key"
@@ -124,7 +123,7 @@ async def test_a_host_with_a_copied_identity_is_told_so(name: str, tmp_path: Pat
 
 
 @pytest.mark.sockets
-@pytest.mark.parametrize("words", [full("--fresh is given"), "it belongs to the identity"])
+@pytest.mark.parametrize("words", ["--fresh is given", "it belongs to the identity"])
 async def test_a_hub_that_begins_anew_says_why_and_takes_its_client_along(words: str, tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path)
     async with node(tmp_path / "client", *joins) as client:

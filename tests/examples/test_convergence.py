@@ -8,7 +8,6 @@ from functools import cache
 import pytest
 
 from tests.benchmarks.compare import STUDIES, cost, ended, played
-from tests.sweeps import full
 
 
 @pytest.mark.slow
@@ -16,12 +15,12 @@ from tests.sweeps import full
     ("study", "course", "seed", "rounds", "target"),
     [
         ("drift", "scaffold", 1, 25, 0.9),
-        full("drift", "feddyn", 1, 25, 0.9),
-        full("drift", "fedopt", 1, 25, 0.9),
-        full("ring", "d2", 2, 65, 0.9),
-        full("ring", "gradtrack", 2, 65, 0.9),
-        full("ring", "qgm", 2, 40, 0.9),
-        full("tree", "relaysgd", 1, 65, 0.85),
+        ("drift", "feddyn", 1, 25, 0.9),
+        ("drift", "fedopt", 1, 25, 0.9),
+        ("ring", "d2", 2, 65, 0.9),
+        ("ring", "gradtrack", 2, 65, 0.9),
+        ("ring", "qgm", 2, 40, 0.9),
+        ("tree", "relaysgd", 1, 65, 0.85),
     ],
 )
 def test_it_is_there_in_rounds_in_which_its_baseline_is_not(
@@ -63,11 +62,11 @@ def ends(study: str, course: str, seed: int, rounds: int) -> list[float]:
 @pytest.mark.parametrize(
     ("study", "course", "seed", "rounds"),
     [
-        full("personal", "ditto", 1, 40),
-        full("personal", "pfedme", 1, 40),
-        full("personal", "apfl", 1, 40),
-        full("heads", "fedrep", 1, 40),
-        full("scaled", "fedbn", 1, 10),
+        ("personal", "ditto", 1, 40),
+        ("personal", "pfedme", 1, 40),
+        ("personal", "apfl", 1, 40),
+        ("heads", "fedrep", 1, 40),
+        ("scaled", "fedbn", 1, 10),
         ("turned", "ifca", 1, 20),
     ],
 )

@@ -17,7 +17,6 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 from p2pfl.errors import ConfigError
 from p2pfl.learn.training.corrected import CorrectedSteps
 from tests.app.client.test_training_loop import COURSE, hub, mine
-from tests.sweeps import full
 
 pytestmark = [
     pytest.mark.sockets,
@@ -112,7 +111,7 @@ async def test_a_trainer_plays_a_course_to_its_end(make: Any, every: int | None,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [full(transformers_trainer), lightning_trainer])
+@pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
 async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with hub(tmp_path) as (address, _):
         train, _, _ = make(address, tmp_path, 2)

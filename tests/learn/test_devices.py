@@ -14,7 +14,6 @@ from p2pfl.errors import ConfigError
 from tests.end_to_end.process import execute, node
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
-from tests.sweeps import sweep
 
 ALGORITHMS = {
     "server": ["--course.name", "fedavg", "--metrics.own", "f1"],
@@ -44,7 +43,7 @@ def play(folder: Path, *options: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("course", sweep(ALGORITHMS, ["server", "gossip", "personal with state"]))
+@pytest.mark.parametrize("course", ALGORITHMS)
 def test_a_course_ends_with_the_same_model(
     course: str, device: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

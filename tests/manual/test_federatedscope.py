@@ -10,7 +10,6 @@ import pytest
 
 from p2pfl.app.commands.main import main
 from tests.examples.test_examples import TELLING
-from tests.sweeps import full
 
 ROOT = Path(__file__).parents[2]
 ROWS = re.findall(
@@ -20,16 +19,11 @@ ROWS = re.findall(
 )
 COMMANDS = {feature: lines for feature, cell in ROWS if (lines := re.findall(r"`(p2pfl .*?)`", cell))}
 SHORTER = {"simulate": ["--course.rounds", "2"], "tune": ["--course.rounds", "3"]}
-SLOW = ("audit", "tune", "emulator", "--track", "--compute", "vertical", "graph_network", "flit")  # in `make test-all`
-
-
-def case(feature):
-    return full(feature) if any(word in line for line in COMMANDS[feature] for word in SLOW) else feature
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-@pytest.mark.parametrize("feature", [*map(case, COMMANDS)])
+@pytest.mark.parametrize("feature", COMMANDS)
 def test_a_command_runs(feature, tmp_path, monkeypatch):
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     monkeypatch.chdir(tmp_path)

@@ -11,7 +11,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["ALGORITHMS", "Line", "engines", "prepared", "tables_of"]
+__all__ = ["ALGORITHMS", "Line", "prepared", "tables_of"]
 
 Tables = dict[str, dict[str, Any]]
 
@@ -120,12 +120,3 @@ def tables_of(name: str, **course: Any) -> Tables:
 def prepared(name: str, **course: Any) -> Setup:
     """The course, ready to be played."""
     return prepare(from_mapping({"seed": 3, **tables_of(name, **course)}))
-
-
-def engines() -> dict[tuple[type, ...], str]:
-    """The first course of each engine, which is the set of roles that a course fills its seats with."""
-    found: dict[tuple[type, ...], str] = {}
-    for name in ALGORITHMS:
-        settings = from_mapping(tables_of(name)).course
-        found.setdefault(KNOWN[name.partition(",")[0]].cast(settings), name)
-    return found

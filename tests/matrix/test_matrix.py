@@ -1,7 +1,7 @@
 """Every course, wherever it is played, through what may happen to it. tests/matrix/table.py has the courses.
 
-CI simulates each course once, and takes representatives of the engines through the rest. `make test-all` takes
-all courses through everything.
+CI plays each course, resumes it and takes a node from it. Over links in memory and between processes, only some
+courses meet each fault; `make test-all` adds the other pairings.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.matrix.places import Hashes, in_memory, on_hosts, simulated
-from tests.matrix.table import ALGORITHMS, KNOWN, engines, prepared
-from tests.sweeps import algorithms, sweep
+from tests.matrix.table import ALGORITHMS, KNOWN, prepared
+from tests.sweeps import sweep
 
 WAITING = {name for name, line in ALGORITHMS.items() if line.in_step and line.family in ("star", "hierarchy")}
 """Who lead these are waited for when they are killed: it changes nothing, which says more than an undisturbed run."""
@@ -51,7 +51,7 @@ class TestInASimulation:
         assert all(undisturbed(name))
 
     @pytest.mark.slow
-    @pytest.mark.parametrize("name", sweep(ALGORITHMS, engines().values()))
+    @pytest.mark.parametrize("name", ALGORITHMS)
     def test_a_node_is_lost(self, name):
         setup = prepared(name, **tolerant(name))
         lost = setup.topology.n - 1
@@ -61,7 +61,7 @@ class TestInASimulation:
 
 class TestOverLinksInMemory:
     @pytest.mark.slow
-    @pytest.mark.parametrize("name", algorithms(ALGORITHMS))
+    @pytest.mark.parametrize("name", ALGORITHMS)
     def test_plain(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS)))
 
@@ -73,7 +73,7 @@ class TestOverLinksInMemory:
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
     @pytest.mark.slow
-    @pytest.mark.parametrize("name", algorithms(ALGORITHMS))
+    @pytest.mark.parametrize("name", ALGORITHMS)
     def test_resumed_in_the_middle(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS), pause=PAUSE))
 

@@ -41,10 +41,10 @@ def packets_between(net: Internet) -> int:
     "routers",
     [
         ("keeps ports", "changes ports"),
-        pytest.param(("keeps ports", "keeps ports"), marks=pytest.mark.full),
-        pytest.param(("keeps ports", ""), marks=pytest.mark.full),
-        pytest.param(("keeps ports", "refuses"), marks=pytest.mark.full),
-        pytest.param(("refuses", "refuses"), marks=pytest.mark.full),
+        ("keeps ports", "keeps ports"),
+        ("keeps ports", ""),
+        ("keeps ports", "refuses"),
+        ("refuses", "refuses"),
     ],
     ids=str,
 )

@@ -1,9 +1,15 @@
-"""The quick and the slow part together run each test function."""
+"""The quick and the slow part together run each test function and each algorithm."""
 
 import re
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
+
+from p2pfl.app.course.catalogue import ALGORITHMS
+from tests.app.message_flow import test_check
+from tests.matrix import test_matrix
 
 ROOT = Path(__file__).parents[2]
 CONFTEST = "from tests.conftest import pytest_addoption, pytest_configure\n"
@@ -40,6 +46,26 @@ def test_the_slow_part_runs_what_the_quick_one_leaves_or_skips(tmp_path):
     assert passed(tmp_path, "quick") == {"quick", "seeds[1]"}
     (tmp_path / "large_package.py").touch()
     assert passed(tmp_path, "slow") == {"slow", "optional", "heavy", "oracle"}
+
+
+def cases_in_ci(test):
+    """The values of the parameter `name` of a test, without those that are marked `full`."""
+    [cases] = [mark.args[1] for mark in test.pytestmark if mark.name == "parametrize" and mark.args[0] == "name"]
+    cases = [pytest.param(case) if isinstance(case, str) else case for case in cases]
+    return {case.values[0] for case in cases if pytest.mark.full not in case.marks}
+
+
+@pytest.mark.slow
+def test_ci_checks_plays_and_resumes_each_algorithm_of_the_catalogue():
+    assert cases_in_ci(test_check.test_shipped_courses_are_sound) >= set(ALGORITHMS)
+    with_a_model = {name for name in ALGORITHMS if ALGORITHMS[name].has_model}
+    for test in (
+        test_matrix.TestInASimulation.test_plain,
+        test_matrix.TestInASimulation.test_a_node_is_lost,
+        test_matrix.TestOverLinksInMemory.test_plain,
+        test_matrix.TestOverLinksInMemory.test_resumed_in_the_middle,
+    ):
+        assert cases_in_ci(test) >= with_a_model, test.__qualname__
 
 
 def test_a_function_with_only_full_cases_is_refused(tmp_path):

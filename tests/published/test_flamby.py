@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from tests.published.flamby import PATIENTS, PUBLISHED, Patients, played
-from tests.sweeps import sweep
 
 SEED = 43
 MOST = 2
@@ -22,7 +21,7 @@ def test_the_data_are_those_of_the_authors() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", sweep(PUBLISHED, ["FedAvg", "Scaffold"]))
+@pytest.mark.parametrize("strategy", PUBLISHED)
 def test_a_strategy_gives_what_was_published(strategy: str, tmp_path: Path) -> None:
     found = played(strategy, SEED, tmp_path)
     differences = [abs(ours - theirs) for ours, theirs in zip(found, PUBLISHED[strategy][SEED], strict=True)]

@@ -23,12 +23,11 @@ pytestmark = old_names
 WITH_EXAMPLES = (FIRST, SAMPLES / "40a9dca", SECOND, THIRD)
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
 WITH_DOWNLOADS = {"language.toml", "recommendation.toml", "smollm2.toml", "peers.toml"}
-COMPARED = {"cdp", "ddp", "decor", "fedbn", "heads/fedrep", "personal/apfl", "stragglers/fedbuff"}
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
 def examples(ending: str) -> list[Any]:
-    """Those that are not the same in an earlier release. Slow ones and later editions are marked `full`."""
+    """Those that are not the same in an earlier release. Later editions of the slow programs are marked `full`."""
     found, seen = [], set()
     for release in WITH_EXAMPLES:
         with tarfile.open(release / "examples.tar.gz") as archive:
@@ -39,17 +38,10 @@ def examples(ending: str) -> list[Any]:
                 content = archive.extractfile(member).read()  # type: ignore[union-attr] # it is a file
                 if (name, content) not in seen:
                     repeated = any(name == earlier for earlier, _ in seen)
-                    marks = () if is_quick(name) and not repeated else pytest.mark.full
+                    marks = pytest.mark.full if repeated and name in SLOW else ()
                     found.append(pytest.param(release, name, id=f"{release.name}-{name}", marks=marks))
                 seen.add((name, content))
     return found
-
-
-def is_quick(name: str) -> bool:
-    """Checkpoints stand for most of `compare/`."""
-    if name.startswith("compare/"):
-        return name.removeprefix("compare/").removesuffix(".toml") in COMPARED
-    return name not in SLOW | WITH_DOWNLOADS
 
 
 def make_up_downloads(home: Path) -> None:

@@ -18,7 +18,6 @@ from tests.releases.kit import FIRST, RELEASES, old_names
 from tests.releases.public_names import described, parameters, public_names
 
 Parameters = dict[str, list[str]]
-SLOW = {"p2pfl.integrations.lightning:FederatedCallback"}
 # 0.2.0 inserted fields before these. Their old positions cannot come back without breaking the calls of 0.2.0.
 MOVED = {
     (FIRST, "p2pfl.data.specs:DataSpec"): ("standardise", "negatives", "window", "image_size", "colour", "hops"),
@@ -49,7 +48,7 @@ def owner(name: str) -> str:
 def names() -> list[Any]:
     """All but the members of classes, which are tested with their class."""
     return [
-        pytest.param(release, name, id=f"{release.name}-{name}", marks=pytest.mark.full if name in SLOW else ())
+        pytest.param(release, name, id=f"{release.name}-{name}")
         for release in RELEASES
         for name in listed(release)
         if owner(name) == name

@@ -41,7 +41,6 @@ from tests.releases.kit import (
 
 ROUNDS = 12
 CORRECTED = {FIRST: {"adpsgd", "swift"}}  # here nodes train on until all have played their rounds
-EACH_TIME = {"adpsgd", "choco", "ditto", "fedbuff", "fedopt", "gradtrack", "hierarchical", "scaffold"}
 Vector = np.ndarray[Any, np.dtype[np.float32]]
 
 
@@ -253,14 +252,12 @@ async def test_a_renewed_identity_is_known_to_those_that_pinned_it(release: Path
 
 
 def simulated() -> list[Any]:
-    """The algorithms of which there is a checkpoint. Of later releases, only some run each time."""
+    """The algorithms of which there is a checkpoint."""
     found = []
     for release in RELEASES:
         with tarfile.open(release / "simulations.tar.gz") as archive:
             names = sorted(Path(name).parent.name for name in archive.getnames() if name.endswith("course.json"))
-        for name in names:
-            marks = () if release == FIRST or (release == SECOND and name in EACH_TIME) else pytest.mark.full
-            found.append(pytest.param(release, name, id=f"{release.name}-{name}", marks=marks))
+        found += [pytest.param(release, name, id=f"{release.name}-{name}") for name in names]
     return found
 
 

@@ -56,7 +56,6 @@ from p2pfl.rounds.secure_settings import CONSISTENT
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import check_course
-from tests.sweeps import algorithms
 
 COMPRESS = CompressSpec(UpSpec(select="top-k", values="qsgd", bits=4), DownSpec(values="uniform"))
 COMPRESSED = replace(FEDAVG, play=lambda place: FEDAVG.play(replace(place, compress=COMPRESS)))
@@ -174,7 +173,7 @@ def test_conformance_where_the_server_does_not_learn(course, settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "fedavg, secagg"))
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_conformance(name):
     check_course(*ALGORITHMS[name])
 

@@ -18,7 +18,6 @@ from p2pfl.learn.bfloat16 import narrow, round_into, widen
 from p2pfl.sim.report import Unbalanced
 from tests.matrix.places import in_memory, on_hosts, simulated
 from tests.matrix.table import ALGORITHMS, tables_of
-from tests.sweeps import algorithms
 
 REFUSED = (
     "fedsage",
@@ -73,7 +72,7 @@ def test_rounding_neither_hides_nor_makes_numbers_that_are_not_finite() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", algorithms(name for name in ALGORITHMS if name not in REFUSED))
+@pytest.mark.parametrize("name", [name for name in ALGORITHMS if name not in REFUSED])
 def test_each_algorithm_learns_nearly_the_same_in_fewer_bytes(name: str) -> None:
     rounds = 12 if name == "gossip-learning" else 3  # its nodes save tokens before they send
     events: list[object] = []

@@ -17,7 +17,7 @@ from p2pfl.sim.faults.history import Wrote
 from p2pfl.sim.faults.nemesis import Crash
 from p2pfl.topology.families import build
 from tests.rounds.without_torch import MIXED
-from tests.sweeps import full
+from tests.sweeps import slow
 
 CERTIFICATE = Certificate("run", 0, 1, "hash", ())
 
@@ -84,11 +84,11 @@ async def test_without_a_journal_nothing_is_written_or_told():
     [
         (FEDAVG, 0, {}),
         (FEDAVG, 1, {}),
-        full(MIXED, 2, {}),
+        slow(MIXED, 2, {}),
         (FEDAVG, 2, {"coordinator": "elect"}),
-        full(SCAFFOLD, 1, {}),
+        slow(SCAFFOLD, 1, {}),
         (HIERARCHICAL, 1, {}),
-        full(HIERARCHICAL, 3, {}),
+        slow(HIERARCHICAL, 3, {}),
         (DPSGD, 1, {}),
     ],
 )

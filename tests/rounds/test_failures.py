@@ -38,7 +38,7 @@ from p2pfl.wire.message import Message, Request
 from tests.compute.kit import Gate
 from tests.node.kit import Echo, Ping, Pong, linked
 from tests.rounds.kit import Played
-from tests.sweeps import algorithms, full, sweep
+from tests.sweeps import mostly_slow
 
 LIVELY = NodeSettings(report_seconds=math.inf, backoff_most_seconds=2.0)  # with pings: a link that is silent ends
 LIMIT_SECONDS = 7.0
@@ -125,13 +125,13 @@ def rounds(played: Played) -> dict[int, list[int]]:
     ("ill", "words"),
     [
         (ZeroDivisionError("no batches"), "local training failed: ZeroDivisionError: no batches"),
-        full(RuntimeError("[enforce fail] not enough memory"), "RuntimeError: [enforce fail] not enough memory"),
-        full(MemoryError(), "local training failed: MemoryError"),
+        (RuntimeError("[enforce fail] not enough memory"), "RuntimeError: [enforce fail] not enough memory"),
+        (MemoryError(), "local training failed: MemoryError"),
         (FOREVER, "it took longer than train.limit_seconds = 7"),
     ],
     ids=["raises", "torch has no memory", "python has no memory", "hangs"],
 )
-@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "elected"))
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_training_that_fails_costs_its_node_one_round(name: str, ill: Exception | None, words: str) -> None:
     played = stricken(name, {1: ill}).play()
     sick = f"seat {played.sick}"
@@ -199,7 +199,7 @@ def test_a_coordinator_whose_own_training_fails_goes_on_to_coordinate() -> None:
     assert {event.reason for event in played.told(CourseEnded)} == {"all 4 rounds are done"}
 
 
-@pytest.mark.parametrize("name", sweep(GOSSIP, ["dpsgd", "adpsgd", "pushsum"]))
+@pytest.mark.parametrize("name", mostly_slow(GOSSIP, ["dpsgd", "adpsgd", "pushsum"]))
 def test_a_node_that_has_never_trained_says_so_in_the_end(name: str) -> None:
     played = stricken(name, {round: OSError("no such file") for round in range(4)})
     with pytest.raises(
@@ -334,7 +334,7 @@ def keep(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sweep(ALGORITHMS, ["elected", "dpsgd", "pushsum"]))
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_been(name: str) -> None:
     """The loop of all of them stands still: nobody blames anybody for the silence, and nothing is lost."""
     course, settings, family, n = ALGORITHMS[name]
@@ -363,7 +363,7 @@ def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["fedavg", full("elected"), "dpsgd", full("adpsgd"), full("pushsum")])
+@pytest.mark.parametrize("name", ["fedavg", "elected", "dpsgd", "adpsgd", "pushsum"])
 def test_one_host_that_sleeps_for_ten_minutes_is_done_without_and_welcome_afterwards(name: str) -> None:
     """To the others it falls silent; what was under way arrives when it is awake, over links that they have ended."""
     course, settings, family, n = ALGORITHMS[name]

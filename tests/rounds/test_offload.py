@@ -30,7 +30,6 @@ from tests.matrix.places import simulated
 from tests.rounds.kit import Played, Roles
 from tests.rounds.test_bfloat16 import ENGINES
 from tests.rounds.test_bfloat16 import course as halved
-from tests.sweeps import full
 
 
 async def test_only_what_is_huge_goes_to_another_thread() -> None:
@@ -106,7 +105,7 @@ def test_the_loop_neither_encodes_nor_decodes(name: str, settings: Any, monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["adpsgd", full("epidemic"), "gossip-learning", full("pens"), full("swift")])
+@pytest.mark.parametrize("name", ["adpsgd", "epidemic", "gossip-learning", "pens", "swift"])
 def test_nodes_at_their_own_pace_encode_on_other_threads(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     setup, threads, narrow = halved(name, rounds=20), set(), payload.narrow
     monkeypatch.setattr(payload, "narrow", lambda vector: threads.add(threading.current_thread()) or narrow(vector))

@@ -61,11 +61,7 @@ def charges(setup: Setup) -> list[int]:
     return [len(setup.budgets.accounts[seat].ledger.charges) for seat in setup.shards]
 
 
-@pytest.mark.parametrize(
-    "name",
-    [each if each in ("fedavg", "scaffold", "choco") else pytest.param(each, marks=pytest.mark.full) for each in ABLE]
-    + [*MORE],
-)
+@pytest.mark.parametrize("name", [*ABLE, *MORE])
 def test_examples_act_only_through_their_clipped_gradients(name: str) -> None:
     """With a tiny clip, other labels give the same model, which the noise has moved."""
     alone = {"evaluate": "none"} if name in CATALOGUE and CATALOGUE[name].kind == "personal" else {}
@@ -122,7 +118,7 @@ def test_a_course_learns_within_its_epsilon() -> None:
         ("fedbuff", {"goal": 2}, 1.0),
         ("adpsgd", {}, 2.95),
         *(
-            pytest.param(name, {}, 1.0, marks=pytest.mark.full)
+            (name, {}, 1.0)
             for name in ("fedasync", "choco", "swift", "epidemic", "gossip-learning", "gossip-diloco", "plexus")
         ),
     ],

@@ -60,7 +60,7 @@ def rows_read_back(heard):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("unit", [pytest.param(1, marks=pytest.mark.full), 90], ids=["few ties", "many ties"])
+@pytest.mark.parametrize("unit", [1, 90], ids=["few ties", "many ties"])
 def test_each_site_is_a_stratum_and_ties_follow_efron(unit):
     frame = gbsg2().assign(time=gbsg2()["time"] // unit)
     result = cox(frame)
@@ -138,7 +138,7 @@ def test_a_column_that_is_constant_within_each_site_is_named_and_left_out():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("baseline", ["site", pytest.param("common", marks=pytest.mark.full)])
+@pytest.mark.parametrize("baseline", ["site", "common"])
 def test_a_separating_column_is_named_and_the_penalty_that_is_advised_works(baseline):
     frame = gbsg2()[["time", "cens", "age"]].assign(cured=(1 - gbsg2()["cens"]) * (gbsg2().index % 5 == 0))
     with pytest.raises(CourseError, match=r"of 'cured' .*course\.l2"):
@@ -154,7 +154,7 @@ def test_a_separating_column_is_named_and_the_penalty_that_is_advised_works(base
         ({"time": lambda frame: frame["time"].mask(frame.index == 5, -1)}, {}, ConfigError, r"data\.time.* 1 row;"),
         ({"time": lambda frame: pd.to_datetime(frame["time"], unit="D")}, {}, ConfigError, r"data\.time"),
         ({"cens": lambda frame: frame["age"]}, {}, ConfigError, r"data\.label"),
-        pytest.param({"leak": lambda frame: -frame["time"]}, {}, CourseError, "'leak'", marks=pytest.mark.full),
+        ({"leak": lambda frame: -frame["time"]}, {}, CourseError, "'leak'"),
         ({}, {"baseline": "common", "privacy": "plain"}, ConfigError, r"course\.baseline"),
         ({}, {"baseline": "common", "step": 0.001}, CourseError, r"course\.step"),
         ({}, {"step": 7.0}, ConfigError, r"course\.step"),

@@ -23,6 +23,7 @@ from p2pfl.privacy.policy import Policy
 from tests.algorithms.tables.regressions import SURVIVAL, dealt, gbsg2, setup_of
 from tests.app.host.kit import Sites
 from tests.rounds.sums.test_engine import crashing
+from tests.sweeps import mostly_slow
 
 COURSES = {
     "glm": {"name": "glm", "errors": "robust", "site_intercepts": True},
@@ -78,7 +79,7 @@ async def on_hosts(folder, config, **options):
     return {task.result() for task in tasks}
 
 
-@pytest.fixture(params=[name if name == "glm" else pytest.param(name, marks=pytest.mark.full) for name in COURSES])
+@pytest.fixture(params=mostly_slow(COURSES, ["glm"]))
 def simulated(request, tmp_path):
     config = course_of(tmp_path, COURSES[request.param])
     return config, simulate(prepare(config)).result.encode()

@@ -102,7 +102,7 @@ def test_a_digit_is_recovered_from_batches_of_one_and_drawn() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["fedavg", pytest.param("dpsgd", marks=pytest.mark.full)])
+@pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 def test_no_digit_is_recovered_under_dp_sgd_at_epsilon_three(name: str) -> None:
     privacy = {"mode": "ldp", "unit": "example", "epsilon": 3.0, "deterministic_noise": True}
     tiny = {**privacy, "epsilon": 0.0, "noise_multiplier": 1e-6}  # shows that the noise protects, and not the sampling

@@ -18,7 +18,6 @@ from p2pfl.attacks.tables.guesses import checked
 from p2pfl.attacks.tables.totals import noisy_guesses
 from p2pfl.privacy import integer_noise
 from tests.algorithms.tables.noisy.kit import listing, setup_of
-from tests.sweeps import full
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 
@@ -46,7 +45,7 @@ def audited(name: str, frame: pl.DataFrame, data: dict[str, Any] | None = None, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("course", [{}, full({"min_rows": 0})])
+@pytest.mark.parametrize("course", [{}, {"min_rows": 0}])
 def test_deep_boosted_trees_show_most_rows_and_stumps_none(course: dict[str, Any]) -> None:
     deep = audited("boost", patients(), depth=6, bins=256, rounds=40, **course).run("whole rows")
     assert deep.outcome == "succeeded" and deep.score > 0.5
@@ -55,7 +54,7 @@ def test_deep_boosted_trees_show_most_rows_and_stumps_none(course: dict[str, Any
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "label"), [("forest", "rare"), ("boost", "number"), full("forest", "number"), full("boost", "three")]
+    ("name", "label"), [("forest", "rare"), ("boost", "number"), ("forest", "number"), ("boost", "three")]
 )
 def test_other_trees_show_whole_rows(name: str, label: str) -> None:
     frame = patients().select("age", "weight", "y")

@@ -23,9 +23,8 @@ from tests.reference.own_code import refusal
 
 pytestmark = pytest.mark.sockets(patient=True)
 
-QUICK = {("module", "scaffold"), ("module", "fedprox"), ("arrays", "choco")}
 CELLS = [
-    pytest.param(kind, name, marks=() if (kind, name) in QUICK else pytest.mark.full)
+    pytest.param(kind, name, marks=() if kind == "module" or name == "choco" else pytest.mark.full)
     for kind in ("module", "arrays")
     for name in ALGORITHMS
     if not refusal(kind, name.partition(",")[0])
@@ -68,9 +67,9 @@ def test_the_other_cells_are_refused(name: str) -> None:
     ("settings", "within"),
     [
         pytest.param({"privacy": "secagg", "secagg": {"bits": 24}}, 1e-4, id="secagg"),
-        pytest.param({"privacy": "additive", "secagg": {"bits": 24}}, 1e-4, id="additive", marks=pytest.mark.full),
-        pytest.param({"coordinator": "elect", "keep": "last"}, 1e-5, id="elect", marks=pytest.mark.full),
-        pytest.param({"server_trains": True}, 1e-5, id="server trains", marks=pytest.mark.full),
+        pytest.param({"privacy": "additive", "secagg": {"bits": 24}}, 1e-4, id="additive"),
+        pytest.param({"coordinator": "elect", "keep": "last"}, 1e-5, id="elect"),
+        pytest.param({"server_trains": True}, 1e-5, id="server trains"),
     ],
 )
 async def test_other_roles(settings: dict[str, Any], within: float, tmp_path: Path) -> None:

@@ -34,8 +34,8 @@ def columns(file: Path | str) -> dict[str, list[str]]:
     [
         ("three", {"patience": 1, "lr": 1.0, "rounds": 9}, "torch"),
         ("number", {"loss": "absolute", "rounds": 6}, "torch"),
-        pytest.param("two", {"name": "vertical-forest"}, "torch", marks=pytest.mark.full),
-        pytest.param("three", {"name": "vertical-forest", "rounds": 20}, "onnx", marks=pytest.mark.full),
+        ("two", {"name": "vertical-forest"}, "torch"),
+        ("three", {"name": "vertical-forest", "rounds": 20}, "onnx"),
     ],
 )
 def test_the_commands_agree_with_the_training(

@@ -31,7 +31,6 @@ from p2pfl.sim.availability import AvailabilitySpec
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.profiles import PROFILES
-from tests.sweeps import algorithms
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 MINIMAL = {"course": {"name": "fedavg"}}
@@ -59,7 +58,7 @@ def with_value(course: str, section: str, name: str, value: object) -> dict[str,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("course", algorithms(ALGORITHMS))
+@pytest.mark.parametrize("course", ALGORITHMS)
 def test_a_wrong_type_anywhere_is_one_line_with_the_field(course: str) -> None:
     for (section, name), wrong in product(fields(course), ({"a": {"b": 1}}, [[1.5]], None)):
         with pytest.raises(ConfigError) as caught:

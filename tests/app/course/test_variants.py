@@ -122,9 +122,7 @@ def test_a_late_peer_gets_only_the_shared_part() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "scheme"), [("fedper", "iid"), ("dpsgd", "own"), pytest.param("fedper", "own", marks=pytest.mark.full)]
-)
+@pytest.mark.parametrize(("name", "scheme"), [("fedper", "iid"), ("dpsgd", "own"), ("fedper", "own")])
 def test_hosts_end_with_the_models_of_the_simulation(tmp_path: Path, name: str, scheme: str) -> None:
     topology = {"n": 4, "family": "star"}
     source = "ill.csv" if scheme == "iid" else "ill{seat}.csv"

@@ -50,9 +50,9 @@ def predicted(file: Path) -> dict[str, str]:
     "algorithm",
     [
         'name = "vertical-logistic", rows_per_column = 0',
-        pytest.param('name = "vertical-logistic", rows_per_column = 0, columns_per_score = 0', marks=pytest.mark.full),
+        'name = "vertical-logistic", rows_per_column = 0, columns_per_score = 0',
         'name = "vertical-boost", min_rows = 3, send = "bins"',
-        pytest.param('name = "vertical-forest", min_rows = 3', marks=pytest.mark.full),
+        'name = "vertical-forest", min_rows = 3',
     ],
 )
 async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path, algorithm: str) -> None:

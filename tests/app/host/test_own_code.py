@@ -30,6 +30,7 @@ from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import files, rows, sent
 from tests.end_to_end.process import free_port, places
 from tests.node.kit import until
+from tests.sweeps import slow
 
 sockets = pytest.mark.sockets(patient=True)
 
@@ -77,10 +78,10 @@ async def adding(address: str, model: Any, *, examples: int = 20, until: int = 0
     ("course", "options", "from_script"),
     [
         pytest.param(STAR + OWN, [], True, id="own"),
-        pytest.param(STAR, ["--without-data"], True, id="without data", marks=pytest.mark.full),
+        pytest.param(STAR, ["--without-data"], True, id="without data"),
         pytest.param(STAR + NAMED, ["--without-data"], False, id="named, without data"),
         pytest.param(STAR + NAMED, [], False, id="named, not for digits"),
-        pytest.param(STAR.replace("fedavg", "fedbuff") + OWN, [], True, id="roles", marks=pytest.mark.full),
+        pytest.param(STAR.replace("fedavg", "fedbuff") + OWN, [], True, id="roles"),
     ],
 )
 async def test_a_server_needs_no_data(course: str, options: list[str], from_script: bool, tmp_path: Path) -> None:
@@ -177,7 +178,7 @@ async def test_the_policy_holds_behind_the_roles(tmp_path: Path) -> None:
 
 
 @sockets
-@pytest.mark.parametrize("left", [0, pytest.param(1, marks=pytest.mark.full)])
+@pytest.mark.parametrize("left", [0, slow(1)])
 async def test_the_same_script_starts_and_joins_and_a_stopped_hub_continues(left: int, tmp_path: Path) -> None:
     (file := tmp_path / "course.toml").write_text(STAR.replace('evaluate = "clients"', "min_clients = 2"))
     address = f"127.0.0.1:{free_port()}"

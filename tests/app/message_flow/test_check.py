@@ -12,7 +12,6 @@ from p2pfl.app.message_flow.diagram import MessageArrow
 from p2pfl.errors import ConfigError
 from p2pfl.node.membership import Roster
 from p2pfl.rounds.server.settings import FedAvgSettings
-from tests.sweeps import algorithms
 
 
 class Update(Message):
@@ -56,7 +55,7 @@ def problem(*roles: type) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "swift", "pens", "gossip-diloco", "vertical-boost", "glm"))
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_shipped_courses_are_sound(name) -> None:
     flow = check_course(ALGORITHMS[name])
     assert flow.problems == ()

@@ -137,9 +137,7 @@ tracker.end({{}})
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["wandb", *(pytest.param(name, marks=pytest.mark.full) for name in ("mlflow", "tensorboard"))]
-)
+@pytest.mark.parametrize("name", ["wandb", "mlflow", "tensorboard"])
 def test_a_tracker_has_all_of_a_round_before_the_next_one(name: str, tmp_path: Path) -> None:
     pytest.importorskip(name)
     loader = "from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader as Loader"

@@ -69,10 +69,10 @@ def test_the_command_ends_with_the_model_and_all_rounds_when_the_first_server_ne
     [
         ({"privacy": "secagg"}, {}),
         ({"name": "fedopt", "keep": "best"}, {}),
-        full({}, {}),
-        full({"server_trains": False}, {}),
-        full({"privacy": "threshold"}, {}),
-        full({"evaluate": "both"}, {"metrics": {"pooled": True}}),
+        ({}, {}),
+        ({"server_trains": False}, {}),
+        ({"privacy": "threshold"}, {}),
+        ({"evaluate": "both"}, {"metrics": {"pooled": True}}),
     ],
     ids=str,
 )

@@ -23,7 +23,6 @@ from p2pfl.sim.faults.history import Injected, Sent, Wrote
 from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import Crash, schedule
 from p2pfl.topology.families import build
-from tests.sweeps import full
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -56,7 +55,7 @@ def test_a_run_under_no_faults_ends_with_a_model_everywhere() -> None:
     [
         star(3),
         Trial(DPSGD, DpsgdSettings(), build("ring", 5), ()),
-        full(Trial(ADPSGD, AdpsgdSettings(), build("ring", 5), ())),
+        Trial(ADPSGD, AdpsgdSettings(), build("ring", 5), ()),
     ],
     ids=lambda trial: trial.course.name,
 )

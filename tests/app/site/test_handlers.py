@@ -120,7 +120,6 @@ VARIANTS = {  # settings that bring other roles, beside those of the matrix
     "gossip-diloco, streaming": ("gossip-diloco", {"fragments": 2}),
     "vertical-boost, encrypted": ("vertical-boost", {"send": "sums"}),
 }
-USUAL = {"fedavg", "hierarchical", "fedbuff", "ditto", "dpsgd", "adpsgd", "plexus", "vertical-logistic", *VARIANTS}
 
 
 def tables_under(name, sums, noise, evaluate):
@@ -419,9 +418,7 @@ async def prove(proofs, setup, seats):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in USUAL else pytest.mark.full) for name in (*ALGORITHMS, *VARIANTS)]
-)
+@pytest.mark.parametrize("name", [*ALGORITHMS, *VARIANTS])
 async def test_each_handler_refuses_charges_or_is_listed(name):
     for setup in setups(name):
         terms, needed = terms_of(setup.config), proofs_needed(setup)

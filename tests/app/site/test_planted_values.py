@@ -298,19 +298,14 @@ def write_tables(federation, tables, *, rare):
 
 
 def cases():
-    usual = {
-        ("server", "plain", "plain", False),
-        ("server", "secagg", "plain", True),
-        ("server", "plain", "ldp", False),
-        ("election", "plain", "plain", True),
-        ("gossip", "plain", "plain", True),
-    }
+    usual_without_data = {("server", "plain", "plain"), ("server", "plain", "ldp")}
     for engine in ENGINES:
         for sums, noise in PROTECTIONS.get(engine, [("plain", "plain")]):
             for hub_has_data in (True, False) if engine in WITH_SERVER else (True,):
                 case = (engine, sums, noise, hub_has_data)
                 name = f"{engine}, {sums}, {noise}" + ", hub without data" * (not hub_has_data)
-                yield pytest.param(*case, id=name, marks=() if case in usual else pytest.mark.full)
+                is_usual = hub_has_data or (engine, sums, noise) in usual_without_data
+                yield pytest.param(*case, id=name, marks=() if is_usual else pytest.mark.full)
 
 
 @pytest.mark.slow
@@ -333,7 +328,7 @@ async def test_no_planted_value_leaves_in_a_course(federation, engine, sums, noi
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
-@pytest.mark.parametrize("name", ["vertical-logistic", pytest.param("vertical-boost", marks=pytest.mark.full)])
+@pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost"])
 async def test_no_planted_value_leaves_in_a_vertical_course(federation, monkeypatch, name):
     drawn = PassiveParty.drawn
 
@@ -363,7 +358,7 @@ async def test_no_planted_value_leaves_in_a_vertical_course(federation, monkeypa
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
-@pytest.mark.parametrize("hub_has_data", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.parametrize("hub_has_data", [True, False])
 async def test_a_client_with_its_own_code_sends_what_it_returns_but_not_its_errors(federation, hub_has_data):
     weight, loss = 0.7310586, 41.83275
 

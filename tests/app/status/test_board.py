@@ -29,7 +29,6 @@ from tests.app.status.kit import WatchedBoard, sentence, watched
 from tests.matrix.table import ALGORITHMS, prepared, tables_of
 from tests.node.kit import WEIGHT
 from tests.node.tunnelling import X, apart, hub, place
-from tests.sweeps import algorithms
 
 
 def course(name: str, tables: dict[str, Any], **settings: Any) -> Setup:
@@ -37,7 +36,7 @@ def course(name: str, tables: dict[str, Any], **settings: Any) -> Setup:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "vertical-forest"))
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_node_of_every_algorithm_reports(name: str, tmp_path: Path) -> None:
     rounds = 12 if name == "gossip-learning" else 3  # its nodes save tokens before they send
     boards = watched(prepared(name, rounds=rounds), tmp_path)

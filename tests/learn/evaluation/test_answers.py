@@ -25,7 +25,6 @@ from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.stopping import Goal
 from tests.learn.kit import VOCABULARY, save_language_model
-from tests.sweeps import full
 
 SIGNS = "$?!\n. ABCabcdefg"
 
@@ -75,7 +74,7 @@ def test_rouge_is_that_of_the_reference_package() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["lora", "prefix", full("prompt")])
+@pytest.mark.parametrize("method", ["lora", "prefix", "prompt"])
 def test_answers_are_those_of_one_token_after_the_other(
     method: str, speller: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -100,7 +100,7 @@ def test_modules_of_a_built_in_model_need_no_permission(name: str, asked: bool) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("course", [full("fedem"), "fedproto", "fedrep"])
+@pytest.mark.parametrize("course", ["fedem", "fedproto", "fedrep"])
 def test_algorithms_that_wrap_or_freeze_a_model_find_its_adapters(course: str, tmp_path: Path) -> None:
     bert, notes = str(save_encoder(tmp_path / "bert")), tmp_path / "notes.csv"
     notes.write_text("note,ward\n" + "to be or not to be,a\nthat is the question,b\n" * 20)
@@ -128,7 +128,7 @@ def test_names_first_weights_and_digest_are_those_of_stored_runs(llama: str) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", sweep(METHODS, ["ia3"]))
+@pytest.mark.parametrize("method", METHODS)
 def test_smaller_bases_learn(method: str, llama: str) -> None:
     models = [made(llama, method=method, base=base) for base in ("float32", "bfloat16", "int8", "nf4")]
     sizes = [sum(each.nbytes for each in model.module.parameters() if not each.requires_grad) for model in models]
@@ -139,7 +139,7 @@ def test_smaller_bases_learn(method: str, llama: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "base"), [full("lora", "nf4"), ("ia3", "bfloat16")])
+@pytest.mark.parametrize(("method", "base"), [("lora", "nf4"), ("ia3", "bfloat16")])
 def test_a_classifier_learns_on_a_smaller_base(method: str, base: str, tmp_path: Path) -> None:
     data = Dataset("texts", torch.tensor([[4, 5, 6], [7, 8, 9]]), BOTH * 0, ("a", "b"), BOTH, BOTH)
     settings = {"pretrained": str(save_encoder(tmp_path)), "method": method, "base": base, "checkpointing": True}
@@ -162,7 +162,7 @@ def test_a_quantized_layer_has_nearly_the_same_outputs_and_gradients(form: str, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["lora", full("ia3"), full("prompt")])
+@pytest.mark.parametrize("method", ["lora", "ia3", "prompt"])
 def test_checkpointing_keeps_less_and_learns_the_same(method: str, llama: str) -> None:
     def kept(model: Model) -> int:
         sizes: list[int] = []

@@ -26,7 +26,6 @@ from p2pfl.learn.seeded import drawn_from
 from p2pfl.learn.specs import ModelSpec
 from tests.learn.kit import save_chat_template, save_encoder, save_tokenizer
 from tests.learn.pretend_device import BACKEND, DEVICE
-from tests.sweeps import full
 
 _ = PADDING
 TOKENS = 50
@@ -78,7 +77,7 @@ def gradients(module: nn.Module, logits: list[Tensor]) -> tuple[Tensor, ...]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", [*MIXING, "llama", "falcon", "gemma3", *map(full, ("gpt2", "mixtral", "phimoe"))])
+@pytest.mark.parametrize("family", [*MIXING, "llama", "falcon", "gemma3", "gpt2", "mixtral", "phimoe"])
 def test_each_packed_example_has_the_logits_and_gradients_that_it_has_alone(family: str, tmp_path: Path) -> None:
     module = LanguageModel(TOKENS, saved(tmp_path, family)).eval()
     assert module.packs == (family not in MIXING)
@@ -90,9 +89,7 @@ def test_each_packed_example_has_the_logits_and_gradients_that_it_has_alone(fami
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "settings", [{"base": "bfloat16"}, full({"base": "nf4"}), {"method": "ends", "ends": 1}], ids=str
-)
+@pytest.mark.parametrize("settings", [{"base": "bfloat16"}, {"base": "nf4"}, {"method": "ends", "ends": 1}], ids=str)
 @pytest.mark.parametrize("family", ["lfm2", "mixtral"])
 def test_the_probe_tells_a_faint_influence_from_rounding(family: str, settings: Any, tmp_path: Path) -> None:
     module = LanguageModel(TOKENS, saved(tmp_path, family, initializer_range=0.02), **settings)
@@ -167,7 +164,7 @@ def test_a_forward_pass_waits_once_before_the_library_computes(tmp_path: Path) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("settings", [{}, {"rank": 0}, full({"method": "ia3"})], ids=str)
+@pytest.mark.parametrize("settings", [{}, {"rank": 0}, {"method": "ia3"}], ids=str)
 def test_only_the_text_part_of_a_model_with_nested_settings_trains(settings: Any, tmp_path: Path) -> None:
     model = built(saved(tmp_path, "gemma3", max_position_embeddings=64), PACKED, **settings)
     assert all(".language_model." in entry.name for entry in model.layout.entries[: model.layout.trainable])

@@ -21,7 +21,6 @@ from p2pfl.learn.params import frozen_hash
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import fit
 from tests.learn.kit import VOCABULARY, save_encoder, save_language_model, save_tokenizer
-from tests.sweeps import full
 
 ROWS = torch.tensor([[4, 5, 6, 7, 4, 5], [6, 7, 4, 5, 6, PADDING], [5, 6, PADDING, PADDING, PADDING, PADDING]] * 4)
 
@@ -77,7 +76,7 @@ def test_equal_seeds_begin_alike_and_other_seeds_differ_in_nothing_that_is_froze
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rank", "gain"), [full(0, 0.9), (2, 0.1)])  # random frozen embeddings limit the second
+@pytest.mark.parametrize(("rank", "gain"), [(0, 0.9), (2, 0.1)])  # random frozen embeddings limit the second
 def test_both_learn(llama: str, bert: str, rank: int, gain: float) -> None:
     spec = TrainSpec(steps=60, batch_size=9, optimizer="AdamW", lr=0.02)
     for name, dataset, folder in (("language-model", texts(), llama), ("text-classifier", labelled(), bert)):

@@ -13,14 +13,14 @@ from p2pfl.crypto.shares import PRIME
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.secagg import Dealt, Revealed
 from tests.privacy.session import STAGES, digest, play
-from tests.sweeps import full, scaled
+from tests.sweeps import scaled, slow
 
 
 def lost_at(stages: tuple[str | None, ...]) -> dict[str, list[int]]:
     return {name: [seat for seat, stage in enumerate(stages) if stage == name] for name in STAGES}
 
 
-@pytest.mark.parametrize("active", [full(False), True])
+@pytest.mark.parametrize("active", [slow(False), True])
 def test_every_way_in_which_five_can_be_lost(active: bool) -> None:
     """Each client may be lost at any stage, or not at all. The result is the survivors' exact sum, or nothing."""
     ends, rng = Counter[str](), Random(5)

@@ -17,19 +17,15 @@ from p2pfl.rounds.finish.plausibility import Plausibility
 from p2pfl.rounds.finish.wave import Rank, Wave
 from tests.matrix.table import prepared
 from tests.rounds.finish.kit import Finishing, setup_of
+from tests.sweeps import sweep
 
 RING = {"family": "ring", "n": 6}
 ROBUST = {"rule": "median", "byzantine": 1}
 GOSSIP = [name for name, entry in CATALOGUE.items() if entry.kind == "gossip"]
-ENGINES = ("dpsgd", "adpsgd", "pushsum", "epidemic", "plexus")
 
 
 def agreeing(topology=RING, tables=None, **course):
     return setup_of(topology, tables, finish="agree", **course)
-
-
-def some(values, usual):
-    return [each if each in usual else pytest.param(each, marks=pytest.mark.full) for each in values]
 
 
 def root_of(run):
@@ -40,7 +36,7 @@ def root_of(run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", some(GOSSIP, ENGINES))
+@pytest.mark.parametrize("name", GOSSIP)
 def test_every_algorithm_ends_with_one_model(name):
     run = Finishing(prepared(name, rounds=3, finish="agree")).play()
     assert len(run.finals) == run.world.n and run.distinct() == 1 and not run.told(NotAgreed)
@@ -127,7 +123,7 @@ def test_a_restarted_node_keeps_the_result_that_it_has_stored():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(100), range(3)))
+@pytest.mark.parametrize("seed", sweep(range(100), range(3)))
 def test_kills_and_lost_links_at_any_time_leave_one_model(seed):
     draw = Random(seed)
 
@@ -162,7 +158,7 @@ def test_each_side_of_a_partition_agrees_by_itself():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(36), range(1)))
+@pytest.mark.parametrize("seed", sweep(range(36), range(1)))
 def test_an_open_course_ends_with_one_model_while_nodes_come_and_go(seed):
     draw, n = Random(seed), 12
     name = ("dpsgd", "epidemic", "adpsgd", "pushsum", "gossip-learning", "gossip-diloco")[seed % 6]

@@ -10,7 +10,6 @@ from p2pfl.rounds.gossip.consensus_step import carried, step_of_differences, ste
 from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import Played
-from tests.sweeps import sweep
 
 COMPRESSED = {
     "four bits": UpSpec(values="uniform", bits=4),
@@ -37,14 +36,14 @@ def left(kind, spec, gamma, rounds=150):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sweep(COMPRESSED, ["signs"]))
+@pytest.mark.parametrize("name", COMPRESSED)
 def test_nodes_that_send_differences_agree(name):
     spec = COMPRESSED[name]
     assert left(Replicated, spec, step_of_differences(spec)) < 0.5
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sweep(COMPRESSED, ["a tenth"]))
+@pytest.mark.parametrize("name", COMPRESSED)
 def test_nodes_that_send_whole_models_do_not_drift_apart(name):
     spec = COMPRESSED[name]
     assert left(Squeezing, spec, step_of_models(spec)) < 1

@@ -16,7 +16,7 @@ from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import CourseEnded
-from tests.sweeps import full
+from tests.sweeps import slow
 
 
 def setup_of(course: dict[str, Any], **tables: dict[str, Any]) -> Setup:
@@ -30,10 +30,10 @@ def setup_of(course: dict[str, Any], **tables: dict[str, Any]) -> Setup:
         ({}, {"n": 6, "family": "ring"}),
         ({"finish": "agree"}, {"n": 6, "family": "ring"}),
         ({"finish": "agree"}, {"n": 6, "open": True}),
-        full({}, {"n": 6, "open": True}),
-        full({"privacy": "secagg-hood"}, {"n": 9, "family": "torus"}),
-        full({"name": "gradtrack"}, {"n": 6, "family": "ring"}),
-        full({}, {"n": 8, "family": "one-peer-exponential"}),
+        slow({}, {"n": 6, "open": True}),
+        slow({"privacy": "secagg-hood"}, {"n": 9, "family": "torus"}),
+        slow({"name": "gradtrack"}, {"n": 6, "family": "ring"}),
+        slow({}, {"n": 8, "family": "one-peer-exponential"}),
     ],
 )
 def test_peers_stop_at_the_target(course: dict[str, Any], topology: dict[str, Any]) -> None:

@@ -10,7 +10,6 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, UpdateMissing
-from tests.sweeps import sweep
 
 RULES = [rule for rule in GOSSIP_RULES if rule != "mean"]
 GRAPH = {"family": "regular", "n": 12, "parameters": {"degree": 6}}
@@ -41,7 +40,7 @@ def test_the_mean_learns_nothing():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", sweep(RULES, ["median", "self-centered-clipping", "balance", "nearest"]))
+@pytest.mark.parametrize("rule", RULES)
 def test_a_robust_rule_hardly_notices(rule):
     assert played(rule).rounds[-1].metrics["accuracy"] > unhindered() - 0.08
 

@@ -27,7 +27,7 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
-from tests.sweeps import full, sweep
+from tests.sweeps import slow
 
 
 def test_the_docstrings_are_true():
@@ -84,8 +84,8 @@ def test_the_mean_learns_nothing_where_two_attack(attack, how):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("attack", "how"), [("sign-flip", {}), full("ipm", FAR)])
-@pytest.mark.parametrize("rule", sweep(COORDINATED, ["median", "krum", "centered-clipping"]))
+@pytest.mark.parametrize(("attack", "how"), [("sign-flip", {}), ("ipm", FAR)])
+@pytest.mark.parametrize("rule", COORDINATED)
 def test_a_robust_rule_hardly_notices(rule, attack, how):
     assert played(rule, attack, how=how).rounds[-1].metrics["accuracy"] > unhindered() - 0.05
 
@@ -94,8 +94,8 @@ def test_a_robust_rule_hardly_notices(rule, attack, how):
 @pytest.mark.parametrize(
     ("course", "more"),
     [
-        full("fedavg", {"settings": {"coordinator": "elect"}}),
-        full("fedopt", {}),
+        ("fedavg", {"settings": {"coordinator": "elect"}}),
+        ("fedopt", {}),
         ("fedbuff", {"settings": {"goal": 10}}),
         ("hierarchical", {"byzantine": 1, "topology": {"n": 13, "parameters": {"edges": 3}}}),
     ],
@@ -109,7 +109,7 @@ IN_GROUPS = {"privacy": "secagg", "secagg": {"most_examples": 200, "clip": 1.0}}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", [full("mean"), "median"])
+@pytest.mark.parametrize("rule", ["mean", "median"])
 def test_groups_that_add_up_in_secret_withstand_attackers(rule):
     """Nobody sees an update, and yet the two who attack can spoil but two of six sums."""
     settings = IN_GROUPS | {"robust": {"rule": rule, "byzantine": 2, "groups": 6 if rule != "mean" else 0}}
@@ -129,7 +129,7 @@ def test_groups_must_be_large_enough_to_hide_in():
         played("median", settings=settings)
 
 
-@pytest.mark.parametrize(("rule", "clients"), [("median", 3), full("krum", 5), full("bulyan", 7)])
+@pytest.mark.parametrize(("rule", "clients"), [("median", 3), slow("krum", 5), slow("bulyan", 7)])
 def test_who_sends_nonsense_is_one_less_to_withstand(rule, clients):
     """With just as many clients as the rule needs, of which one gives none that can be used."""
     how = {"how": {"seats": [clients]}, "topology": {"n": clients + 1}}

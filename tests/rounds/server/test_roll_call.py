@@ -18,6 +18,7 @@ from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.rounds.server.round_rules import RoundRules
 from tests.app.host.kit import Sites, course, patients
 from tests.node.kit import until
+from tests.sweeps import mostly_slow
 
 CLOSED = (
     "hierarchical",
@@ -178,10 +179,7 @@ async def test_a_client_that_is_cut_off_is_waited_for_once(tmp_path):
     assert (run.updates[-8:], len(run.told(UpdateMissing))) == ([2] * 8, 1)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [name if name in ("fedavg", "ditto") else pytest.param(name, marks=pytest.mark.full) for name in WITH_SERVER],
-)
+@pytest.mark.parametrize("name", mostly_slow(WITH_SERVER, ["fedavg", "ditto"]))
 def test_without_changes_the_model_is_that_of_the_closed_course(name):
     tables = {"course": {"name": name, "rounds": 2}, "data": {"subsample": 0.1}}
     if name == "fedmd":

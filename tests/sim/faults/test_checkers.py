@@ -46,7 +46,6 @@ from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import Crash, Cut, Fault
 from p2pfl.topology.families import build
 from p2pfl.wire.packet import Packet
-from tests.sweeps import full
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -82,9 +81,7 @@ def sentences(violations: Sequence[Violation]) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("course", [FEDAVG, DPSGD, ADPSGD], ids=lambda course: course.name)
-@pytest.mark.parametrize(
-    "faults", [full(()), full((Cut(0.5, 0.5, 0, 1),)), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"]
-)
+@pytest.mark.parametrize("faults", [(), (Cut(0.5, 0.5, 0, 1),), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"])
 def test_where_no_bug_is_planted_all_are_silent(course: Algorithm, faults: tuple[Fault, ...]) -> None:
     assert not found(trial(course), *faults)
 
@@ -107,7 +104,7 @@ COMPRESSED = CompressSpec(up=UpSpec(select="top-k", fraction=0.1), down=DownSpec
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("course", "compress"), [(FEDAVG, COMPRESSED), (SCAFFOLD, CompressSpec()), full(FEDOPT, CompressSpec())]
+    ("course", "compress"), [(FEDAVG, COMPRESSED), (SCAFFOLD, CompressSpec()), (FEDOPT, CompressSpec())]
 )
 def test_i2_sees_it_whatever_is_made_of_the_updates(
     course: Algorithm, compress: CompressSpec, monkeypatch: pytest.MonkeyPatch
@@ -178,9 +175,7 @@ def secret(*invariants: str, recast: Callable[[object], object] = lambda role: r
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "faults", [full(()), full((Cut(0.5, 0.5, 0, 1),)), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"]
-)
+@pytest.mark.parametrize("faults", [(), (Cut(0.5, 0.5, 0, 1),), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"])
 def test_where_updates_are_hidden_all_are_silent(faults: tuple[Fault, ...]) -> None:
     assert not found(secret(), *faults)
 
@@ -246,7 +241,7 @@ CRASH = Crash(0.5, 0.9, 1)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [full("cdp"), "ldp", full("ddp")])
+@pytest.mark.parametrize("mode", ["cdp", "ldp", "ddp"])
 def test_where_noise_is_paid_for_all_are_silent(mode: str) -> None:
     assert "I5" in private(mode).invariants and "I12" not in private(mode).invariants
     assert not found(private(mode), CRASH)

@@ -83,8 +83,7 @@ def kills(history: History) -> list[Fault]:
 @pytest.mark.parametrize(
     ("case", "seeds"),
     [
-        *((case, 2) for case in ("plain, sliced", "masked", "masked, open", "masked, sliced")),
-        ("with a state at each client", 1),
+        *((case, 2) for case in CASES),
         *(full(case, 500 if case == "masked, open" else 40) for case in CASES),
     ],
 )
@@ -99,10 +98,8 @@ def test_invariants_hold_whoever_dies(case: str, seeds: int, request: pytest.Fix
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("down", [None, full(0.3)])
-@pytest.mark.parametrize(
-    "step", ["Seeds", *map(full, ("Enlist", "Keys", "Share", "Shares", "Mask", "Masked", "Reveal"))]
-)
+@pytest.mark.parametrize("down", [None, 0.3])
+@pytest.mark.parametrize("step", ["Seeds", "Enlist", "Keys", "Share", "Shares", "Mask", "Masked", "Reveal"])
 @pytest.mark.parametrize("of_sender", [True, False])
 def test_a_death_at_any_step_of_a_session_costs_one_round_at_most(
     step: str, of_sender: bool, down: float | None

@@ -169,13 +169,13 @@ def ended_in_step(subject: Trial, seat: int, step: int, how: str) -> tuple[Histo
     ("name", "family", "seat", "how"),
     [
         ("fedavg", "star", 1, "cancel"),
-        full("fedavg", "star", 1, "kill"),
-        full("fedavg", "star", 0, "cancel"),
+        ("fedavg", "star", 1, "kill"),
+        ("fedavg", "star", 0, "cancel"),
         ("fedavg", "star", 0, "kill"),
-        full("hierarchical", "hierarchy", 1, "cancel"),
+        ("hierarchical", "hierarchy", 1, "cancel"),
         ("hierarchical", "hierarchy", 1, "kill"),
         ("dpsgd", "ring", 1, "cancel"),
-        full("dpsgd", "ring", 1, "kill"),
+        ("dpsgd", "ring", 1, "kill"),
     ],
 )
 def test_a_node_that_ends_in_any_step_leaves_nothing_behind_and_the_others_go_on(

@@ -24,7 +24,6 @@ from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import Crash, Lag, Rot
 from p2pfl.topology.families import build
 from tests.matrix.table import tables_of
-from tests.sweeps import algorithms
 
 COMPRESSED = CompressSpec(up=UpSpec(select="top-k"))
 # a trial has rows of a table, and no graph
@@ -51,7 +50,7 @@ def beyond_the_common(algorithm: Algorithm, *settings: Any) -> set[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [1, pytest.param(20, marks=pytest.mark.full)])
-@pytest.mark.parametrize("name", algorithms(OF_ROWS, "gradtrack"))
+@pytest.mark.parametrize("name", OF_ROWS)
 def test_an_algorithm_keeps_its_invariants(name: str, seeds: int) -> None:
     subject = trial(name)
     for seed in range(seeds):

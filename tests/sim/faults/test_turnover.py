@@ -17,6 +17,7 @@ from p2pfl.sim.faults.turnover import Arrival, Departure, Expulsion
 from p2pfl.sim.report import Departed
 from p2pfl.topology.families import build
 from p2pfl.topology.graph import OPEN, Topology
+from tests.sweeps import full
 
 OPENING = ["dpsgd", "gossip-diloco", "epidemic", "adpsgd", "pushsum", "gossip-learning", "fedavg"]
 
@@ -61,7 +62,7 @@ def test_i16_sees_a_node_that_accuses_a_newcomer(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "seeds"),
-    [("pushsum", range(8, 10)), *(pytest.param(name, range(60), marks=pytest.mark.full) for name in OPENING)],
+    [*((name, range(8, 10)) for name in OPENING), *(full(name, range(60)) for name in OPENING)],
 )
 def test_invariants_hold_while_nodes_come_and_go(name, seeds):
     trial = trial_of(name, 7)

@@ -178,9 +178,9 @@ async def test_a_shared_invitation_is_a_mere_key_for_a_chosen_course_and_for_a_b
     "way",
     [
         "client --network-key invitation --fit own:fit",
-        pytest.param("join invitation", marks=pytest.mark.full),
-        pytest.param("join invitation --dry-run", marks=pytest.mark.full),
-        pytest.param("node --network-key invitation", marks=pytest.mark.full),
+        "join invitation",
+        "join invitation --dry-run",
+        "node --network-key invitation",
     ],
 )
 async def test_each_command_refuses_the_course_of_another_author(hosts, way):

@@ -29,7 +29,6 @@ from p2pfl.topology.families import build
 from p2pfl.wire.tensor import Tensors, schema_bytes
 from tests.rounds.kit import Normalised, Played, dataset
 from tests.rounds.test_durable import Told
-from tests.sweeps import full
 
 PLAYED = Played(FEDAVG, FedAvgSettings(), build("star", 3))
 MODEL = PLAYED.model
@@ -292,8 +291,8 @@ def test_entropy_coding_changes_bytes_and_no_model():
 @pytest.mark.parametrize(
     "compress",
     [
-        full({"up": {"select": "low-rank"}}),
-        full({"up": {"select": "top-k", "fraction": 0.05, "values": "ternary"}, "down": {"values": "float16"}}),
+        {"up": {"select": "low-rank"}},
+        {"up": {"select": "top-k", "fraction": 0.05, "values": "ternary"}, "down": {"values": "float16"}},
         {"up": {"select": "top-k", "fraction": 0.05, "values": "uniform", "memory": "ef21"}},
     ],
     ids=["low-rank", "sparse ternary", "ef21"],

@@ -36,7 +36,14 @@ CASES = [
     *((server, way) for server in SERVERS for way in ("ef21", "random ef21") if "masked" not in server),
     ("fedavg", "top-k down"),
 ]
-USUAL = [("scaffold", "ef21"), ("momentum", "ef21"), ("fedavg", "random-k"), ("momentum", "no feedback")]
+USUAL = [
+    ("scaffold", "ef21"),
+    ("momentum", "ef21"),
+    ("fedavg", "random-k"),
+    ("momentum", "no feedback"),
+    ("fedavg", "random ef21"),
+    ("fedavg", "top-k down"),
+]
 
 
 def digits(server, compression, **more):

@@ -43,7 +43,6 @@ from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, dataset
 from tests.rounds.test_durable import Told
-from tests.sweeps import full
 
 CLIP, ROUNDS = 0.5, 3
 SETTINGS = FedAvgSettings(rounds=ROUNDS, weights="equal")
@@ -300,7 +299,7 @@ SECRET = {"privacy": "secagg+consistency", "secagg": {"dropouts": 0.25, "bits": 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("privacy", ["secagg", full("secagg+consistency")])
+@pytest.mark.parametrize("privacy", ["secagg", "secagg+consistency"])
 def test_shares_of_noise_add_up_to_noise_in_the_sum(privacy: str) -> None:
     """But for its noise, the model is that of a server that clips, and hardly adds any. Two of four count."""
     ddp = {"mode": "ddp", "clip": CLIP, "noise_multiplier": 2.0}
@@ -362,7 +361,7 @@ def test_who_has_spent_its_budget_gives_no_share() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [full("fedprox"), "fedopt", full("feddyn")])
+@pytest.mark.parametrize("name", ["fedprox", "fedopt", "feddyn"])
 def test_relatives_of_fedavg_share_noise_too(name: str) -> None:
     setup = prepared({"mode": "ddp", **NOISY}, course={"name": name, **SECRET})
     assert simulate(setup).params.isfinite().all()

@@ -26,7 +26,6 @@ from p2pfl.wire.codec import unpack
 from p2pfl.wire.packet import Packet
 from tests.app.host.kit import course, patients
 from tests.rounds.election.peers import Peers
-from tests.sweeps import full
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 
@@ -78,9 +77,9 @@ def author_dies(setup: Setup, round: int, tag: str) -> Peers:
     ("mode", "unit", "n", "coordinator", "variance"),
     [
         ("ddp", "node", 3, "fixed", 3 / 2),
-        full("ddp", "node", 5, "fixed", 5 / 4),
-        full("ddp", "example", 3, "fixed", 3 / 2),
-        full("ldp", "node", 3, "fixed", 3),
+        ("ddp", "node", 5, "fixed", 5 / 4),
+        ("ddp", "example", 3, "fixed", 3 / 2),
+        ("ldp", "node", 3, "fixed", 3),
         ("ddp", "example", 3, "elect", 3 / 2),
         ("ddp", "node", 5, "elect", 5 / 3),
         ("ldp", "node", 3, "elect", 3),
@@ -115,8 +114,8 @@ def test_the_noise_is_enough_after_the_author_has_died(server_trains: bool, vari
     [
         ("ldp", "node", "Endorse", [5, 4, 4, 4], [0, 1, 2, 3]),
         ("ldp", "example", "Train", [5, 4, 4, 4], [0, 1, 2, 3]),
-        full("ddp", "node", "Enlist", [5, 4, 4, 4], [0, 1, 2, 3]),
-        full("ddp", "example", "Share", [5, 4, 4, 4], [0, 1, 2, 3]),
+        ("ddp", "node", "Enlist", [5, 4, 4, 4], [0, 1, 2, 3]),
+        ("ddp", "example", "Share", [5, 4, 4, 4], [0, 1, 2, 3]),
         ("ddp", "example", "Mask", [5, 0, 4, 4], [0, 1, 2, 3]),
         ("ddp", "node", "Reveal", [5, 4, 4, 0], [0, 1, 1, 2]),  # the dead leader may have got a sum of its own
     ],

@@ -12,7 +12,6 @@ from p2pfl.rounds.server.strategy import Trained, Training, averaging
 from p2pfl.rounds.server.wrappers.compressed import compressed
 from p2pfl.rounds.server.wrappers.selected import selected
 from tests.matrix.table import prepared, tables_of
-from tests.sweeps import sweep
 
 FIFTH = {"up": {"select": "random-k", "fraction": 0.2}}
 
@@ -75,7 +74,7 @@ WITH_MOMENTUM = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sweep(WITH_MOMENTUM, ["fedavgm", "feddyn", "scaffold"]))
+@pytest.mark.parametrize("name", WITH_MOMENTUM)
 def test_momentum_moves_an_entry_only_in_its_turn(name):
     tables = course(compress=FIFTH)
     tables["course"] |= {"privacy": "secagg", **WITH_MOMENTUM[name]}
@@ -85,7 +84,7 @@ def test_momentum_moves_an_entry_only_in_its_turn(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["secagg", "plain"])
-@pytest.mark.parametrize("name", sweep(WITH_MOMENTUM, ["fedavgm"]))
+@pytest.mark.parametrize("name", WITH_MOMENTUM)
 def test_a_tenth_of_the_entries_learns_with_momentum(name, privacy):
     tables = {
         "course": {"rounds": 40, "privacy": privacy, **WITH_MOMENTUM[name]},

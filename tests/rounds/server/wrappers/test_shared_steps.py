@@ -120,6 +120,6 @@ async def test_hosts_with_tables_of_their_own_end_with_one_model(tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("protection", ["each example, ldp", pytest.param("each example, ddp", marks=pytest.mark.full)])
+@pytest.mark.parametrize("protection", ["each example, ldp", "each example, ddp"])
 def test_four_hospitals_reach_0_70_at_epsilon_1(protection: str, tmp_path: Path) -> None:
     assert fmean(accuracy(protection, seed, tmp_path, deterministic_noise=True) for seed in range(6)) >= 0.70

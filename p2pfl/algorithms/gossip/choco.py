@@ -100,7 +100,8 @@ class Replicated(Adapt):
 
 
 def _steps(context: SeatContext) -> Replicated:
-    settings, up = context.settings, context.compress.up
+    settings = context.settings
+    up = context.compress.for_gossip(settings.name).up
     require_fixed(context)
     return Replicated(
         context.learner, up, settings.gamma or step_of_differences(up), settings.restart_every, context.tally

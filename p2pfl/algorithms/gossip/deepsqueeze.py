@@ -89,8 +89,9 @@ class Squeezing(Adapt):
 
 
 def _steps(context: SeatContext) -> Squeezing:
-    gamma = context.settings.gamma or step_of_models(context.compress.up)
-    return Squeezing(context.learner, context.compress.up, gamma, context.tally)
+    up = context.compress.for_gossip(context.settings.name).up
+    gamma = context.settings.gamma or step_of_models(up)
+    return Squeezing(context.learner, up, gamma, context.tally)
 
 
 _TRAITS = Traits(splits=False, requires=(OWN_FORMAT, *WITH_FEEDBACK), invariants=("I10", "I12 in sum"))

@@ -141,7 +141,8 @@ def _fragments(context: SeatContext) -> Fragments | None:
         fewest, needed = min(map(graph.degree, range(graph.n))), needed_changes(context.settings.robust) - 1
         few = f"course.robust.byzantine is {liars}, so each node needs {needed} neighbours, but one has {fewest}"
         require(fewest >= needed, f"{few}; lower it, or take a topology with more links")
-    return Fragments(context.learner.model, context.settings.fragments, context.compress.up)
+    up = context.compress.for_gossip(context.settings.name).up
+    return Fragments(context.learner.model, context.settings.fragments, up)
 
 
 def _roles_of(context: SeatContext) -> tuple[object, ...]:

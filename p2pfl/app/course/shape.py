@@ -111,7 +111,9 @@ class CourseShape:
         """The table [compress], with the fractions that p2pfl chooses for this course."""
         given = value_at(self.tables, "compress") or {}
         spec = given if isinstance(given, CompressSpec) else msgspec.convert(given, CompressSpec)
-        return spec.for_server(has_momentum=self.settings.has_server_momentum) if self.flow == "server" else spec
+        if self.flow == "server":
+            return spec.for_server(has_momentum=self.settings.has_server_momentum)
+        return spec.for_gossip(self.algorithm)
 
     @property
     def is_flower_app(self) -> bool:

@@ -18,7 +18,15 @@ if TYPE_CHECKING:
 __all__ = ["USUAL_FRACTION", "CompressSpec", "DownSpec", "UpSpec"]
 
 USUAL_FRACTION = 0.01
-"""What top-k and random-k send, unless the course sets a fraction or `CompressSpec.for_server` chooses one."""
+"""What top-k and random-k send, unless the course sets a fraction or `CompressSpec` chooses one for it."""
+_NEEDED_IN_GOSSIP = {
+    # Nodes mix at full speed only if a message carries three quarters of a vector's square; see consensus_step.py.
+    "choco": {"top-k": 0.25, "random-k": 0.75},
+    # Messages hold whole models, so a neighbour is pulled towards the initial model wherever a number is left out.
+    "deepsqueeze": {"top-k": 0.5, "random-k": 0.95},
+    # As with a server, each weight has to be sent several times in a run.
+    "gossip-diloco": {"random-k": 0.25},
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +184,11 @@ class CompressSpec:
         down = self.down.fraction or _needed_down(self.down)
         return CompressSpec(replace(self.up, fraction=up), replace(self.down, fraction=down))
 
+    def for_gossip(self, algorithm: str) -> CompressSpec:
+        """The table with a fraction if it sets none and this gossip algorithm needs more than the usual one."""
+        needed = _NEEDED_IN_GOSSIP.get(algorithm, {}).get(self.up.select, 0.0)
+        return replace(self, up=replace(self.up, fraction=self.up.fraction or needed))
+
 
 def _needed_up(spec: UpSpec, *, has_momentum: bool) -> float:
     """The fraction with which updates learn in some tens of rounds; 0 if the usual one does."""
@@ -189,4 +202,6 @@ def _needed_up(spec: UpSpec, *, has_momentum: bool) -> float:
 
 def _needed_down(spec: DownSpec) -> float:
     """The same for models. No feedback makes up for what they lack."""
-    return 0.25 if spec.select == "top-k" else 0.0
+    # The error of random-k grows with the model and not with its change, and each round adds it to the server's model.
+    # Server momentum diverges even if only a twentieth is left out.
+    return {"top-k": 0.25, "random-k": 1.0}.get(spec.select, 0.0)

@@ -26,7 +26,10 @@ _ENOUGH = 0.75  # if each message carries this share, gamma is 1 for nodes that 
 def step_of_differences(spec: UpSpec) -> float:
     """Gamma for nodes that send the changes of their models, as in CHOCO-SGD."""
     share = carried(spec)
-    return min(1.0, max((share / _ENOUGH) ** 3, share / 5))
+    # random-k renews each number about every 1 / share rounds. top-k carries the same share in far fewer numbers, and
+    # so leaves the others stale for longer.
+    least = 0.75 * share if spec.select == "random-k" else share / 5
+    return min(1.0, max((share / _ENOUGH) ** 3, least))
 
 
 def step_of_models(spec: UpSpec) -> float:

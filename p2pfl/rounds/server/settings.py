@@ -27,7 +27,7 @@ Evaluators = Literal["server", "clients", "both", "none"]
 Weighting = Literal["examples", "equal"]
 _BY_SPEC = {"checked_by": OptimizerSpec}  # a user's field of the same name has its own choices
 
-_ADAPTIVE_LR = 0.02
+_ADAPTIVE_LR = {"adagrad": 0.1, "adam": 0.02, "yogi": 0.02}  # the steps of Adagrad shrink from the first round on
 _LAGGING_MOMENTUM = 0.3
 
 
@@ -149,7 +149,7 @@ class FedAvgSettings(metaclass=KeepsPositions):
     server_optimizer: OptimizerName = field(default="none", metadata=_BY_SPEC, kw_only=True, repr=False)
     """The server takes the algorithm's step as a gradient for `sgd`, `adagrad`, `adam` or `yogi`; or `none`."""
     server_lr: float = field(default=1.0, kw_only=True, repr=False)
-    """The learning rate of this optimizer in the first round. For adagrad, adam and yogi, 1 stands for 0.02."""
+    """The learning rate of this optimizer in the first round. 1 stands for 0.1 in adagrad, 0.02 in adam and yogi."""
     server_schedule: RateSchedule = field(default="constant", metadata=_BY_SPEC, kw_only=True, repr=False)
     """The schedule of the learning rate over the rounds: `constant`, `step` or `cosine`."""
     server_schedule_rounds: int = field(default=10, kw_only=True, repr=False)
@@ -190,8 +190,9 @@ class FedAvgSettings(metaclass=KeepsPositions):
         spec = OptimizerSpec(**{name: getattr(self, name) for name in ours})
         if self._lags and spec.server_momentum == -1:
             spec = replace(spec, server_momentum=min(spec.momentum, _LAGGING_MOMENTUM))
-        is_adaptive = spec.server_optimizer not in ("none", "sgd")
-        return replace(spec, server_lr=_ADAPTIVE_LR) if is_adaptive and spec.server_lr == 1 else spec
+        if spec.server_lr == 1 and spec.server_optimizer in _ADAPTIVE_LR:
+            return replace(spec, server_lr=_ADAPTIVE_LR[spec.server_optimizer])
+        return spec
 
     def optimizer_layer(self) -> OptimizerSpec | None:
         """The optimizer that wraps the algorithm, if any. One that declares `server_optimizer` applies it itself."""

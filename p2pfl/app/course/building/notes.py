@@ -42,6 +42,23 @@ def attack_notes(config: Config[Any]) -> list[str]:
 
 
 def compression_notes(config: Config[Any]) -> list[str]:
+    """Notes about compression that saves nothing, or with which the model learns little, one line each."""
+    return [*_update_notes(config), *_model_notes(config)]
+
+
+def _model_notes(config: Config[Any]) -> list[str]:
+    """A note if random-k is to thin out whole models."""
+    way = "up" if config.shape.algorithm == "deepsqueeze" else "down"
+    spec = getattr(config.shape.compression, way)
+    if spec.select != "random-k":
+        return []
+    return [
+        f"compress.{way}.select is random-k, with which whole models learn well only if nearly all numbers are sent "
+        f'(here {100 * spec.share:g}%); set compress.{way}.values = "uniform" instead, which sends a quarter'
+    ]
+
+
+def _update_notes(config: Config[Any]) -> list[str]:
     """A note if an algorithm for compressed messages has no compression, or if a run is too short for random-k."""
     up = config.shape.compression.up
     rounds = config.course.rounds

@@ -1,4 +1,4 @@
-"""Compression learns with its defaults, whatever the server does with the updates."""
+"""Compression learns with its defaults, in gossip and whatever the server does with the updates."""
 
 import tomllib
 
@@ -6,6 +6,7 @@ import pytest
 import torch
 
 import p2pfl
+from p2pfl.app.course.building.notes import compression_notes
 from p2pfl.app.course.config import course_hash, included, to_mapping
 from p2pfl.app.course.identity import agreed_hash, portable
 from p2pfl.app.host.former_defaults import _with_stored_fractions
@@ -21,22 +22,36 @@ from tests.sweeps import sweep
 SERVERS = {
     **{name: {"name": name} for name in ("fedavg", "scaffold", "feddyn", "fedavgm", "fedopt", "diloco")},
     "momentum": {"name": "fedavg", "server_optimizer": "sgd"},
+    "adagrad": {"name": "fedavg", "server_optimizer": "adagrad"},
     "masked": {"name": "fedavg", "privacy": "secagg"},
     "masked scaffold": {"name": "scaffold", "privacy": "secagg"},
 }
+GOSSIP = ("choco", "deepsqueeze", "gossip-diloco")
 COMPRESSIONS = {
+    "none": {},
+    "top-k": {"up": {"select": "top-k"}},
+    "uniform": {"up": {"values": "uniform"}},
     "ef21": {"up": {"select": "top-k", "memory": "ef21"}},
     "random ef21": {"up": {"select": "random-k", "memory": "ef21"}},
     "random-k": {"up": {"select": "random-k"}},
     "no feedback": {"up": {"select": "random-k", "feedback": False}},
     "top-k down": {"down": {"select": "top-k"}},
+    "random-k down": {"down": {"select": "random-k"}},
+    "uniform down": {"down": {"values": "uniform"}},
 }
 CASES = [
     *((server, way) for server in SERVERS for way in ("random-k", "no feedback")),
     *((server, way) for server in SERVERS for way in ("ef21", "random ef21") if "masked" not in server),
-    ("fedavg", "top-k down"),
+    *(("fedavg", way) for way in ("top-k down", "random-k down", "uniform down")),
+    ("fedavgm", "random-k down"),
+    ("adagrad", "none"),
+    *((name, way) for name in GOSSIP for way in ("top-k", "random-k")),
+    ("deepsqueeze", "uniform"),
 ]
 USUAL = [
+    ("fedavgm", "random-k down"),
+    ("adagrad", "none"),
+    *((name, "random-k") for name in GOSSIP),
     ("scaffold", "ef21"),
     ("momentum", "ef21"),
     ("fedavg", "random-k"),
@@ -48,7 +63,9 @@ USUAL = [
 
 def digits(server, compression, **more):
     tables = tomllib.loads(included()["digits"].read_text())
-    tables["course"] |= SERVERS[server]
+    tables["course"] |= SERVERS.get(server, {"name": server})
+    if server in GOSSIP:
+        tables["topology"] = {"family": "ring", "n": 8}
     tables["compress"] = {way: table | more for way, table in COMPRESSIONS[compression].items()}
     return p2pfl.from_mapping(tables)
 
@@ -57,6 +74,12 @@ def digits(server, compression, **more):
 @pytest.mark.parametrize("case", sweep(CASES, USUAL), ids=", ".join)
 def test_digits_are_learnt(case):
     assert p2pfl.simulate(digits(*case)).rounds[-1].metrics["accuracy"] > 0.9
+
+
+@pytest.mark.slow
+def test_the_gamma_of_choco_lets_nodes_mix_with_a_random_quarter():
+    """Nodes that hardly mix reach about 0.63."""
+    assert p2pfl.simulate(digits("choco", "random-k", fraction=0.25)).rounds[-1].metrics["accuracy"] > 0.75
 
 
 @pytest.mark.parametrize(
@@ -68,6 +91,11 @@ def test_digits_are_learnt(case):
         ("momentum", "random ef21", 0.75),
         ("fedavg", "random-k", 0.25),
         ("masked", "no feedback", 0.25),
+        ("choco", "top-k", 0.25),
+        ("choco", "random-k", 0.75),
+        ("deepsqueeze", "top-k", 0.5),
+        ("gossip-diloco", "top-k", 0.01),
+        ("gossip-diloco", "random-k", 0.25),
     ],
 )
 def test_the_fraction_suits_the_course_and_one_that_is_set_stays(server, compression, share):
@@ -81,9 +109,23 @@ def test_the_fraction_suits_the_course_and_one_that_is_set_stays(server, compres
     assert is_readable_by_older_hosts == (share == 0.01)
 
 
-def test_a_stored_run_keeps_its_fraction():
-    stored = digits("fedavg", "random-k", fraction=0.01)
-    assert _with_stored_fractions(digits("fedavg", "random-k"), stored) == stored
+@pytest.mark.parametrize("more", [{}, {"fraction": 0.5}], ids=["automatic", "set"])
+def test_a_note_names_another_setting_if_random_k_is_to_thin_out_whole_models(more):
+    (note,) = compression_notes(digits("fedavg", "random-k down", **more))
+    assert "compress.down.values" in note
+    (note,) = compression_notes(digits("deepsqueeze", "random-k", **more))
+    assert "compress.up.values" in note
+    assert not compression_notes(digits("choco", "random-k", **more))
+    assert not compression_notes(digits("fedavg", "top-k down", **more))
+
+
+@pytest.mark.parametrize("case", [("fedavg", "random-k"), ("fedavg", "random-k down"), ("choco", "top-k")])
+def test_a_stored_run_keeps_its_fraction(case):
+    stored = digits(*case, fraction=0.01)
+    assert _with_stored_fractions(digits(*case), stored) == stored
+
+
+def test_a_stored_run_with_the_same_fraction_changes_nothing():
     unaffected = digits("fedavg", "ef21")
     assert _with_stored_fractions(unaffected, digits("fedavg", "ef21", fraction=0.01)) == unaffected
 

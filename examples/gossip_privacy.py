@@ -19,9 +19,9 @@ from p2pfl.compute.inline import Inline
 from p2pfl.link.memory import MemoryLink
 from p2pfl.privacy.recorded_sums import mean_of_labelled
 from p2pfl.rounds.gossip.synchronous import Model
-from p2pfl.rounds.secure.messages import Masked
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
+from p2pfl.sums.masked.messages import Masked
 from p2pfl.topology.mixing import Matrix
 from p2pfl.wire.packet import Packet
 

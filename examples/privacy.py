@@ -27,9 +27,9 @@ from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
 from p2pfl.rounds.messages import Update
-from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
+from p2pfl.sums.masked.member import AggregationLeft
 
 CLIENTS, LR = 5, 0.1
 NOISE: dict[str, object] = {"clip": 1.0, "noise_multiplier": 0.2}

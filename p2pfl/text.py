@@ -10,7 +10,7 @@ import codecs
 import re
 import unicodedata
 
-__all__ = ["cell", "decode_text", "json_line", "name_cell", "one_line", "plain", "printable"]
+__all__ = ["cell", "decode_text", "json_line", "name_cell", "name_key", "one_line", "plain", "printable"]
 
 _ANSI = re.compile(
     r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"  # colours, the cursor
@@ -126,3 +126,12 @@ def _seen(character: str) -> str:
     if character.isspace():
         return character if character == "\n" else " "
     return "" if unicodedata.category(character) in _UNSEEN else character
+
+
+def name_key(name: str) -> str:
+    """The key that all spellings of a column's name share.
+
+    >>> name_key(" Blood pressure") == name_key("BLOOD_PRESSURE") == name_key("BloodPressure")
+    True
+    """
+    return re.sub(r"[\s_]+", "", unicodedata.normalize("NFKC", name).casefold()) or name

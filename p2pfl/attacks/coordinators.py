@@ -18,19 +18,21 @@ from p2pfl.errors import AggregationAborted, RemoteError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model
 from p2pfl.node.events import Event
-from p2pfl.privacy.protocols.secagg_server import Aggregator
-from p2pfl.privacy.secagg import AdvertisedKeys
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Train
-from p2pfl.rounds.secure.masked_server import MaskedAggregation, SessionState
-from p2pfl.rounds.secure.messages import Enlist, Keys, Reveal, Seeds
+from p2pfl.rounds.secure.masked_server import MaskedAggregation
+from p2pfl.rounds.secure.messages import Enlist, Keys
 from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
+from p2pfl.sums.masked.leader import SessionState
+from p2pfl.sums.masked.messages import Reveal, Seeds
+from p2pfl.sums.protocols.secagg_server import Aggregator
+from p2pfl.sums.secagg import AdvertisedKeys
 
 __all__ = ["CheatingServer", "DoubleRevealServer", "InconsistentServer", "SeedsTaken", "suppressed", "usurped"]
 

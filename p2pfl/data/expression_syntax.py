@@ -17,8 +17,9 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import accumulate, pairwise
 from typing import Any
 
-from p2pfl.data.names import listed, name_key
+from p2pfl.data.names import listed
 from p2pfl.errors import ConfigError, require
+from p2pfl.text import name_key
 
 __all__ = ["FUNCTIONS", "Expression", "blaming", "checked_tokens", "in_sequence", "parse", "quoted", "spline_width"]
 

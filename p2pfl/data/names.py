@@ -11,23 +11,16 @@ import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
+from p2pfl.text import name_key
+
 __all__ = [
-    "coded_differently", "columns_of", "in_order", "is_number", "lacking", "listed", "matches", "name_key", "places_of",
+    "coded_differently", "columns_of", "in_order", "is_number", "lacking", "listed", "matches", "places_of",
     "value_key",
 ]  # fmt: skip
 
 _SHOWN = 8  # names in a sentence
 _FLAGS = ("0 1", "1 2", "-1 1", "no yes", "n y", "false true", "f t", "f m", "m w", "female male", "negative positive")
 _WHOLE = re.compile(r"([+-]?\d+)[.,]0{0,2}")
-
-
-def name_key(name: str) -> str:
-    """The key that all spellings of a column's name share.
-
-    >>> name_key(" Blood pressure") == name_key("BLOOD_PRESSURE") == name_key("BloodPressure")
-    True
-    """
-    return re.sub(r"[\s_]+", "", unicodedata.normalize("NFKC", name).casefold()) or name
 
 
 def value_key(value: str) -> str:

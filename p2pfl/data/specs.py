@@ -16,8 +16,9 @@ from typing import Literal, Self
 
 from p2pfl.bounds import bounded, check_bounds, choose
 from p2pfl.data.expression_syntax import blaming, in_sequence, parse
-from p2pfl.data.names import listed, matches, name_key
+from p2pfl.data.names import listed, matches
 from p2pfl.errors import ConfigError, require
+from p2pfl.text import name_key
 
 __all__ = [
     "BUILT_IN_DATA", "PARTS", "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec",

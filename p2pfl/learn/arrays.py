@@ -9,11 +9,10 @@ from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
-from blake3 import blake3
 
 from p2pfl.errors import ConfigError
 
-__all__ = ["ArrayLayout", "Floats", "Laid", "vector_hash"]
+__all__ = ["ArrayLayout", "Floats", "Laid"]
 
 _VECTOR = "params"  # the name of a whole vector
 
@@ -96,8 +95,3 @@ def _strides(shape: tuple[int, ...], order: list[int] | range) -> tuple[int, ...
         strides[axis] = step
         step *= shape[axis]
     return tuple(strides)
-
-
-def vector_hash(flat: Floats) -> str:
-    """A digest of a vector's bytes: equal exactly when the models are equal to the last bit."""
-    return blake3(np.ascontiguousarray(flat).view(np.uint8).data, derive_key_context="p2pfl model").hexdigest(16)

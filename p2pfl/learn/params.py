@@ -28,8 +28,9 @@ from torch.nn.parameter import is_lazy
 from torch.utils.dlpack import from_dlpack
 
 from p2pfl.errors import ConfigError
-from p2pfl.learn.arrays import Laid, vector_hash
+from p2pfl.learn.arrays import Laid
 from p2pfl.learn.tensor_kinds import exchanged, tensors_of
+from p2pfl.sums.vectors import vector_hash
 
 __all__ = [
     "Entry", "Layout", "as_buffer", "attach", "bind", "flatten", "from_buffer", "frozen_hash", "is_finite",

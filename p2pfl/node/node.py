@@ -44,12 +44,13 @@ from p2pfl.node.shutdown import close_gracefully
 from p2pfl.node.waiting import Change, Waits, missing_seats
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request, Statement, statement
-from p2pfl.wire.tensor import Schema, schema_bytes
+from p2pfl.wire.tensor import Schema, TensorSpec, schema_bytes
 
 __all__ = ["Node", "Runs"]
 
 log = logging.getLogger("p2pfl.link")
 ReplyT = TypeVar("ReplyT", bound=Message)
+_SMALL_BYTES = 1 << 25  # a node accepts such tensors in any shape
 
 
 @runtime_checkable
@@ -180,6 +181,11 @@ class Node:
         if not self._in_process and isinstance(self.transport, OverSockets):
             self.transport.check_size(max(map(schema_bytes, schemas), default=0))
         self.dispatch.schemas.update(schemas)
+
+    def expect(self, spec: TensorSpec) -> None:
+        """Accept a tensor that a role is about to ask for, if it is large; see `agree`. Raises ConfigError."""
+        if spec.nbytes > _SMALL_BYTES:
+            self.agree((spec,))
 
     def announce_pauses(self) -> None:
         """Tell all peers that this process may be silent for up to an hour, as when native code holds the GIL.

@@ -20,8 +20,8 @@ import numpy.typing as npt
 
 from p2pfl.crypto.drg import random_stream
 from p2pfl.errors import RemoteProtocolError, require
-from p2pfl.privacy.encoding import Floats, Mean, Ring, Words, check_settings
 from p2pfl.privacy.recorded_sums import is_labelled, mean_of_labelled
+from p2pfl.sums.encoding import Floats, Mean, Ring, Words, check_settings
 
 __all__ = ["SCALARS", "Encoding"]
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.ledger import Limit, PrivacyLedger
-from p2pfl.privacy.sum_record import SumRecord
+from p2pfl.sums.sum_record import SumRecord
 
 __all__ = ["USUAL_DATA", "HostLedgers", "usual_folder"]
 

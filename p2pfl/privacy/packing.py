@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.privacy.encoding import Ring, Words
+from p2pfl.sums.encoding import Ring, Words
 
 __all__ = ["low_bits", "pack", "packed_bytes", "sign_extended", "unpack"]
 

@@ -5,16 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from p2pfl.errors import require
 from p2pfl.privacy import pld
 from p2pfl.privacy.gaussian import mu_for
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.spent import Spent
-
-if TYPE_CHECKING:
-    from p2pfl.privacy.distributed import Distributed
 
 __all__ = ["Plan", "Sampling", "example_plan", "plan_of", "sensitivity_squared", "shared_plan"]
 
@@ -105,7 +102,14 @@ def example_plan(spec: PrivacySpec, nodes: int, rounds: int, sampling: Sampling 
     return Plan(spec, multiplier, delta, (), participations, each, sampling)
 
 
-def shared_plan(spec: PrivacySpec, nodes: int, rounds: int, noise: Callable[[float], Distributed]) -> Plan:
+class SharedNoise(Protocol):
+    """Noise of which each member of a sum adds a share."""
+
+    def cost(self, sensitivity: float = 1.0) -> Spent:
+        """The cost of one sum to each member."""
+
+
+def shared_plan(spec: PrivacySpec, nodes: int, rounds: int, noise: Callable[[float], SharedNoise]) -> Plan:
     """The plan of every node if all add shares of noise to a sum. `noise` makes the encoding for a noise multiplier.
 
     The multiplier is found to 1 percent and rounded to 6 digits, so that all hosts get the same. Raises ConfigError in

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
-from p2pfl.data.names import name_key
 from p2pfl.errors import require
-from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.spec import DELTA
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.text import name_key
 
 __all__ = ["MIN_ROWS", "Policy"]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
-from p2pfl.privacy.encoding import Mean, ScaledEncoding, SumGrid, Words, unpacked_ranges
+from p2pfl.sums.encoding import Mean, ScaledEncoding, SumGrid, Words, unpacked_ranges
 
 __all__ = ["is_labelled", "label_of", "mean_of_labelled"]
 

@@ -17,10 +17,10 @@ from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.moved import formerly
-from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.requirement import Requirement
+from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 

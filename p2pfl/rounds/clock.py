@@ -1,18 +1,16 @@
-"""The time of rounds: their pace, a default deadline that follows the recent ones, and waits with an end."""
+"""The time of rounds: their pace, and a default deadline that follows the recent ones."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Iterable
 
 from p2pfl.errors import LinkSilent
-from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 
-__all__ = ["RoundClock", "change_by", "hang_up", "meet_within", "wait_while"]
+__all__ = ["RoundClock", "hang_up"]
 
 _RECENT = 20  # durations that are remembered
 _MARGIN = 10  # over the longest of them
@@ -50,28 +48,6 @@ class RoundClock:
     def deadline(self) -> float | None:
         """The time after which a missing answer is given up. None in the first round."""
         return max(self._least, _MARGIN * max(self._recent)) if self._recent else None
-
-
-async def change_by(node: Node, looked: int, last: float) -> None:
-    """Wait for a change since `looked`, but at most until `last` on the event loop's clock; see `Node.change`."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout_at(last if math.isfinite(last) else None):
-            await node.change(looked)
-
-
-async def wait_while(node: Node, condition: Callable[[], object], seconds: float | None) -> None:
-    """Wait while a condition holds, but at most so long. It is checked after each change at the node."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            while condition():
-                await node.change()
-
-
-async def meet_within(node: Node, seats: Iterable[int], seconds: float) -> None:
-    """Wait until all these seats are linked, but at most so long."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await node.meet(seats)
 
 
 def hang_up(peers: Iterable[Peer | None]) -> None:

@@ -24,8 +24,8 @@ from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.learn.training.private import PrivateSteps, check_private
 from p2pfl.learn.training.train import FitResult
+from p2pfl.offload import offload, on_thread_if
 from p2pfl.privacy.account import Account
-from p2pfl.rounds.offload import offload, on_thread_if
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.private_training import PrivateTraining, SealedShard, refuse_read, sealed, unsealed
 from p2pfl.rounds.seeds import seed_of

@@ -8,14 +8,11 @@ from dataclasses import dataclass
 from p2pfl.errors import ImpossibleValue
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
-from p2pfl.wire.tensor import Tensors, TensorSpec
+from p2pfl.wire.tensor import Tensors
 
-__all__ = [
-    "MODEL", "Evaluate", "Finish", "Finished", "Rating", "Score", "Train", "Update", "by_hash", "hash_in", "number",
-]  # fmt: skip
+__all__ = ["MODEL", "Evaluate", "Finish", "Finished", "Rating", "Score", "Train", "Update", "number"]
 
 MODEL = "params"  # the name of the model's vector among the tensors of a message
-_HASH_BYTES = 32
 
 
 class Update(Message, reveals=Reveals.UPDATE):
@@ -79,21 +76,6 @@ class Finish(Request[Finished], reveals=Reveals.FINAL_MODEL):
 
     rounds: int
     params: Tensors
-
-
-def by_hash(digest: str) -> Tensors:
-    """Tensors that only name others by a hash, because the receiver has them or fetches them in another way."""
-    raw = bytes.fromhex(digest)
-    return Tensors((TensorSpec("#", "u8", (len(raw),)),), (memoryview(raw),))
-
-
-def hash_in(tensors: Tensors) -> str:
-    """The hash that `by_hash` has put into these tensors; empty for any others.
-
-    >>> hash_in(by_hash("00ff"))
-    '00ff'
-    """
-    return tensors["#"].hex() if list(tensors) == ["#"] and tensors.nbytes <= _HASH_BYTES else ""
 
 
 def _check_count(num_examples: int) -> None:

@@ -20,8 +20,8 @@ from p2pfl.learn.bfloat16 import narrow, round_into, widen
 from p2pfl.learn.memory import duplicate, empty
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import as_buffer, from_buffer, is_finite
-from p2pfl.privacy.encoding import TensorSpan
 from p2pfl.rounds.messages import MODEL
+from p2pfl.sums.encoding import TensorSpan
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, schema_bytes
 
 __all__ = ["Payload"]

@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pfl.bounds import bounded, check_bounds
-from p2pfl.privacy.encoding import check_settings
-from p2pfl.privacy.thresholds import Resilience
 from p2pfl.rounds.common_settings import CommonSettings
+from p2pfl.sums.encoding import check_settings
+from p2pfl.sums.thresholds import Resilience
 
 __all__ = [
     "ADDITIVE", "CONSISTENT", "FIXED_BOUNDS", "HOOD", "MASKED", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec",

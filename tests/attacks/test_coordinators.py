@@ -18,11 +18,11 @@ from p2pfl.attacks.gradients import gradient_of
 from p2pfl.attacks.leaks import layer_input
 from p2pfl.errors import CourseError
 from p2pfl.node.events import AggregationFailed, Event
-from p2pfl.privacy.encoding import packed_ranges
-from p2pfl.privacy.secagg import AdvertisedKeys
 from p2pfl.rounds.secure import masked_server
-from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.server.server import Server
+from p2pfl.sums.encoding import packed_ranges
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.secagg import AdvertisedKeys
 from tests.attacks.victims import example, relu
 
 CLIENTS = 5

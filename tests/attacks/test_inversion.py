@@ -11,8 +11,8 @@ from p2pfl.attacks.scores import mse, psnr
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.learn.model import build_model
+from p2pfl.learn.noise.clipping import clipped
 from p2pfl.learn.specs import ModelSpec
-from p2pfl.privacy.clipping import clipped
 from tests.attacks.victims import example, smooth
 
 

@@ -12,9 +12,9 @@ from p2pfl.attacks.membership import Shadows, by_loss, confidence, lira, shadows
 from p2pfl.attacks.scores import auc, tpr_at
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.noise.clipping import clipped
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import fit
-from p2pfl.privacy.clipping import clipped
 
 TRAIN = TrainSpec(epochs=30, batch_size=10, lr=0.5)
 

@@ -10,9 +10,9 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
 from p2pfl.rounds.messages import Train, Update
-from p2pfl.rounds.secure.messages import Masked
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
+from p2pfl.sums.masked.messages import Masked
 
 
 @pytest.mark.parametrize("privacy", ["plain", "secagg"])

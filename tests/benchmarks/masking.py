@@ -42,11 +42,11 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import Event, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
-from p2pfl.privacy.protocols.secagg_masks import SeededMask, masking
-from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
+from p2pfl.sums.thresholds import Resilience, plan
 from p2pfl.topology.families import build
 from p2pfl.wire.session import SessionLimits
 from tests.rounds.kit import Played

@@ -13,8 +13,9 @@ from torch import nn
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn import arrays
-from p2pfl.learn.arrays import ArrayLayout, vector_hash
+from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.params import Layout, model_hash
+from p2pfl.sums.vectors import vector_hash
 
 
 @given(st.integers(1, 3), st.integers(1, 4), st.integers(1, 3), st.booleans())

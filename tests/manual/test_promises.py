@@ -15,7 +15,7 @@ from p2pfl.algorithms.vertical.logistic import LogisticSettings
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.plan import plan_of
 from p2pfl.privacy.spec import PrivacySpec
-from p2pfl.privacy.thresholds import Resilience, plan
+from p2pfl.sums.thresholds import Resilience, plan
 from tests.link.encrypted.test_channel import channels
 
 ROOT = Path(__file__).parents[2]

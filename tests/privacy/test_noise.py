@@ -6,7 +6,7 @@ import secrets
 import pytest
 import torch
 
-from p2pfl.privacy.clipping import add_noise, gaussian
+from p2pfl.learn.noise.clipping import add_noise, gaussian
 from p2pfl.privacy.noise import DeterministicNoise, Keyed, Secret, source_of, uniform
 
 DRAWS = 100_000

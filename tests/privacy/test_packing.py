@@ -6,8 +6,8 @@ import torch
 
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
-from p2pfl.privacy.encoding import Ring
 from p2pfl.privacy.packing import low_bits, pack, packed_bytes, unpack
+from p2pfl.sums.encoding import Ring
 from tests.rounds.finish.kit import setup_of
 
 FULL = {"family": "full", "n": 5}

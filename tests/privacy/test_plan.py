@@ -3,7 +3,7 @@ import math
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.privacy.distributed import Distributed
+from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.privacy.gaussian import epsilon_of
 from p2pfl.privacy.plan import plan_of, shared_plan
 from p2pfl.privacy.spec import PrivacySpec

@@ -15,12 +15,19 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-LAYERS = (
-    ("atomic", "bounds", "capacity", "errors", "moved", "text"),
+CORE = (
+    ("atomic", "bounds", "capacity", "errors", "moved", "offload", "text"),
     ("wire", "crypto", "topology"),
-    ("link", "data"),
-    ("node", "learn", "aggregators", "privacy", "compute", "journal"),
+    ("link",),
+    ("node", "journal"),
+    ("sums",),
+    ("privacy",),
     ("group",),
+)
+LAYERS = (
+    *CORE,
+    ("data",),
+    ("learn", "aggregators", "compute"),
     ("rounds",),
     ("algorithms",),
     ("attacks",),
@@ -28,9 +35,9 @@ LAYERS = (
     ("app",),
     ("integrations",),
 )
-STRANGERS = {  # on one layer, and not for each other
+STRANGERS = {  # not for each other
     "link": {"data"},
-    "node": {"learn", "aggregators", "privacy", "compute", "journal"},
+    "node": {"data", "learn", "aggregators", "privacy", "compute", "journal"},
 }
 COMPOSITION_ROOTS = {"__init__", "__main__", "node.__main__"}  # put the layers together
 
@@ -38,9 +45,7 @@ LEARNING = {
     "data",
     "learn",
     "aggregators",
-    "privacy",
     "compute",
-    "journal",
     "rounds",
     "algorithms",
     "attacks",
@@ -48,8 +53,8 @@ LEARNING = {
     "sim",
 }
 CONFINED = {  # library -> folders or modules that may import it
-    "torch": LEARNING,
-    "numpy": {"topology", *LEARNING},
+    "torch": {"journal.state", *LEARNING},  # the journal loads it only for a state that has its tensors
+    "numpy": {"topology", "journal", "sums", "privacy", "group", *LEARNING},
     "nacl": {"crypto"},
     "networkx": {"topology"},
     "aiohttp": {"link.web", "node", "app"},

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.secure.masked_client import SecretTrainer
-from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
+from p2pfl.rounds.secure.messages import Enlist, Keys
+from p2pfl.sums.masked.messages import Confirm, Confirmation, Mask, Masked, Reveal, Seeds, Share, Shares
 
 __all__ = ["Staged"]
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from p2pfl import offload
 from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
 from p2pfl.algorithms.server.fedavg import FEDAVG
@@ -17,7 +18,6 @@ from p2pfl.journal import journal
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model
 from p2pfl.rounds import learner, payload
-from p2pfl.rounds import offload as offload
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip import synchronous
 from p2pfl.rounds.gossip.settings import DpsgdSettings

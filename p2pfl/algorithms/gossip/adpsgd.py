@@ -27,12 +27,12 @@ from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, Traits
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
 from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.learner import seed_of
-from p2pfl.rounds.offload import offload
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors

@@ -32,6 +32,7 @@ from p2pfl.bounds import bounded
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits
 from p2pfl.rounds.gossip.assemble import everybody, symmetric
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox
@@ -40,7 +41,6 @@ from p2pfl.rounds.gossip.robust import check_robust_gossip
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.staleness import Discount, Staleness
 from p2pfl.topology.weights import own_weight, topology_weights
 

@@ -20,6 +20,7 @@ from p2pfl.errors import CourseError, require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import AVERAGING, Algorithm, Remembering, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import WRAPPERS, check_robust, other_roles
 from p2pfl.rounds.assembly.summing import secure_parts
@@ -29,7 +30,6 @@ from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update, number
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.requirement import UNSET, Requirement, only
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.client import Trainer, duties_of

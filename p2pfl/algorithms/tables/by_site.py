@@ -19,8 +19,8 @@ from p2pfl.errors import CourseError
 from p2pfl.learn.columns.regression.estimates import CoxResult, GlmResult
 from p2pfl.learn.columns.regression.meta_analysis import SiteEstimate, TermBySite, random_effects
 from p2pfl.learn.columns.site_table import SiteTable
-from p2pfl.privacy.protocols.exact import Total
 from p2pfl.rounds.sums.method import Question, UnmaskedAnswer, run_alone
+from p2pfl.sums.protocols.exact import Total
 
 __all__ = ["FittedBySite"]
 

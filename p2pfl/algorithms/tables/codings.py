@@ -14,9 +14,10 @@ from itertools import combinations
 import numpy as np
 
 from p2pfl.algorithms.tables.questions import AskedColumn, SiteNames
-from p2pfl.data.names import lacking, listed, name_key, value_key
+from p2pfl.data.names import lacking, listed, value_key
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.site_table import Counts, SiteColumn, SiteTable
+from p2pfl.text import name_key
 
 __all__ = ["check_coding", "check_column_names", "check_named_values", "codings_of"]
 

@@ -43,8 +43,8 @@ from p2pfl.learn.columns.regression.partial_likelihood import PartialLikelihood,
 from p2pfl.learn.columns.regression.risk_sets import RiskRows, RiskSets, own_curvature
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, TimeIntervals, octave_counts
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
-from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["COX", "CoxLearner", "CoxSettings"]
 

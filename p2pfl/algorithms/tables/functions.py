@@ -12,9 +12,9 @@ from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.site_table import SiteTable
-from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.sums.method import Question, TableSettings, UnmaskedAnswer
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["FinalResult", "FunctionMethod", "sum_algorithm"]
 

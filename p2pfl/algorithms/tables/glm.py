@@ -36,8 +36,8 @@ from p2pfl.learn.columns.regression.estimates import (
 )
 from p2pfl.learn.columns.regression.newton import Curvature, symmetric, upper_half
 from p2pfl.learn.columns.site_table import SiteTable
-from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["GLM", "GlmLearner", "GlmSettings"]
 

@@ -38,8 +38,8 @@ from p2pfl.learn.columns.persons import PERSON, persons_in
 from p2pfl.learn.columns.regression.survival import SurvivalResult, curve_of, incidence_of, log_rank, numbers_at_risk
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, octave_counts
 from p2pfl.learn.columns.site_table import Counts, SiteTable
-from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["KAPLAN_MEIER", "KaplanMeierLearner", "KaplanMeierSettings"]
 

@@ -24,8 +24,8 @@ from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.persons import persons_at
 from p2pfl.learn.columns.products import exact_squares
 from p2pfl.learn.columns.site_table import SiteTable
-from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question, TableSettings
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["KMEANS", "KmeansSettings", "Lloyd"]
 

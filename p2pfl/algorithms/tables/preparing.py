@@ -40,18 +40,19 @@ from p2pfl.algorithms.tables.totals import (
 )
 from p2pfl.data.changes import DataChange
 from p2pfl.data.expressions.formula import Formula, read_formula
-from p2pfl.data.names import in_order, listed, matches, name_key
+from p2pfl.data.names import in_order, listed, matches
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.learn.columns.design import Design, Feature, is_stratum
 from p2pfl.learn.columns.distribution import even_cuts
 from p2pfl.learn.columns.persons import PERSON, persons_in
 from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
-from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.sums.engine import table_algorithm
 from p2pfl.rounds.sums.method import Question, TableSettings, UnmaskedAnswer
 from p2pfl.rounds.sums.noisy import BoundedMethod
+from p2pfl.sums.protocols.exact import Summand, Total
+from p2pfl.text import name_key
 
 __all__ = ["PreparedMethod", "TableLearner", "Wanted", "learning_algorithm"]
 

@@ -19,7 +19,7 @@ from p2pfl.learn.columns.persons import PERSON, Persons, backed, persons_at, per
 from p2pfl.learn.columns.products import exact_products, exact_squares
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.learn.columns.small_cells import HIDDEN, is_small, outlying, shown_count
-from p2pfl.privacy.protocols.exact import Summand, exact_sum
+from p2pfl.sums.protocols.exact import Summand, exact_sum
 
 __all__ = [
     "MAX_CATEGORIES", "MAX_GROUPS", "OF_OCTAVES", "OF_PERSONS", "AskedColumn", "Enquiry", "NamedColumn", "SiteNames",

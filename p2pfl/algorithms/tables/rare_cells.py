@@ -22,7 +22,7 @@ from p2pfl.algorithms.tables.questions import AskedColumn, Enquiry, selected_row
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.persons import persons_at
 from p2pfl.learn.columns.site_table import Counts, SiteColumn, SiteTable
-from p2pfl.privacy.protocols.exact import Summand, Total
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["ALLOW", "COUNTING", "cell_summand", "check_own_cells", "check_pairs", "take_singles"]
 

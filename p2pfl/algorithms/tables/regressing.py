@@ -42,8 +42,8 @@ from p2pfl.learn.columns.regression.risk_sets import Hazards, RiskSets
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, TimeIntervals
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
 from p2pfl.learn.columns.small_cells import coarse, is_small
-from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["FitQuestion", "FitRows", "FitState", "RegressionLearner", "RegressionSettings"]
 

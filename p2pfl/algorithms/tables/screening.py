@@ -20,7 +20,7 @@ from p2pfl.algorithms.tables.totals import KnownTotals
 from p2pfl.learn.columns.persons import persons_in
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.learn.columns.small_cells import FAR, coarse, outlying
-from p2pfl.privacy.protocols.exact import Summand, Total, exact_sum
+from p2pfl.sums.protocols.exact import Summand, Total, exact_sum
 
 __all__ = ["SCREENING", "screening_summand", "take_screening"]
 

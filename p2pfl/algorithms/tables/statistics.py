@@ -36,9 +36,9 @@ from p2pfl.data.names import matches
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.learn.columns.description import REST, ColumnStatistics, SiteStatistics, Statistics
 from p2pfl.learn.columns.site_table import SiteTable
-from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.engine import table_algorithm
 from p2pfl.rounds.sums.method import Question, TableSettings, UnmaskedAnswer
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["STATISTICS", "Describing", "StatisticsSettings"]
 

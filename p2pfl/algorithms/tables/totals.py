@@ -30,8 +30,8 @@ from p2pfl.errors import CourseError
 from p2pfl.learn.columns.distribution import knots_of
 from p2pfl.learn.columns.persons import PERSON
 from p2pfl.learn.columns.site_table import Counts, SiteTable
-from p2pfl.privacy.protocols.exact import Total
 from p2pfl.rounds.sums.method import Question, TableMethod, UnmaskedAnswer
+from p2pfl.sums.protocols.exact import Total
 
 __all__ = [
     "KnownTotals", "check_width", "decoded", "named_values", "shared_columns", "take_counts", "take_names",

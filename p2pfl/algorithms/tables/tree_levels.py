@@ -39,8 +39,8 @@ from p2pfl.learn.columns.tree_growing import BinLayout, LevelSplits, SplitRules,
 from p2pfl.learn.columns.tree_model import MAX_DEPTH, GrownTrees, TreeEnsemble, TreeTask
 from p2pfl.learn.columns.tree_objectives import ONE
 from p2pfl.learn.evaluation.totals import Quality
-from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["TreeLearner"]
 

@@ -25,8 +25,8 @@ from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
 from p2pfl.learn.columns.tree_growing import histograms
 from p2pfl.learn.columns.tree_model import MAX_DEPTH, GrownTrees, TreeTask
 from p2pfl.learn.columns.tree_objectives import FRACTION_BITS, TreeObjective
-from p2pfl.privacy.protocols.exact import Summand, exact_sum
 from p2pfl.rounds.sums.method import TableSettings
+from p2pfl.sums.protocols.exact import Summand, exact_sum
 
 __all__ = [
     "DEEPEST", "MAX_BATCH", "MAX_CELLS", "USUAL_BINS", "USUAL_DEPTH", "TreeQuestion", "TreeSettings", "TreeSite",

@@ -56,13 +56,13 @@ from p2pfl.learn.specs import ModelSpec
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
-from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.column_noise import noise_sizes, noisy_columns
 from p2pfl.rounds.vertical.columns import rows_apart
 from p2pfl.rounds.vertical.comparison import Integers, array_of, rows_of, tensor_of
 from p2pfl.rounds.vertical.parties import ActiveParty, PassiveParty, row_names, vertical_algorithm
 from p2pfl.rounds.vertical.settings import VerticalSettings
 from p2pfl.rounds.vertical.survey import Flags
+from p2pfl.sums.masked.member import signer_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors

@@ -32,9 +32,9 @@ from p2pfl.data.specs import DataSpec, is_table, names_function
 from p2pfl.data.tables.decision import Decision
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.privacy.policy import MIN_ROWS
-from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.secure_settings import CONSISTENT
+from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.text import one_line
 from p2pfl.topology.file import toml_value
 

@@ -39,13 +39,13 @@ from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import command_line, counted, measured, measured_by_group
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import ConfigError, require
+from p2pfl.group.events import LeaderElected
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.node.events import CourseEnded, Event, UpdateMissing
 from p2pfl.rounds.client_metrics import ClientsEvaluated
-from p2pfl.rounds.election.events import LeaderElected
 from p2pfl.rounds.finish.events import ModelAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted
 from p2pfl.rounds.vertical.matching import RowsMatched

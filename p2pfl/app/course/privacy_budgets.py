@@ -27,7 +27,7 @@ from p2pfl.topology.schedule import Schedule
 if TYPE_CHECKING:
     from p2pfl.app.course.config import Config
     from p2pfl.data.dataset import Dataset, Shard
-    from p2pfl.privacy.distributed import Distributed
+    from p2pfl.learn.noise.distributed import Distributed
 
 __all__ = ["Budgets", "budgets_of", "minority_of", "noise_to_signal", "sampling_of"]
 

@@ -19,8 +19,8 @@ from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec
 from p2pfl.errors import ConfigError, CourseError, require
-from p2pfl.learn.arrays import vector_hash
 from p2pfl.learn.first_model import FirstModel
+from p2pfl.sums.vectors import vector_hash
 
 __all__ = ["check_model", "draft_of", "expected_by", "first_model", "read_course", "text_of", "withheld_start"]
 

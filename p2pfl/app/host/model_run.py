@@ -39,9 +39,9 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.node.events import Event, Observer, RoundEnded, RoundStarted
+from p2pfl.offload import HUGE, offload
 from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.rounds.durable import CheckpointFound
-from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.rounds.server.client import Trainer
 
 __all__ = ["ModelRun"]

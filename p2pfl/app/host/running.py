@@ -28,14 +28,15 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.app.terminal.words import command_line
 from p2pfl.errors import CourseError
-from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
+from p2pfl.group.events import LeaderElected
+from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.node.events import CourseEnded, Event, Observer, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.durable import RoundCommitted
-from p2pfl.rounds.election.events import LeaderElected
 from p2pfl.rounds.finish.events import FinalModelMeasured
+from p2pfl.sums.vectors import vector_hash
 
 __all__ = ["RunResult", "print_saved_report", "report", "report_result", "run_roles"]
 

@@ -20,9 +20,9 @@ from p2pfl.app.runs.method_results import result_entries
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import OwnExport
-from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.rounds.algorithm import HoldsResult
 from p2pfl.rounds.secure_settings import stranger_notes
+from p2pfl.sums.minimums import SiteMinimums
 
 if TYPE_CHECKING:
     from p2pfl.app.host.enrolment import Enrolled

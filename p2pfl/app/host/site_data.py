@@ -36,11 +36,12 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import counted
 from p2pfl.compute.inline import Inline
 from p2pfl.data.expected_schema import ExpectedSchema
-from p2pfl.data.names import matches, name_key
+from p2pfl.data.names import matches
 from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport, SiteSpec, calendar_columns, is_table
 from p2pfl.data.withheld import Values, unlisted_values, withhold
 from p2pfl.errors import require
+from p2pfl.text import name_key
 
 __all__ = ["SiteData", "holders_of", "terms_of"]
 

@@ -53,9 +53,10 @@ from p2pfl.journal.json_lines import Lines, RecentLines, object_of, rows_of
 from p2pfl.journal.ledger import LEDGER
 from p2pfl.journal.owned import close_to_others, make_owned_folder, open_owned, write_owned
 from p2pfl.journal.state import array_file
-from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
+from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.link.address import parse_address
 from p2pfl.node.records import Grant
+from p2pfl.sums.vectors import vector_hash
 from p2pfl.text import one_line
 
 __all__ = [

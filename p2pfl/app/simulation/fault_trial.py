@@ -25,6 +25,8 @@ from p2pfl.data.partition import partition
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError, require
+from p2pfl.group.messages import Promised, Stand
+from p2pfl.group.replica import Snapshot
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.model import Model, build_model
@@ -35,9 +37,8 @@ from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm, HoldsModel, SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_options
-from p2pfl.rounds.election.candidate import Candidate
-from p2pfl.rounds.election.messages import Promised, Stand
-from p2pfl.rounds.election.replica import Snapshot
+from p2pfl.rounds.election.torch_states import TorchArrays
+from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
@@ -277,7 +278,7 @@ class Trial:
             roles = self._roles(self.leading[0], Inline(), Journal(SimulatedDisk(Random(0)), _RUN), None)
         except ConfigError as error:
             raise _refused(error) from error
-        return next((role.strategy for role in roles if isinstance(role, Server | Candidate)), None)
+        return next((role.strategy for role in roles if isinstance(role, Server | TrainingPeer)), None)
 
     @property
     def _clients(self) -> int:
@@ -355,9 +356,9 @@ def _note_results(world: World, history: History) -> None:
                 history.repeats += role.repeats
             if isinstance(role, HoldsModel) and has_ended:
                 history.models.setdefault(number, role.params)
-            if isinstance(role, Candidate) and has_ended and (last := role.council.committed) is not None:
-                state = {**role.replica[role.replica.hash_in(last)].state, "result": role.common}
-                history.states[number] = Snapshot.of(state).manifest.hash
+            if isinstance(role, TrainingPeer) and has_ended and (last := role.consensus.committed) is not None:
+                state = {**role.replica[role.hash_in(last)].state, "result": role.common}
+                history.states[number] = Snapshot.of(TorchArrays(), state).manifest.hash
 
 
 def _refused(error: ConfigError) -> ConfigError:

@@ -12,8 +12,8 @@ from p2pfl.app.course.config import course_hash
 from p2pfl.app.runs.method_results import result_entries
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.compute.inline import Inline
-from p2pfl.learn.arrays import vector_hash
 from p2pfl.sim.report import seconds_to_accuracy
+from p2pfl.sums.vectors import vector_hash
 
 __all__ = ["report_entries", "savings"]
 

@@ -63,9 +63,11 @@ class SimulatedTraining:
 
     def held_by_voters(self, seats: Mapping[int, Seat]) -> dict[int, Tensor]:
         """The committed model of an elected server, as that of no seat, and the results of the honest seats."""
-        from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - loads what few courses need
+        from p2pfl.rounds.election.training_peer import TrainingPeer  # noqa: PLC0415 - loads what few courses need
 
-        found = {number: role for number, seat in seats.items() for role in seat.roles if isinstance(role, Candidate)}
+        found = {
+            number: role for number, seat in seats.items() for role in seat.roles if isinstance(role, TrainingPeer)
+        }
         ahead = max(found, key=lambda number: (seats[number].through, found[number].rounds))
         ended = (number for number in found if seats[number].through and number not in self._setup.config.attack.seats)
         return {NOBODY: found[ahead].common} | {number: found[number].params for number in ended}

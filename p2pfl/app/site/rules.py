@@ -12,12 +12,12 @@ import orjson
 
 from p2pfl.app.site.exposure import exposures
 from p2pfl.app.site.terms import WEAK_EPSILON, Terms
-from p2pfl.data.names import name_key
 from p2pfl.errors import PolicyError
-from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.secure_settings import HOOD
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.thresholds import plan
+from p2pfl.text import name_key
 
 __all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "drowning", "protection_of", "refuse", "single_rows"]
 

@@ -12,10 +12,10 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.data.specs import DataSpec
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, SeatTables
-from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.privacy.spec import LARGE_DELTA
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY, SECAGG, SecAggSpec
+from p2pfl.sums.protocols.exact import MIN_MASKED
 
 __all__ = ["WEAK_EPSILON", "Terms"]
 

@@ -16,7 +16,7 @@ from p2pfl.app.studies.store import JobRecord, JobStore, save
 from p2pfl.errors import CourseError, LinkError, P2pflError, RemoteUnready
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.sums.messages import bulk, bytes_of
+from p2pfl.sums.exact.messages import bulk, bytes_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors

@@ -17,10 +17,10 @@ from p2pfl.app.studies.control import SiteClient
 from p2pfl.app.studies.jobs import DataOffer
 from p2pfl.data.expression_syntax import in_sequence, parse, quoted
 from p2pfl.data.expressions.formula import read_formula
-from p2pfl.data.names import name_key
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require
-from p2pfl.privacy.protocols.exact import MIN_MASKED
+from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.text import name_key
 
 if TYPE_CHECKING:
     from p2pfl.learn.columns.regression.estimates import CoxResult, GlmResult

@@ -18,7 +18,7 @@ from p2pfl.app.studies.runner import JobRunner
 from p2pfl.data.names import matches
 from p2pfl.data.specs import calendar_columns
 from p2pfl.errors import ConfigError, require
-from p2pfl.privacy.protocols.exact import MIN_MASKED
+from p2pfl.sums.protocols.exact import MIN_MASKED
 
 __all__ = ["completed_course", "offers_of"]
 

@@ -23,10 +23,10 @@ from p2pfl.errors import AggregationAborted, CourseError, PolicyError, PrivacySp
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.sums.adder import SumAdder
-from p2pfl.rounds.sums.contributor import SumRouter
 from p2pfl.rounds.sums.engine import TableNode
-from p2pfl.rounds.sums.messages import SumRequest
+from p2pfl.sums.exact.adder import SumAdder
+from p2pfl.sums.exact.contributor import SumRouter
+from p2pfl.sums.exact.messages import SumRequest
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
 

@@ -33,8 +33,8 @@ from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, merged_classes, quality_from, totals_of, totals_size
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exact import MIN_MASKED, Summand
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -97,7 +97,7 @@ class MetricsPool:
         self._summed: tuple[int, ...] = ()  # the seats in the sum
         self._told: dict[int, Quality | None] = {}  # by the seat that has added
         if self._terms.pooling:
-            from p2pfl.rounds.sums.contributor import SumRouter  # noqa: PLC0415 - only courses that pool need sums
+            from p2pfl.sums.exact.contributor import SumRouter  # noqa: PLC0415 - only courses that pool need sums
 
             SumRouter.of(node)  # it puts off an adder that is ready before this site
             node.add(self)
@@ -141,7 +141,7 @@ class MetricsPool:
 
     async def _offer(self, judge: Judge) -> str:
         """Answer the adder from now on. Returns why the answer is a refusal, or an empty text."""
-        from p2pfl.rounds.sums.contributor import Contributor, SumRules  # noqa: PLC0415 - as in __init__
+        from p2pfl.sums.exact.contributor import Contributor, SumRules  # noqa: PLC0415 - as in __init__
 
         found = await asyncio.to_thread(getattr, judge, "predictions")
         refusal, totals = "", np.zeros(0)
@@ -218,7 +218,7 @@ class MetricsPool:
                     pass
 
     async def _total(self, sites: tuple[str, ...], end: float) -> Quality | None:
-        from p2pfl.rounds.sums.adder import SumAdder  # noqa: PLC0415 - as in __init__
+        from p2pfl.sums.exact.adder import SumAdder  # noqa: PLC0415 - as in __init__
 
         try:
             if len(sites) < (MIN_MASKED if self._may_lack_sites else len(self._seats)):

@@ -24,7 +24,7 @@ from p2pfl.errors import NoUpdates
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded
-from p2pfl.rounds.offload import offload
+from p2pfl.offload import offload
 
 __all__ = ["Divergence", "Models", "Soundness"]
 

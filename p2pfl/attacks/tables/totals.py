@@ -33,9 +33,9 @@ from p2pfl.learn.columns.regression.newton import Curvature
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, TimeIntervals
 from p2pfl.learn.columns.site_table import Numbers
 from p2pfl.learn.columns.tree_model import TreeTask
-from p2pfl.privacy.protocols.exact import Total
 from p2pfl.rounds.sums.method import Question
 from p2pfl.rounds.sums.noisy import NoisyMethod
+from p2pfl.sums.protocols.exact import Total
 
 __all__ = ["HeardTotal", "cluster_guesses", "guesses_of", "noisy_guesses", "regression_guesses"]
 

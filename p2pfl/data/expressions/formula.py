@@ -13,8 +13,9 @@ from math import prod
 from typing import Any
 
 from p2pfl.data.expression_syntax import Expression, blaming, checked_tokens, parse, spline_width
-from p2pfl.data.names import listed, name_key, places_of
+from p2pfl.data.names import listed, places_of
 from p2pfl.errors import ConfigError, require
+from p2pfl.text import name_key
 
 __all__ = ["MAX_TERMS", "Formula", "read_formula"]
 

@@ -27,14 +27,14 @@ import polars as pl
 
 from p2pfl.data.changes import DataChange
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
-from p2pfl.data.names import is_number, matches, name_key
+from p2pfl.data.names import is_number, matches
 from p2pfl.data.specs import is_json
 from p2pfl.data.tables.labelled import parser_of, read_labelled
 from p2pfl.data.tables.sheets import unmerged, with_numbers
 from p2pfl.data.tables.trial_read import read_on_trial, unreadable
 from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError, require
-from p2pfl.text import decode_text
+from p2pfl.text import decode_text, name_key
 
 if TYPE_CHECKING:
     from _csv import Reader

@@ -11,13 +11,14 @@ import polars as pl
 from p2pfl.data.changes import DataChange, outside_subset
 from p2pfl.data.expression_syntax import blaming, parse
 from p2pfl.data.expressions.values import Evaluator
-from p2pfl.data.names import columns_of, lacking, listed, matches, name_key
+from p2pfl.data.names import columns_of, lacking, listed, matches
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.cells import Grid
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.data.tables.typed import plain_types
 from p2pfl.errors import ConfigError, require
+from p2pfl.text import name_key
 
 __all__ = ["fitted", "renamed", "with_derived", "with_own_columns", "without"]
 

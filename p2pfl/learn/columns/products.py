@@ -7,7 +7,7 @@ from fractions import Fraction
 import numpy as np
 
 from p2pfl.learn.columns.site_table import Counts, Numbers
-from p2pfl.privacy.protocols.exact import exact_sum
+from p2pfl.sums.protocols.exact import exact_sum
 
 __all__ = ["exact_products", "exact_squares"]
 

@@ -36,12 +36,12 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.learn.gradients import gradients_of, hooked
 from p2pfl.learn.model import Model
 from p2pfl.learn.module_state import ModuleState
+from p2pfl.learn.noise.clipping import add_noise
 from p2pfl.learn.params import own_buffers
 from p2pfl.learn.tasks.task import LOSSES, Task, WrappedTask
 from p2pfl.learn.tensor_kinds import is_same
 from p2pfl.learn.training.accelerator import Cause
 from p2pfl.learn.training.ghost import Formed, Shares, is_row_by_row, known_layers, only, shares_of, unit_by_unit
-from p2pfl.privacy.clipping import add_noise
 from p2pfl.privacy.noise import Keyed, Secret, Source, uniform
 
 __all__ = ["Clipper", "PrivateSteps", "check_private", "clipped_sum", "private_notes", "secret_number"]

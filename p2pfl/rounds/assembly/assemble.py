@@ -106,10 +106,10 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
     """The server, or a client; with an elected server, a seat is both."""
     settings, parts = context.settings, _parts(context, strategy, server)
     if settings.coordinator == "elect":
-        from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - loads what few courses need
+        from p2pfl.rounds.election.training_peer import TrainingPeer  # noqa: PLC0415 - loads what few courses need
 
         client = parts.client() if context.seat or settings.server_trains else None
-        return (*Candidate(context, parts, client).roles, *_client_roles(context, client))
+        return (*TrainingPeer(context, parts, client).roles, *_client_roles(context, client))
     if context.seat:
         return _client_roles(context, parts.client())
     clients = parts.opening or context.topology.union.neighbors(0)
@@ -184,7 +184,7 @@ def other_roles(settings: FedAvgSettings, server: type[Server] = Server) -> tupl
     leading: tuple[type, ...] = (server,)
     rest: tuple[type, ...] = (ProfileCollector, Trainer, ProfileServer) if settings.ask else (Trainer,)
     if settings.coordinator == "elect":
-        from p2pfl.rounds.election.candidate import ROLES  # noqa: PLC0415 - loads what few courses need
+        from p2pfl.rounds.election.training_peer import ROLES  # noqa: PLC0415 - loads what few courses need
 
         leading = ROLES
     if settings.privacy != "plain":

@@ -23,16 +23,16 @@ from torch import Tensor
 from p2pfl.errors import ImpossibleValue, LinkClosed, LinkError, RemoteError, RemoteProtocolError
 from p2pfl.learn.params import is_finite
 from p2pfl.node.connection import Connection
+from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import SeatContext, as_tensor
-from p2pfl.rounds.clock import change_by, wait_while
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
 from p2pfl.rounds.finish.plausibility import Plausibility
 from p2pfl.rounds.finish.wave import MAX_COUNT, Rank, Stance, Wave, WaveTree
 from p2pfl.rounds.gossip.node import awaited_until
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

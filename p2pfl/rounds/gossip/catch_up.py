@@ -26,10 +26,10 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.offload import offload
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner, seed_of
-from p2pfl.rounds.offload import offload
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors

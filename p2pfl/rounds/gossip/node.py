@@ -17,15 +17,16 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
+from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.node.events import CourseEnded, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.clock import RoundClock, change_by, wait_while
+from p2pfl.offload import offload
+from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import CatchUp, Lead, NeighbourRounds, Pull, Pulled, WentOnAlone, links
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.private_training import StepsUsed
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message

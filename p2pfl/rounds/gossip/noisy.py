@@ -29,11 +29,11 @@ from torch import Tensor
 
 from p2pfl.crypto.noise import KeyPair, dh, hkdf
 from p2pfl.errors import HandshakeFailed, ImpossibleValue, RemoteProtocolError
+from p2pfl.learn.noise.clipping import clipped, gaussian
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.clipping import clipped, gaussian
 from p2pfl.privacy.noise import Keyed, Source, source_of
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.strategy import Adapt

@@ -23,6 +23,7 @@ from p2pfl.aggregators.robust import Updates, robust
 from p2pfl.aggregators.spec import BY_DISTANCE, GOSSIP_RULES, RobustSpec
 from p2pfl.node.events import AggregationFailed
 from p2pfl.node.node import Node
+from p2pfl.offload import offload, on_thread_if
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.live_graph import LiveGraph
 from p2pfl.rounds.gossip.node import finite_models
@@ -30,7 +31,6 @@ from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.strategy import MixedModel
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.learner import LARGE, Learner
-from p2pfl.rounds.offload import offload, on_thread_if
 from p2pfl.rounds.seeds import seed_of
 
 __all__ = ["ModelScreen", "RobustMixer", "check_robust_gossip"]

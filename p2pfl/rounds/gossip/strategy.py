@@ -24,6 +24,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import Remembering, RoleState, as_tensor
 from p2pfl.rounds.client_events import StoppedEarly
 from p2pfl.rounds.common_settings import CommonSettings
@@ -31,7 +32,6 @@ from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.node import Gossiping, consensus_distance, neighborhood
 from p2pfl.rounds.gossip.settings import GossipSettings, MixingSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.server import Best
 from p2pfl.rounds.stopping import Goal

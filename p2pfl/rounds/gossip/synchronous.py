@@ -16,6 +16,7 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import Cause, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.offload import HUGE, offload
 from p2pfl.rounds.clock import hang_up
 from p2pfl.rounds.gossip.catch_up import Lead, links
 from p2pfl.rounds.gossip.equivocation_monitor import EquivocationMonitor
@@ -23,7 +24,6 @@ from p2pfl.rounds.gossip.node import RoundsDone, finite_models
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping, averaged
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message

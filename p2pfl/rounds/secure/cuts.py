@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from p2pfl.errors import AggregationAborted
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
-from p2pfl.privacy.encoding import Doubles, ScaledEncoding, SumGrid
-from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.sums.encoding import Doubles, ScaledEncoding, SumGrid
+from p2pfl.sums.minimums import SiteMinimums
 
 __all__ = ["CutWatch", "SumDistorted", "SumDominated"]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
@@ -23,66 +23,37 @@ from p2pfl.node.events import AggregationFailed, Event, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
-from p2pfl.privacy.encoding import Mean, ScaledEncoding, Words
-from p2pfl.privacy.protocols.enlisting import ListKeeper
-from p2pfl.privacy.protocols.ranges import total_ranges
-from p2pfl.privacy.protocols.secagg_server import Aggregator
-from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
-from p2pfl.privacy.thresholds import plan
+from p2pfl.node.seats import seat_of
+from p2pfl.offload import offload
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import MODEL, Train
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
-from p2pfl.rounds.secure.messages import (
-    Confirm,
-    Confirmation,
-    Enlist,
-    Keys,
-    Mask,
-    Masked,
-    MaskedExtents,
-    MeasureExtents,
-    Reveal,
-    Seeds,
-    Share,
-    Shares,
-)
+from p2pfl.rounds.secure.messages import Enlist, Keys
 from p2pfl.rounds.secure.scores_server import MaskedScores
-from p2pfl.rounds.secure.session import SecAggContext, digest, signer_of, unhurried
+from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.aggregation import Aggregation
-from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT, seat_of
+from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.update_similarity import Diagnosis
+from p2pfl.sums.encoding import Mean, Words
+from p2pfl.sums.masked.leader import MaskedSum, SessionState
+from p2pfl.sums.masked.member import signer_of
+from p2pfl.sums.protocols.enlisting import ListKeeper
+from p2pfl.sums.protocols.secagg_server import Aggregator
+from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
+from p2pfl.sums.sliced.recipe import Recipe
+from p2pfl.sums.sliced.slicing import Slicing
+from p2pfl.sums.thresholds import plan
 from p2pfl.wire.message import Request
 
-__all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation", "SessionState"]
+__all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation"]
 
 _NONCE_BYTES = 16
 _SHIFT = 0.05  # the largest relative change of an entry; rounds of the examples move a model by 3 %
 _LEAST_SHIFT = 1e-4  # the largest absolute change, for a tensor that is all 0
-_Take = Callable[[Peer, ReplyT, float], Awaitable[None]]
-"""Uses an answer. The last argument is the time that it took, in seconds."""
-
-
+_Take = Callable[[Peer, ReplyT], Awaitable[None]]
 AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
-
-
-class SessionState(Generic[AggregatorT]):
-    """The state of a session in progress."""
-
-    def __init__(self, node: Node, aggregator: AggregatorT, cohort: Cohort) -> None:
-        self.node = node
-        self.aggregator = aggregator
-        self.nonce, self.round = aggregator.session.nonce, aggregator.session.round
-        self.own = Peer(node, node.id) if cohort.own else None
-        """The server itself, if it is a member. It is never linked."""
-        self.peers = {peer.id: peer for peer in (*cohort.peers, self.own) if peer is not None}
-        self.survivors: list[int] = []
-
-    def of(self, peer_ids: Iterable[str]) -> list[Peer]:
-        """These peers, ordered by seat."""
-        return sorted((self.peers[peer_id] for peer_id in peer_ids), key=seat_of)
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,40 +209,39 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         nonce = signer_of(node).draw(_NONCE_BYTES).hex()
         return AggregationSession(self._secrecy.run, request.round, nonce, model, self._secrecy.terms)
 
+    def _members(self, node: Node, cohort: Cohort) -> list[Peer]:
+        """The clients of a cohort. The server itself is a peer that is never linked."""
+        return [*cohort.peers, Peer(node, node.id)] if cohort.own else list(cohort.peers)
+
     async def _ask(
-        self,
-        state: SessionState[AggregatorT],
-        requests: Mapping[Peer, Request[ReplyT]],
-        take: _Take[ReplyT],
-        enough: int = 0,
+        self, node: Node, round: int, requests: Mapping[Peer, Request[ReplyT]], take: _Take[ReplyT], enough: int = 0
     ) -> None:
-        """Run a stage of a session, until there are `enough` answers.
+        """Run a stage of a session, until there are `enough` answers; see AskMembers.
 
         By default it waits for all remaining clients, since each lost one burdens the others.
         """
-        node, own = state.node, state.own
+        own = next((peer for peer in requests if peer.id == node.id), None)
         others = {peer: each for peer, each in requests.items() if peer is not own}
-        first = None if own is None or own not in requests else partial(self._ask_own, state, own, requests[own], take)
+        first = None if own is None else partial(self._ask_own, round, own, requests[own], take)
         asking = Replies(node, others, self._clients.patience(node))
-        await self._clients.gather(asking, node, state.round, take, enough or len(requests), first)
+        wanted = enough or len(requests)
+        await self._clients.gather(asking, node, round, lambda peer, reply, _: take(peer, reply), wanted, first)
 
-    async def _ask_own(
-        self, state: SessionState[AggregatorT], own: Peer, request: Request[ReplyT], take: _Take[ReplyT]
-    ) -> int:
+    async def _ask_own(self, round: int, own: Peer, request: Request[ReplyT], take: _Take[ReplyT]) -> int:
         """Let the server's own client answer. Returns the number of usable answers."""
         member = self._clients.own
         assert isinstance(member, PledgedTrainer), "the server is in the cohort but does not train"
         try:
-            await take(own, await member.answer(request, own), 0.0)
+            await take(own, await member.answer(request, own))
         except (P2pflError, ValueError) as error:
-            state.node.emit(UpdateMissing.because(state.round + 1, state.node.name, error))
+            own.node.emit(UpdateMissing.because(round + 1, own.node.name, error))
             return 0
         return 1
 
     async def _advertise(self, state: SessionState[AggregatorT], request: Train) -> None:
         needs: list[int] = []
 
-        async def take(peer: Peer, keys: Keys, _: float) -> None:
+        async def take(peer: Peer, keys: Keys) -> None:
             if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
                 self._revealing = self._refused = True
                 raise AggregationAborted("it has already helped to reveal a sum from this model")
@@ -282,7 +252,8 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         enough = self._rules.enough(self._clients.total)
         if self._rules.robust.groups:  # each group has its part of the quorum, and groups differ in size
             enough = enough * len(state.peers) // self._rules.asked(self._clients.total)
-        await self._ask(state, self._clients.to_each(state.peers.values(), enlist), take, min(enough, len(state.peers)))
+        requests = self._clients.to_each(state.peers.values(), enlist)
+        await self._ask(state.node, state.round, requests, take, min(enough, len(state.peers)))
         have_all_answered = any(needs) and len(needs) == self._clients.available(state.node)
         may_grow = self._secrecy.opening is not None or len(needs) < self._clients.total
         if have_all_answered and may_grow and not self._can_be_summed(needs):
@@ -295,28 +266,6 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         while willing and willing[-1] > len(willing):
             willing.pop()
         return bool(willing) and len(willing) >= plan(len(needs), self._secrecy.terms.resilience).threshold
-
-    async def _find_ranges(
-        self, state: SessionState[AggregatorT], members: Collection[str], adverts: list[tuple[str, bytes, str]]
-    ) -> list[Peer]:
-        """Put the ranges of the sum into its roster. Returns those of the members whose updates they cover."""
-        roster = state.aggregator.roster
-        if not isinstance(encoding := self._secrecy.terms.encoding, ScaledEncoding):
-            return state.of(members)
-        summands: dict[str, bytes] = {}
-
-        async def take(peer: Peer, extents: MaskedExtents, _: float) -> None:
-            summands[peer.id] = extents.summand
-
-        while len(members) >= roster.plan.threshold:
-            request = MeasureExtents(state.nonce, roster.indices(members), adverts)
-            await self._ask(state, dict.fromkeys(state.of(members), request), take)
-            if len(summands) == len(members):
-                roster.ranges = total_ranges(summands.values(), encoding.range_count)
-                return state.of(members)
-            members = list(summands)  # their masks cancel only without the lost ones
-            summands.clear()
-        raise AggregationAborted(f"only {len(members)} clients have measured; {roster.plan.threshold} are needed")
 
     def _vector(self, mean: Mean, received: Tensor) -> Tensor:
         """The mean of the updates, from the mean of their differences."""
@@ -345,67 +294,23 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 class MaskedAggregation(SecureAggregation[Aggregator]):
     """The clients mask their updates."""
 
+    recipe: Recipe | None = None
+    """The way to the last mean, if it was added by slices."""
+    _slicing: Slicing | None = None
+
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         session = await self._begin(node, request)
         aggregator = Aggregator(session, self._secrecy.strategy.up.numel, signer_of(node).verifies)
-        state = SessionState(node, aggregator, cohort)
+        state = MaskedSum(node, aggregator, self._members(node, cohort), partial(self._ask, node, request.round))
+        state.slicing = self._slicing
         await self._advertise(state, request)
-        await self._share(state)
-        await self._mask(state)
-        if self._secrecy.terms.resilience.active:
-            await self._confirm(state)
-        await self._reveal(state)
-        return await self._add_up(state)
-
-    async def _share(self, state: SessionState[Aggregator]) -> None:
-        async def take(peer: Peer, shares: Shares, _: float) -> None:
-            state.aggregator.deal(peer.id, Dealt(shares.commitment, shares.sealed, shares.signature))
-
-        adverts = state.aggregator.close_list()
-        request = Share(state.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
-        await self._ask(state, dict.fromkeys(state.of(advert.peer for advert in adverts), request), take)
-
-    async def _mask(self, state: SessionState[Aggregator]) -> None:
-        sharers = state.aggregator.close_shares()
-        roster = state.aggregator.roster
-        asked = await self._find_ranges(state, roster.chosen(sharers), adverts=[])
-        asks = {peer: Mask(state.nonce, sharers, state.aggregator.sealed_for(peer.id), roster.ranges) for peer in asked}
-        await self._ask(state, asks, lambda peer, masked, _: self._take_masked(state.aggregator, peer, masked))
-        state.survivors = await self._close_sum(state)
-
-    async def _take_masked(self, aggregator: Aggregator, peer: Peer, masked: Masked) -> None:
-        words = self._secrecy.words(masked.words)
-        aggregator.add(peer.id, words, await digest(words), masked.signature)
-
-    async def _close_sum(self, state: SessionState[Aggregator]) -> list[int]:
-        return state.aggregator.close_sum()
-
-    async def _confirm(self, state: SessionState[Aggregator]) -> None:
-        async def take(peer: Peer, confirmation: Confirmation, _: float) -> None:
-            state.aggregator.confirm(peer.id, confirmation.signature)
-
-        request = Confirm(state.nonce, state.survivors)
-        await self._ask(state, dict.fromkeys(state.of(state.aggregator.survivors), request), take)
-
-    async def _reveal(self, state: SessionState[Aggregator]) -> None:
-        async def take(peer: Peer, seeds: Seeds, _: float) -> None:
-            state.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))
-
-        self._revealing = True
-        asked = state.of(state.aggregator.close_confirmations())
-        # the same for all clients, so it is encoded only once
-        request = Reveal(state.nonce, state.survivors, dict(state.aggregator.confirmations))
-        await self._ask(state, dict.fromkeys(asked, request), take)
-
-    async def _add_up(self, state: SessionState[Aggregator]) -> Collected:
-        """Remove the masks from the sum, and exclude clients that broke the protocol."""
-        aggregator = state.aggregator
         try:
-            await unhurried(aggregator.unmasking())
+            total = await state.total()
         finally:
+            self._revealing |= state.is_revealing
             for peer_id, what in aggregator.culprits.items():
-                self._clients.missed(state.node, state.round, state.peers[peer_id], AggregationAborted(what), 0.0)
-        total = aggregator.unmask()
+                self._clients.missed(node, state.round, state.peers[peer_id], AggregationAborted(what), 0.0)
         for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):
-            self._clients.welcome(state.node, peer, state.round)
+            self._clients.welcome(node, peer, state.round)
+        self.recipe = state.recipe
         return await self._collected(state, total, aggregator.masked)

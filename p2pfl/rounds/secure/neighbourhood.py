@@ -1,6 +1,6 @@
 """Gossip with secure aggregation: a node learns the weighted sum of its neighbours' models, but no single model.
 
-The protocol is that of privacy/protocols/neighbourhood.py. In each round, every node receives one sum and contributes
+The protocol is that of sums/protocols/neighbourhood.py. In each round, every node receives one sum and contributes
 to those of its neighbours. After training, a node asks its neighbours for keys, and they answer once they have trained,
 too. Then it finds the ranges of their models, and asks for the masked models. So a session is short. A neighbour that
 is lost before the session is left out of the sum. If one is lost during the session, the receiver gets no sum in this
@@ -30,35 +30,29 @@ from p2pfl.learn.params import is_finite
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.encoding import Doubles, Mean, ScaledEncoding, SumGrid, WeightedVector, Words
-from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.offload import offload, unhurried
 from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sign_extended, unpack
-from p2pfl.privacy.protocols.exposure import refuse_exposure, without
-from p2pfl.privacy.protocols.neighbourhood import LeftOutSeats, Neighbour, neighbourhood_session
-from p2pfl.privacy.protocols.ranges import total_ranges
-from p2pfl.privacy.protocols.secagg_masks import masking
-from p2pfl.privacy.protocols.unanimous import Collector
 from p2pfl.privacy.recorded_sums import label_of
-from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
-from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.algorithm import RoleState, SeatContext
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.secure.cuts import CutWatch
-from p2pfl.rounds.secure.messages import Keys, Masked, MaskedExtents, MeasureExtents
-from p2pfl.rounds.secure.session import (
-    UNSAVED,
-    AggregationLeft,
-    digest,
-    grid_of,
-    signer_of,
-    tensors_of,
-    unhurried,
-    words_of,
-    words_schema,
-)
+from p2pfl.rounds.secure.messages import Keys
+from p2pfl.rounds.secure.session import grid_of
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
+from p2pfl.sums.encoding import Doubles, Mean, ScaledEncoding, SumGrid, WeightedVector, Words
+from p2pfl.sums.masked.member import AggregationLeft, signer_of
+from p2pfl.sums.masked.messages import Masked, MaskedExtents, MeasureExtents
+from p2pfl.sums.masked.pledges import UNSAVED
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exposure import refuse_exposure, without
+from p2pfl.sums.protocols.neighbourhood import LeftOutSeats, Neighbour, neighbourhood_session
+from p2pfl.sums.protocols.ranges import total_ranges
+from p2pfl.sums.protocols.secagg_masks import masking
+from p2pfl.sums.protocols.unanimous import Collector
+from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
+from p2pfl.sums.sum_record import SumRecord
+from p2pfl.sums.vectors import digest, tensors_of, words_of, words_schema
 from p2pfl.topology.mixing import mixing_matrix
 from p2pfl.topology.schedule import Schedule
 from p2pfl.topology.weights import topology_weights

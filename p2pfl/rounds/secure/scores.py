@@ -1,4 +1,4 @@
-"""Adds up the metrics of clients under the masks of privacy/protocols/exact.py, so that only their means can be read.
+"""Adds up the metrics of clients under the masks of sums/protocols/exact.py, so that only their means can be read.
 
 A sum has the clients that are there, at least three. Two sums for one model would show exactly the metrics of those
 that are in only one of them, so a client adds its metrics of a model to the sum of one list of members only. For the
@@ -18,16 +18,17 @@ from fractions import Fraction
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.protocols.exact import PairMasks, SignedKey, Summand, SumWords
-from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Rating
 from p2pfl.rounds.secure.messages import EvaluateHidden
-from p2pfl.rounds.secure.session import SecAggContext, signer_of
+from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.client import Outbox
 from p2pfl.rounds.server.strategy import PersonalModelTraining
-from p2pfl.rounds.sums.messages import MaskedSummand, SumKey, bulk, bytes_of
+from p2pfl.sums.exact.messages import MaskedSummand, SumKey, bulk, bytes_of
+from p2pfl.sums.masked.member import signer_of
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exact import PairMasks, SignedKey, Summand, SumWords
+from p2pfl.sums.sum_record import SumRecord
 
 __all__ = ["HiddenRating", "HiddenScores", "mean_rating"]
 

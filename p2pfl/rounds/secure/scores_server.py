@@ -8,12 +8,12 @@ from p2pfl.errors import AggregationAborted, P2pflError
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.protocols.exact import MIN_MASKED, SignedKey
 from p2pfl.rounds.messages import Evaluate, Rating
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import AddMetrics, EvaluateHidden
 from p2pfl.rounds.secure.scores import mean_rating
 from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
+from p2pfl.sums.protocols.exact import MIN_MASKED, SignedKey
 from p2pfl.wire.message import Request
 
 __all__ = ["MaskedScores", "MetricsMissing"]

@@ -1,73 +1,46 @@
 """Secure aggregation as both sides of a course see it: the settings, and the encoding of updates.
 
-The protocol is that of privacy/secagg.py. Clients train before a session begins, so that the session is short. Its
+The protocol is that of sums/secagg.py. Clients train before a session begins, so that the session is short. Its
 first stage is the answer to `Enlist`, which contains the model to train from. The weight and the loss of an update are
 part of the sum and are never sent separately. If the sum has differential privacy, they are not sent at all.
 """
 
 from __future__ import annotations
 
-import asyncio
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
 from typing import Any
 
 import numpy as np
-from blake3 import blake3
 from torch import Tensor
 
 from p2pfl.crypto.drg import SEED_BYTES
 from p2pfl.crypto.signing import Signer
-from p2pfl.errors import ConfigError, JournalError, RemoteProtocolError, require
-from p2pfl.node.events import Trouble
-from p2pfl.node.node import Node
-from p2pfl.privacy.distributed import Distributed, DistributedGradients
-from p2pfl.privacy.encoding import Doubles, Mean, Ring, ScaledEncoding, SumGrid, WeightedVector, Words, unpacked_ranges
+from p2pfl.errors import ConfigError, require
+from p2pfl.learn.noise.distributed import Distributed, DistributedGradients
 from p2pfl.privacy.noise import Keyed, Source, source_of
-from p2pfl.privacy.protocols.additive import MAX_CLIENTS
-from p2pfl.privacy.secagg import AggregationSession, SessionTerms
 from p2pfl.privacy.spec import PrivacySpec
-from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
-from p2pfl.rounds.offload import on_thread_if
 from p2pfl.rounds.secure_settings import ADDITIVE, THRESHOLD, SecAggSpec
 from p2pfl.rounds.server.clients import unseen_seats
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy
-from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
+from p2pfl.sums.encoding import Doubles, Mean, ScaledEncoding, SumGrid, WeightedVector, Words, unpacked_ranges
+from p2pfl.sums.protocols.additive import MAX_CLIENTS
+from p2pfl.sums.secagg import AggregationSession, SessionTerms
+from p2pfl.sums.thresholds import Resilience, plan
+from p2pfl.sums.vectors import words_of, words_schema
+from p2pfl.wire.tensor import Schema, Tensors
 
-__all__ = [
-    "UNSAVED", "AggregationLeft", "SecAggContext", "SessionInput", "digest", "distributed", "grid_of", "masked_hash",
-    "signer_of", "tensors_of", "unhurried", "words_of", "words_schema",
-]  # fmt: skip
+__all__ = ["SecAggContext", "SessionInput", "distributed", "grid_of"]
 
-UNSAVED = "the node sends nothing, because it cannot save a record of it"
 _MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message
 _MAX_OPEN = 256  # per session of an open course
 _LEAST_CLIENTS = 3
-_HASHED_AT_ONCE = 1 << 20  # bytes, which take a millisecond or two
-_STEPS_AT_ONCE = 16
-
-
-@dataclass(frozen=True, slots=True)
-class AggregationLeft(Trouble):
-    """A client leaves a session, because the server's request could reveal its update."""
-
-    round: int
-    reason: str
-
-    @classmethod
-    def because(cls, round: int, error: Exception) -> AggregationLeft:
-        """The event for an error. It names the file that cannot be written, which peers are not told."""
-        return cls(round, f"{error}: {error.__cause__}" if isinstance(error.__cause__, JournalError) else str(error))
-
-    def __str__(self) -> str:
-        return f"WARNING: this client has left the secure aggregation of round {self.round}: {self.reason}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +117,12 @@ class SecAggContext:
         return cls(strategy, terms, run, noise, settings.server_trains, opening, _evaluators(context, seats))
 
     @property
+    def way(self) -> ScaledEncoding | Distributed:
+        """The encoding of an update as integers. `Distributed` also adds noise."""
+        assert isinstance(self.terms.encoding, ScaledEncoding | Distributed), "courses have no other encodings"
+        return self.terms.encoding
+
+    @property
     def additive(self) -> bool:
         """Whether updates are split into shares instead of masked."""
         return self.terms.wide
@@ -168,14 +147,14 @@ class SecAggContext:
 
     def extents(self, given: SessionInput) -> Doubles:
         """The extents of an update; none if the clients share noise, whose scale is public."""
-        way = self.terms.encoding
+        way = self.way
         return way.extents(given.addend) if isinstance(way, ScaledEncoding) else np.empty(0)
 
     def encoding(
         self, words: Words, given: SessionInput, session: AggregationSession, ranges: bytes = b""
     ) -> Iterator[None]:
         """Encode an update as integers into `words`, step by step."""
-        way = self.terms.encoding
+        way = self.way
         if isinstance(way, DistributedGradients):
             words[-1] = int(given.weight)
         if isinstance(way, Distributed):
@@ -184,7 +163,7 @@ class SecAggContext:
 
     def decode(self, total: Words, clients: int, session: AggregationSession, ranges: bytes = b"") -> Mean:
         """Decode the sum of `clients` updates. Raises RemoteProtocolError if it is invalid."""
-        way = self.terms.encoding
+        way = self.way
         if isinstance(way, Distributed):
             return way.mean(total, clients, session.rotation)
         return grid_of(way, ranges).decode(total, clients)
@@ -200,25 +179,6 @@ class SecAggContext:
 def grid_of(encoding: ScaledEncoding, ranges: bytes) -> SumGrid:
     """The grid for packed ranges. Raises RemoteProtocolError if they do not fit the encoding."""
     return SumGrid(encoding, unpacked_ranges(ranges))
-
-
-def words_schema(ring: Ring, size: int) -> Schema:
-    """The schema of `size` masked integers."""
-    return (TensorSpec("words", "u32" if ring.bits == 32 else "u64", (size,)),)
-
-
-def tensors_of(words: Words) -> Tensors:
-    """Convert masked integers for sending. The memory is shared, so do not write to them afterwards."""
-    ring = Ring(8 * words.itemsize)
-    return Tensors(words_schema(ring, len(words)), (words.data.cast("B").toreadonly(),))
-
-
-def words_of(tensors: Tensors, ring: Ring, size: int) -> Words:
-    """Read received masked integers without copying them. Raises RemoteProtocolError for an unexpected shape."""
-    agreed = words_schema(ring, size)
-    if tensors.schema != agreed:
-        raise RemoteProtocolError(f"received {tensors}; the agreed tensors are {', '.join(map(str, agreed))}")
-    return ring.array(tensors["words"])
 
 
 def distributed(settings: Any, spec: PrivacySpec, clients: int, numel: int, multiplier: float) -> Distributed:
@@ -281,33 +241,3 @@ def _check_size(rules: RoundRules, resilience: Resilience, most: int, setting: s
     )
     for count in (asked, enough):
         plan(count, resilience)
-
-
-def signer_of(node: Node) -> Signer:
-    """The node's signer, which also draws its secrets. Raises ConfigError if there is none."""
-    if node.transport.signer is None:
-        raise ConfigError(f"course.privacy needs signatures, and {node.transport!r} cannot sign; give it a signer")
-    return node.transport.signer
-
-
-async def unhurried(steps: Iterable[None]) -> None:
-    """Do heavy work in short steps. The first step runs at once, all others on another thread."""
-    rest = iter(steps)
-    has_more = _go_on(rest, 1)
-    while has_more:  # cancellation takes effect between two calls
-        has_more = await asyncio.to_thread(_go_on, rest, _STEPS_AT_ONCE)
-
-
-def _go_on(steps: Iterator[None], many: int) -> bool:
-    """Do so many steps. Returns whether there may be more."""
-    return sum(1 for _ in islice(steps, many)) == many
-
-
-async def digest(words: Words) -> bytes:
-    """A hash of 32 bytes that identifies a masked update."""
-    return await on_thread_if(words.nbytes > _HASHED_AT_ONCE, masked_hash, words.data.cast("B"))
-
-
-def masked_hash(content: memoryview) -> bytes:
-    """The hash of a masked update, as it is sent; see `digest`."""
-    return blake3(content, derive_key_context="p2pfl masked update").digest()

@@ -7,13 +7,14 @@ from collections.abc import Sequence
 
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.protocols.additive import Splitter
-from p2pfl.privacy.protocols.threshold_shares import Sharer
-from p2pfl.privacy.secagg import AdvertisedKeys, SessionStage
+from p2pfl.offload import unhurried
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
-from p2pfl.rounds.secure.messages import Masked
-from p2pfl.rounds.secure.session import digest, tensors_of, unhurried
 from p2pfl.rounds.secure.shares_server import AddShares, Split, SplitShares, agreed, packed
+from p2pfl.sums.masked.messages import Masked
+from p2pfl.sums.protocols.additive import Splitter
+from p2pfl.sums.protocols.threshold_shares import Sharer
+from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
+from p2pfl.sums.vectors import digest, tensors_of
 
 __all__ = ["AdditiveTrainer", "ThresholdTrainer"]
 
@@ -38,11 +39,11 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
             self._join(pledge.client, request.adverts)
             pledge.client.fix_ranges(request.ranges)
             sealed: list[memoryview] = []
-            for share in pledge.client.splitting(await self._encoded(peer.node, pledge)):
+            for share in pledge.client.splitting(await pledge.vector.encoded(request.ranges)):
                 if share:
                     sealed.append(memoryview(share))
                 await asyncio.sleep(0)
-            await self._give(pledge)
+            await self._pledges.give(pledge.digest)
             self._pledged(request.session)
         return SplitShares(packed(sealed))
 
@@ -53,7 +54,7 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
             await unhurried(pledge.client.adding(request.sealed.buffers, request.dealers))
             words = self._pledged(request.session).client.total()
             found = await digest(words)
-            await self._reveals(pledge)
+            await self._pledges.reveal(pledge.basis, request.session)
             self._pledged(request.session)
         return Masked(tensors_of(words), pledge.client.sign(found))
 

@@ -1,23 +1,28 @@
 """The server's side of aggregation by shares: it forwards the shares and learns only the sum of the updates.
 
-The protocol is that of privacy/protocols/additive.py, or that of privacy/protocols/threshold_shares.py if some clients
+The protocol is that of sums/protocols/additive.py, or that of sums/protocols/threshold_shares.py if some clients
 may be lost. Its first stage is `Enlist`, as in every secure aggregation. Clients are not linked to each other, so their
 shares go through the server, sealed for their receivers.
 """
 
 from __future__ import annotations
 
+from functools import partial
+
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.encoding import Ring
-from p2pfl.privacy.protocols.additive import MAX_CLIENTS, Adder, sealed_bytes
-from p2pfl.privacy.protocols.threshold_shares import Interpolator
+from p2pfl.offload import unhurried
 from p2pfl.rounds.messages import Train
-from p2pfl.rounds.secure.masked_server import SecureAggregation, SessionState
-from p2pfl.rounds.secure.messages import Masked
-from p2pfl.rounds.secure.session import digest, signer_of, unhurried
+from p2pfl.rounds.secure.masked_server import SecureAggregation
 from p2pfl.rounds.server.clients import Cohort
 from p2pfl.rounds.server.collector import Collected
+from p2pfl.sums.encoding import Ring
+from p2pfl.sums.masked.leader import SessionState
+from p2pfl.sums.masked.member import signer_of
+from p2pfl.sums.masked.messages import Masked
+from p2pfl.sums.protocols.additive import MAX_CLIENTS, Adder, sealed_bytes
+from p2pfl.sums.protocols.threshold_shares import Interpolator
+from p2pfl.sums.vectors import digest
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
@@ -70,7 +75,8 @@ class ShareAggregation(SecureAggregation[Adder]):
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
         session, kind = await self._begin(node, request), Adder if self._secrecy.additive else Interpolator
-        state = SessionState(node, kind(session, self._secrecy.size, signer_of(node).verifies), cohort)
+        adder = kind(session, self._secrecy.size, signer_of(node).verifies)
+        state = SessionState(node, adder, self._members(node, cohort), partial(self._ask, node, request.round))
         await self._advertise(state, request)
         await self._split(state)
         await self._add(state)
@@ -80,17 +86,17 @@ class ShareAggregation(SecureAggregation[Adder]):
         return await self._collected(state, state.aggregator.total(), state.aggregator.added)
 
     async def _split(self, state: SessionState[Adder]) -> None:
-        async def take(peer: Peer, shares: SplitShares, _: float) -> None:
+        async def take(peer: Peer, shares: SplitShares) -> None:
             state.aggregator.deal(peer.id, shares.sealed.buffers)
 
         adverts = [(each.peer, each.keys, each.signature) for each in state.aggregator.close_list()]
-        members = await self._find_ranges(state, state.aggregator.roster.peers, adverts)
+        members = await state.find_ranges(state.aggregator.roster.peers, adverts)
         request = Split(state.nonce, adverts, state.aggregator.roster.ranges)
-        await self._ask(state, dict.fromkeys(members, request), take)
+        await state.ask(dict.fromkeys(members, request), take)
         state.survivors = state.aggregator.close_shares()
 
     async def _add(self, state: SessionState[Adder]) -> None:
-        async def take(peer: Peer, masked: Masked, _: float) -> None:
+        async def take(peer: Peer, masked: Masked) -> None:
             words = self._secrecy.words(masked.words)
             state.aggregator.add(peer.id, words, await digest(words), masked.signature)
 
@@ -99,4 +105,4 @@ class ShareAggregation(SecureAggregation[Adder]):
             for peer in state.of(state.aggregator.roster.chosen(state.survivors))
         }
         self._revealing = True
-        await self._ask(state, asks, take)
+        await state.ask(asks, take)

@@ -17,10 +17,11 @@ from p2pfl.errors import P2pflError
 from p2pfl.node.events import RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.seats import seat_of
+from p2pfl.offload import offload
 from p2pfl.rounds.messages import Train, Update
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.requirement import Requirement, only
-from p2pfl.rounds.server.clients import LATE, Clients, Cohort, seat_of
+from p2pfl.rounds.server.clients import LATE, Clients, Cohort
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings

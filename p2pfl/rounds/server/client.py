@@ -14,11 +14,11 @@ from p2pfl.errors import ComputeError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, number
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
 from p2pfl.rounds.server.summed_state import SummedState

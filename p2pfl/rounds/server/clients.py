@@ -18,6 +18,7 @@ from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking, Calls, Replies
+from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
@@ -37,7 +38,7 @@ from p2pfl.rounds.server.summed_state import Contributors
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["AT_ONCE", "LATE", "Clients", "Cohort", "seat_of", "unseen_seats"]
+__all__ = ["AT_ONCE", "LATE", "Clients", "Cohort", "unseen_seats"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 RequestT = TypeVar("RequestT", bound=Request[Any])
@@ -505,12 +506,6 @@ class Clients:
 def unseen_seats(seats: Sequence[int], rules: RoundRules, seed: int) -> frozenset[int]:
     """The clients that never train, among all in the order of their seats."""
     return frozenset(Random(seed_of(seed, "unseen")).sample(seats, rules.unseen_of(len(seats))))
-
-
-def seat_of(peer: Peer) -> int:
-    """The seat of a client; -1 if it has lost its seat."""
-    seat = peer.seat
-    return -1 if seat is None else seat
 
 
 def _once(score: Score) -> Score:

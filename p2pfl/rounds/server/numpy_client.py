@@ -17,7 +17,7 @@ from p2pfl.compute.array_functions import ArrayFunctions, ArrayJob, ArrayResult
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.state import State
-from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
+from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.bfloat16 import narrow, widen
 from p2pfl.learn.seeded import secret_seed
 from p2pfl.learn.specs import TrainSpec
@@ -25,12 +25,13 @@ from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.offload import offload
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.update_cache import UpdateCache
+from p2pfl.sums.vectors import vector_hash
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
 __all__ = ["ArrayTrainer", "Bfloat16ArrayTrainer"]

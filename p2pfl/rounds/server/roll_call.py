@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import count, takewhile
 
 from p2pfl.errors import ConfigError
+from p2pfl.node.deadlines import meet_within
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.seats import seated
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
-from p2pfl.rounds.clock import meet_within
 from p2pfl.rounds.server.absences import Absences
 
-__all__ = ["Opening", "RollCall", "seated"]
+__all__ = ["Opening", "RollCall"]
 
 _LINKING_SECONDS = 1.0  # for clients that arrive together with the last one that the start needs
 
@@ -37,15 +37,6 @@ class Opening:
                 check(clients)
                 return cls(least, clients, most)
         return cls(least, least, most)
-
-
-def seated(node: Node, parted: Mapping[str, int] | None = None) -> list[int]:
-    """The seats of all other known nodes. `parted`: by id, versions of records that do not count."""
-    members = node.members
-    unlisted = takewhile(bool, map(members.at, count(1)))  # the table of a simulation only answers questions
-    known = (*members, *filter(None, (members.at(0), *unlisted)))
-    heard = (each for each in known if each.id != node.id and (parted or {}).get(each.id) != each.version)
-    return sorted({seat for each in heard if (seat := members.seat_of(each.id)) is not None})
 
 
 @dataclass(slots=True, eq=False, kw_only=True)

@@ -12,12 +12,12 @@ from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, as_tensor, below, prefixed
 from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Finish, Train, number
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable
 from p2pfl.journal.state import State
 from p2pfl.node.connection import LINK_LOST
 from p2pfl.node.node import Node
+from p2pfl.offload import offload
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import Update
-from p2pfl.rounds.offload import offload
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["UPDATE", "UpdateCache"]

@@ -21,15 +21,15 @@ import torch
 from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError
 from p2pfl.learn.params import as_buffer
 from p2pfl.node.connection import Connection
+from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import AggregationFailed, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.clock import wait_while
+from p2pfl.offload import offload
 from p2pfl.rounds.gossip.authorship import Claim, is_signed, signature_of
 from p2pfl.rounds.gossip.catch_up import links
 from p2pfl.rounds.gossip.node import neighborhood
 from p2pfl.rounds.gossip.own_pace import packed
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.streaming.change_log import ChangeId, ChangeLog, FragmentChange, LogSummary
 from p2pfl.rounds.streaming.combination import needed_changes
 from p2pfl.rounds.streaming.common_model import CommonModel

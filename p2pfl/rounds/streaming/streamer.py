@@ -8,15 +8,15 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from p2pfl.learn.training.train import FitResult
+from p2pfl.node.deadlines import change_by
 from p2pfl.node.events import RoundEnded, RoundStarted, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.client_events import CaughtUp
-from p2pfl.rounds.clock import change_by
 from p2pfl.rounds.gossip.catch_up import Pull, Pulled, WentOnAlone, reached_by
 from p2pfl.rounds.gossip.node import Gossiping, awaited_until, neighborhood
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.streaming.change_log import ChangeId
 from p2pfl.rounds.streaming.exchange import Announcement, ChangeExchange
 from p2pfl.rounds.streaming.local_work import LocalWork

@@ -24,23 +24,23 @@ from p2pfl.errors import (
 )
 from p2pfl.journal.state import State
 from p2pfl.learn.columns.site_table import SiteTable
+from p2pfl.node.deadlines import change_by
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.offload import offload
 from p2pfl.privacy.noise import source_of
 from p2pfl.privacy.noisy_sums import SumNoise
-from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand, Total
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
-from p2pfl.rounds.clock import change_by
 from p2pfl.rounds.durable import RoundStore
-from p2pfl.rounds.offload import offload
-from p2pfl.rounds.sums.adder import SumAdder
-from p2pfl.rounds.sums.contributor import Contributor, SumRouter, SumRules
 from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
-from p2pfl.rounds.sums.messages import ResultTaken, TakeResult, bulk, bytes_of
 from p2pfl.rounds.sums.method import Question, TableMethod, TableSettings, UnmaskedAnswer
 from p2pfl.rounds.sums.noisy import BoundedMethod, NoisyAnswers, NoisyMethod
+from p2pfl.sums.exact.adder import SumAdder
+from p2pfl.sums.exact.contributor import Contributor, SumRouter, SumRules
+from p2pfl.sums.exact.messages import ResultTaken, TakeResult, bulk, bytes_of
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exact import MIN_MASKED, Summand, Total
 from p2pfl.text import one_line
 from p2pfl.topology.graph import Topology
 

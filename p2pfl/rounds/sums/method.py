@@ -9,7 +9,7 @@ from typing import Literal, Protocol
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.policy import MIN_ROWS
-from p2pfl.privacy.protocols.exact import Summand, SumWords, Total
+from p2pfl.sums.protocols.exact import Summand, SumWords, Total
 
 __all__ = ["Question", "TableMethod", "TableSettings", "UnmaskedAnswer", "run_alone"]
 

@@ -27,10 +27,10 @@ from p2pfl.errors import CourseError, LinkError, RemoteProtocolError, RemoteUnre
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.protocols.exact import Summand
-from p2pfl.rounds.sums.adder import SumAdder
-from p2pfl.rounds.sums.contributor import Contributor, SumRules
+from p2pfl.sums.exact.adder import SumAdder
+from p2pfl.sums.exact.contributor import Contributor, SumRules
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exact import Summand
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

@@ -21,12 +21,12 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
+from p2pfl.offload import offload
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.noise import Keyed, Source
 from p2pfl.privacy.noisy_sums import NoisyTotal, RowTerms, SumNoise
-from p2pfl.privacy.protocols.exact import Summand, Total
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.sums.method import Question, UnmaskedAnswer
+from p2pfl.sums.protocols.exact import Summand, Total
 
 __all__ = ["MAX_SUMS", "BoundedMethod", "NoisyAnswers", "NoisyMethod", "NoisyQuestion"]
 

@@ -27,9 +27,9 @@ from p2pfl.errors import CourseError, RemoteProtocolError, UnknownRequest
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
-from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.matching import MatchedOpenly, plain_form
 from p2pfl.rounds.vertical.share_tables import look_up, share_table, shuffled, zero_shares
+from p2pfl.sums.masked.member import signer_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec

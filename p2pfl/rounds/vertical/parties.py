@@ -38,15 +38,14 @@ from p2pfl.learn.columns.joint_metrics import joint_metrics
 from p2pfl.learn.columns.relevance import ColumnRelevance
 from p2pfl.learn.evaluation.metrics import measure
 from p2pfl.learn.specs import ModelSpec
+from p2pfl.node.deadlines import meet_within
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, as_tensor, below, prefixed
-from p2pfl.rounds.clock import meet_within
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import Finished
-from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.vertical.cipher_work import CipherWork, KeyWork
 from p2pfl.rounds.vertical.columns import least_rows, persons_of, telling_columns, telling_labels
@@ -64,6 +63,7 @@ from p2pfl.rounds.vertical.labels import flips
 from p2pfl.rounds.vertical.matching import ColumnsRefused, IdsDiffer, RowsMatched
 from p2pfl.rounds.vertical.settings import VerticalSettings
 from p2pfl.rounds.vertical.survey import Flags, PartyColumns, Survey, Surveyed, SurveyLabels, kept_features, passes
+from p2pfl.sums.masked.member import signer_of
 from p2pfl.topology.graph import Topology
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

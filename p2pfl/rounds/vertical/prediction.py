@@ -29,7 +29,6 @@ from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.messages import Finished
-from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.comparison import (
     ComparingParty,
     Integers,
@@ -39,6 +38,7 @@ from p2pfl.rounds.vertical.comparison import (
     places_in,
     tensor_of,
 )
+from p2pfl.sums.masked.member import signer_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors

@@ -11,12 +11,12 @@ from p2pfl.crypto.ciphertexts import from_bytes
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
-from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.comparison import Integers, array_of, tensor_of
 from p2pfl.rounds.vertical.grove import Grove, sides_by_bins
 from p2pfl.rounds.vertical.parties import Noted, PassiveParty, row_names
 from p2pfl.rounds.vertical.sealed_sums import add_by_bins, adding_cost
 from p2pfl.rounds.vertical.tree_settings import MAX_CLASSES, VerticalTreeSettings
+from p2pfl.sums.masked.member import signer_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors

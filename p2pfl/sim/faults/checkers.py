@@ -14,28 +14,28 @@ import torch
 from torch import Tensor
 
 from p2pfl.errors import ConfigError, require
+from p2pfl.group.consensus import majority, same_round
+from p2pfl.group.events import LeaderElected
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.learn.params import model_hash
 from p2pfl.node.access.guard import AccessNews, SiteRemoved
 from p2pfl.node.events import CourseEnded, PeerMisbehaved, RoundEnded, RoundStarted, UpdateMissing
-from p2pfl.privacy.protocols.exact import MIN_MASKED
-from p2pfl.privacy.protocols.exposure import view
-from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.durable import RoundCommitted
-from p2pfl.rounds.election.consensus import majority, same_round
-from p2pfl.rounds.election.events import LeaderElected
-from p2pfl.rounds.election.slicer import PlainSlice
 from p2pfl.rounds.gossip.push_sum_account import owed, whole
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Score, Update
-from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.server.strategy import Seatwise, SingleUpdate, Strategy, mean_of
 from p2pfl.sim.faults.history import Charged, History, HistoryEntry, Injected, Opened, Sent, TrainingBegun
 from p2pfl.sim.faults.nemesis import Crash, Rot
 from p2pfl.sim.faults.tracer import traces
 from p2pfl.sim.register import id_of, seat_of
 from p2pfl.sim.report import Departed
+from p2pfl.sums.masked.messages import Masked
+from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.protocols.exposure import view
+from p2pfl.sums.sliced.slicer import PlainSlice
+from p2pfl.sums.thresholds import Resilience, plan
 from p2pfl.wire.session import SessionLimits
 
 __all__ = ["CHECKERS", "Evidence", "Violation", "check"]

@@ -19,17 +19,17 @@ from p2pfl.node.events import Event, PeerJoined, PeerLost, RoundEnded, RoundStar
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.durable import RoundCommitted
-from p2pfl.rounds.election.slicer import MaskedSlice
 from p2pfl.rounds.gossip.push_sum_account import PushSumAccount
-from p2pfl.rounds.messages import Update, hash_in
+from p2pfl.rounds.messages import Update
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.secure.messages import Masked, Seeds, Share
-from p2pfl.rounds.secure.session import masked_hash
 from p2pfl.rounds.secure.shares_server import AddShares, Split
 from p2pfl.sim.faults.nemesis import Fault
 from p2pfl.sim.process import Process
 from p2pfl.sim.register import seat_of
 from p2pfl.sim.report import NOBODY
+from p2pfl.sums.masked.messages import Masked, Seeds, Share
+from p2pfl.sums.sliced.slicer import MaskedSlice
+from p2pfl.sums.vectors import hash_in, masked_hash
 from p2pfl.wire.codec import decode, unpack
 from p2pfl.wire.packet import Packet
 

@@ -14,7 +14,7 @@ from p2pfl.algorithms.tables.cox import CoxLearner, CoxSettings
 from p2pfl.algorithms.tables.regressing import FitState
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.columns.regression.estimates import CoxResult
-from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.sums.minimums import SiteMinimums
 from tests.algorithms.tables.regressions import SURVIVAL, column, dealt, fitted, gbsg2, matrix_of, setup_of
 from tests.rounds.sums.test_engine import played, world_of
 

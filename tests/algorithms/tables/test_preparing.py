@@ -14,8 +14,8 @@ from p2pfl.app.course.building.site_tables import site_tables
 from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.columns.design import Design
-from p2pfl.privacy.protocols.exact import Summand
 from p2pfl.rounds.sums.method import Question, TableSettings, run_alone
+from p2pfl.sums.protocols.exact import Summand
 
 
 @dataclass

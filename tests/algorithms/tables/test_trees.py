@@ -26,9 +26,9 @@ from p2pfl.learn.columns.tree_model import GrownTrees
 from p2pfl.learn.columns.tree_objectives import ONE
 from p2pfl.learn.columns.xgboost_file import feature_names
 from p2pfl.node.events import RoundStarted
-from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.sum_record import SumRecord
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.sum_record import SumRecord
 from tests.algorithms.tables.tree_kit import bin_numbers, model_of, setup_of, table_of
 from tests.app.host.kit import Sites, course
 from tests.rounds.sums.test_engine import crashing, played, world_of

@@ -216,7 +216,7 @@ _HEAVY = ("torch", "numpy", "aiohttp")
         ("predict", ("aiohttp", "p2pfl.rounds.vertical.parties")),
         ("simulate", ("aiohttp", "p2pfl.rounds.sums.engine", "p2pfl.rounds.streaming.streamer")),
         ("node", ("p2pfl.app.commands.simulate", "p2pfl.rounds.vertical.tree_active", "p2pfl.rounds.gossip.node")),
-        ("node", ("p2pfl.rounds.sums.messages", "p2pfl.rounds.election.messages", "p2pfl.node.overlay.messages")),
+        ("node", ("p2pfl.sums.exact.messages", "p2pfl.group.messages", "p2pfl.node.overlay.messages")),
         ("init", ("polars", "p2pfl.node.node")),
         ("data", ("p2pfl.node.node",)),
         ("fuzz", ("p2pfl.node.overlay.overlay", "p2pfl.rounds.finish.agreeing")),
@@ -270,6 +270,6 @@ print(*sys.modules)
 """
     done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True)
     loaded = set(done.stdout.splitlines()[-1].split())
-    ours = ("rounds.sums.messages", "rounds.gossip.synchronous", "node.overlay", "learn.compression.quantize")
+    ours = ("sums.exact.messages", "rounds.gossip.synchronous", "node.overlay", "learn.compression.quantize")
     assert "p2pfl.rounds.server.server" in loaded
     assert not loaded & {"aiohttp", "polars", "typeguard", "rich.progress", *(f"p2pfl.{name}" for name in ours)}

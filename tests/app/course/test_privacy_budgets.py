@@ -8,7 +8,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.course.privacy_budgets import Budgets, budgets_of
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import ConfigError, PrivacySpent
-from p2pfl.privacy.distributed import Distributed
+from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.ledger import Limit
 from p2pfl.topology.families import build

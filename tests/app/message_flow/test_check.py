@@ -79,8 +79,8 @@ def test_a_course_with_an_elected_coordinator_is_sound() -> None:
     flow = check_course(ALGORITHMS["fedavg"], FedAvgSettings(coordinator="elect"))
     assert flow.problems == ()
     edges = {(edge.sender, edge.message, edge.receiver, edge.reply) for edge in flow.edges}
-    assert ("Council", "Endorse", "Council", "Endorsed") in edges
-    assert ("Candidate", "Train", "Trainer", "Update") in edges
+    assert ("ConsensusDriver", "Endorse", "ConsensusDriver", "Endorsed") in edges
+    assert ("TrainingPeer", "Train", "Trainer", "Update") in edges
 
 
 def test_what_is_passed_on_is_sent() -> None:

@@ -53,16 +53,14 @@ from p2pfl.node.own_addresses import OwnAddresses
 from p2pfl.node.relay import Relay
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import COORDINATED, GOSSIPING
-from p2pfl.rounds.election.replica import Slice
 from p2pfl.rounds.election.sliced import SLICED_FROM
-from p2pfl.rounds.election.slicer import FetchSlice, MaskedSlice, PlainSlice, Slicer
 from p2pfl.rounds.finish.agreeing import Agreeing, FetchAgreed, FetchLastModel, MeanOfModels
 from p2pfl.rounds.gossip.catch_up import Pull
 from p2pfl.rounds.gossip.node import Gossiping
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
-from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, MeasureExtents
+from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden
 from p2pfl.rounds.secure.neighbourhood import SummingMixer
 from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
@@ -75,6 +73,9 @@ from p2pfl.rounds.vertical.prediction import PredictingPassiveParty
 from p2pfl.rounds.vertical.tree_passive import BoostPassiveParty, FetchBins
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.sums.masked.messages import MeasureExtents
+from p2pfl.sums.sliced.recipe import Slice
+from p2pfl.sums.sliced.slicer import FetchSlice, MaskedSlice, PlainSlice, Slicer
 from p2pfl.wire.codec import decode
 from p2pfl.wire.message import Request, answer_of, handled_by, reveals_of
 from p2pfl.wire.reveals import Reveals

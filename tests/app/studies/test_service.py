@@ -19,7 +19,7 @@ from p2pfl.app.studies.jobs import JobView, SignedText, SiteDecision
 from p2pfl.app.studies.site_file import add_data, read_site_file
 from p2pfl.errors import ConfigError, CourseError, RemoteError
 from p2pfl.privacy.account import Account
-from p2pfl.rounds.sums.messages import FetchSumKey, bulk
+from p2pfl.sums.exact.messages import FetchSumKey, bulk
 from p2pfl.wire.reveals import Reveals
 from tests.app.studies.kit import GLM, SITES, MemorySites, in_memory, patients, signer_of, usual_frames
 

@@ -27,7 +27,7 @@ from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality, quality_from, quality_of, totals_of
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.sums.adder import SumAdder
+from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, patients
 from tests.end_to_end.process import places

@@ -12,11 +12,11 @@ from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.assembly.summing import SECURE_SUMS
 from p2pfl.rounds.secure.masked_server import MaskedAggregation, ModelShifted
-from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.secure_settings import CONSISTENT, PRIVACY, SecAggSpec
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl.rounds.election import slicer
+from p2pfl.sums.sliced import slicer
 from tests.benchmarks.among_peers import cost
 from tests.sweeps import full
 

@@ -8,16 +8,16 @@ import pytest
 
 from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.errors import AggregationAborted, ConfigError, NoUpdates
+from p2pfl.group.replica import Replica, StateDiffers
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
-from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.rounds.election.candidate import Candidate
-from p2pfl.rounds.election.replica import Replica, StateDiffers
-from p2pfl.rounds.secure.masked_server import MaskedAggregation
-from p2pfl.rounds.secure.session import AggregationLeft
+from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.secure_settings import PRIVACY
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.deadline import DeadlineDoubled
 from p2pfl.rounds.server.strategy import Trained, Training
+from p2pfl.sums.masked.leader import MaskedSum
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.minimums import SiteMinimums
 from tests.matrix.table import ALGORITHMS, BOTH
 from tests.rounds.election.peers import peers
 
@@ -104,7 +104,7 @@ def test_a_successor_knows_the_best_model_and_what_the_sampler_has_seen(settings
 def test_a_personal_algorithm_runs_with_all_peers():
     run = peers("ditto").run()
     assert len({run.model(seat) for seat in range(4)}) == 4
-    assert len({run.role(seat, Candidate).common.numpy().tobytes() for seat in range(4)}) == 1
+    assert len({run.role(seat, TrainingPeer).common.numpy().tobytes() for seat in range(4)}) == 1
 
 
 def test_three_peers_are_enough_for_a_secure_sum_and_two_wait():
@@ -167,13 +167,13 @@ def test_a_sum_that_is_lost_after_the_masks_costs_one_round_even_if_training_has
     async def same_again(self, learner, received, round):
         return Trained(received * (1.01 + 0.01 * learner.seat), 10, 1.0)
 
-    async def lose(self, state):
-        monkeypatch.setattr(MaskedAggregation, "_reveal", reveal)
+    async def lose(state):
+        monkeypatch.setattr(MaskedSum, "_reveal", reveal)
         raise AggregationAborted("too many are lost")
 
-    reveal = MaskedAggregation._reveal
+    reveal = MaskedSum._reveal
     monkeypatch.setattr(Training, "train", same_again)
-    monkeypatch.setattr(MaskedAggregation, "_reveal", lose)
+    monkeypatch.setattr(MaskedSum, "_reveal", lose)
     run = peers(privacy="secagg").run()
     assert [event.participants for event in run.told(RoundEnded)] == [0, 4, 4]
     assert [event.reason for event in run.told(CourseEnded)] == ["no update was aggregated in 1 of 3 rounds"] * 4
@@ -196,8 +196,8 @@ def test_an_adaptive_deadline_passes_to_the_next_leader():
 
 def test_the_state_tells_nothing_that_a_leader_has_measured_on_its_own_examples():
     def values(**course):
-        candidate = peers("fedopt", **course).run().role(1, Candidate)
-        return candidate.replica[candidate.council.committed.state].state
+        candidate = peers("fedopt", **course).run().role(1, TrainingPeer)
+        return candidate.replica[candidate.consensus.committed.state].state
 
     assert not {"best", "best_value", "since_best"} & values().keys()
     assert "best_value" not in values(keep="best") and "best" in values(keep="best")
@@ -224,13 +224,13 @@ def test_a_follower_fetches_only_the_mean(monkeypatch):
 
 
 def test_a_leader_whose_state_does_not_follow_from_the_mean_is_noticed(monkeypatch):
-    propose = Candidate._propose
+    propose = TrainingPeer._propose
 
     async def cheat(self, leader, *more):
         leader.params = leader.params * 1.01
         return await propose(self, leader, *more)
 
-    monkeypatch.setattr(Candidate, "_propose", cheat)
+    monkeypatch.setattr(TrainingPeer, "_propose", cheat)
     run = peers("fedopt", rounds=1).run()
     assert [(event.round, event.names) for event in run.told(StateDiffers)] == [(1, "params")] * 3
     assert len({run.model(seat) for seat in range(4)}) == 1

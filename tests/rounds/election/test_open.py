@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import PeersLost
+from p2pfl.group.consensus import changed_voters, majority, overlap
+from p2pfl.group.driver import ConsensusDriver
+from p2pfl.group.events import VotersChanged
 from p2pfl.node.events import RoundEnded
-from p2pfl.rounds.election.candidate import Candidate
-from p2pfl.rounds.election.consensus import changed_voters, majority, overlap
-from p2pfl.rounds.election.council import Council
-from p2pfl.rounds.election.events import VotersChanged
+from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.world import World
 from tests.rounds.election.peers import peers
@@ -40,7 +40,7 @@ async def rounds_pass(run, many):
 
 
 def voters(run, seat):
-    return run.role(seat, Council).voters
+    return run.role(seat, ConsensusDriver).voters
 
 
 @given(seats, seats)
@@ -85,7 +85,7 @@ def joins_after_the_last_round(seconds, monkeypatch):
 
 def test_a_newcomer_that_links_as_the_course_ends_gets_the_result(monkeypatch):
     run = joins_after_the_last_round(0.005, monkeypatch)
-    assert run.role(3, Candidate).rounds == 3 and run.model(3) == run.model(0)
+    assert run.role(3, TrainingPeer).rounds == 3 and run.model(3) == run.model(0)
 
 
 def test_a_newcomer_that_hears_only_goodbyes_stops_waiting(monkeypatch):
@@ -115,9 +115,9 @@ def test_a_minority_commits_nothing_names_whom_it_waits_for_and_is_voted_in_agai
         for pair in pairs:
             run.world.memory.partition(*pair)
             run.world.memory.cut(*pair)
-        before = run.role(0, Council).committed.round
+        before = run.role(0, ConsensusDriver).committed.round
         await rounds_pass(run, 20)
-        assert voters(run, 2) == (2, 3, 4) and run.role(0, Council).committed.round <= before + 1
+        assert voters(run, 2) == (2, 3, 4) and run.role(0, ConsensusDriver).committed.round <= before + 1
         assert any(wait.startswith("seat 1: links to 1 more of the seats 2-4") for wait in run.world.waits())
         for pair in pairs:
             run.world.memory.heal(*pair)

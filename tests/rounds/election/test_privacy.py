@@ -16,21 +16,21 @@ from p2pfl.compute.inline import Inline
 from p2pfl.errors import NoUpdates
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.settings import NodeSettings
-from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.rounds.election import sliced
-from p2pfl.rounds.election.candidate import Candidate
-from p2pfl.rounds.election.slicer import PlainSlice
-from p2pfl.rounds.secure.masked_server import MaskedAggregation
-from p2pfl.rounds.secure.messages import Share
-from p2pfl.rounds.secure.session import AggregationLeft
+from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.server.client_sampling import ClientRecord
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sim.world import World
+from p2pfl.sums.masked.leader import MaskedSum
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.masked.messages import Share
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.secagg_client import Client
+from p2pfl.sums.sliced.slicer import PlainSlice
 from p2pfl.wire.codec import unpack
 from p2pfl.wire.message import Message, reveals_of
 from p2pfl.wire.reveals import Reveals
@@ -72,8 +72,8 @@ def updates(run):
 
 def committed(run):
     """The certificate and the state of the last round, at a peer that has never led."""
-    candidate = run.role(1, Candidate)
-    return candidate.council.committed, candidate.replica[candidate.council.committed.state].state
+    candidate = run.role(1, TrainingPeer)
+    return candidate.consensus.committed, candidate.replica[candidate.consensus.committed.state].state
 
 
 @pytest.mark.slow
@@ -148,12 +148,12 @@ def test_a_leader_that_cheats_can_choose_a_sum_of_three_unless_a_policy_or_the_n
 
 
 def test_a_leader_cannot_invent_a_member(monkeypatch):
-    async def share(self, state):
+    async def share(state):
         invented = Client(state.aggregator.session, SimulatedSigner("seat0000099"), SiteMinimums()).advert
         adverts = [(each.peer, each.keys, each.signature) for each in (*state.aggregator.close_list(), invented)]
-        await self._ask(state, dict.fromkeys(state.peers.values(), Share(state.nonce, adverts)), None)
+        await state.ask(dict.fromkeys(state.peers.values(), Share(state.nonce, adverts)), None)
 
-    monkeypatch.setattr(MaskedAggregation, "_share", share)
+    monkeypatch.setattr(MaskedSum, "_share", share)
     run = peers(prepared("masks", 5, fraction=0.8))
     with pytest.raises(NoUpdates):
         run.run()

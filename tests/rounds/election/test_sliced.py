@@ -5,11 +5,11 @@ import asyncio
 import numpy as np
 import pytest
 
+from p2pfl.group.driver import ConsensusDriver
+from p2pfl.group.replica import Replica, StateDiffers
 from p2pfl.node.events import AggregationFailed, PeerMisbehaved, RoundEnded
 from p2pfl.rounds.election import sliced
-from p2pfl.rounds.election.council import Council
-from p2pfl.rounds.election.replica import Replica, StateDiffers
-from p2pfl.rounds.election.slicer import Slicer
+from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import peers
 from tests.rounds.election.test_elected import EACH
 
@@ -109,12 +109,12 @@ def test_a_slow_peer_gets_a_smaller_slice_and_the_bits_stay(monkeypatch):
     more = {"model": {"name": "mlp", "hidden": [64]}}
     expected, sizes = peers(n=5, rounds=4, more=more).run().model(0), sizes_by_seat(monkeypatch)
 
-    async def dawdle(council, peer):
+    async def dawdle(consensus, peer):
         if peer.node.seat == 4 and peer.seat is not None:
             await asyncio.sleep(0.5)
 
     run = peers(n=5, rounds=4, more=more)
-    spy(monkeypatch, Council, "asker", dawdle)
+    spy(monkeypatch, ConsensusDriver, "asker", dawdle)
     assert run.run().model(0) == expected
     assert sizes[4] == sorted(sizes[4], reverse=True) and sizes[4][-1] < sizes[1][-1] / 4
 

@@ -12,8 +12,8 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError, PrivacySpent, RemoteProtocolError
+from p2pfl.learn.noise.clipping import clipped, gaussian
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.clipping import clipped, gaussian
 from p2pfl.privacy.gaussian import epsilon_of
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.noise import Keyed

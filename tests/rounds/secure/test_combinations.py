@@ -24,20 +24,21 @@ from p2pfl.compute.inline import Inline
 from p2pfl.errors import AggregationAborted, ConfigError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundEnded, Trouble
-from p2pfl.privacy import sum_record
-from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.protocols.exact import SumWords
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.messages import Rating, Score, Update
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure import masked_client
-from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.scores import HiddenRating, mean_rating
-from p2pfl.rounds.sums.messages import MaskedSummand, bytes_of
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sim.world import World
+from p2pfl.sums import sum_record
+from p2pfl.sums.exact.messages import MaskedSummand, bytes_of
+from p2pfl.sums.masked import pledges
+from p2pfl.sums.masked.messages import Masked
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exact import SumWords
 from p2pfl.wire.codec import decode, unpack
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port, places
@@ -195,7 +196,7 @@ def test_the_record_is_bounded_but_has_the_last_hour(tmp_path: Path, monkeypatch
 @pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 def test_an_endless_course_keeps_nothing_for_each_sum(course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(masked_client, "_MAX_REMEMBERED", 3)
+    monkeypatch.setattr(pledges, "_MAX_REMEMBERED", 3)
     settings = {"name": "fedavg", "evaluate": "both", "weights": "equal", **course}
     tables = {"topology": {"n": 4, "family": "full" if course else "star"}, "train": {"steps": 1}}
     setup = prepare(from_mapping({**tables, "course": {**settings, "endless": True, "privacy": "secagg"}}))

@@ -19,20 +19,23 @@ from p2pfl.errors import AggregationAborted, JournalError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import model_hash
 from p2pfl.link.memory import MemoryNetwork
-from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.protocols.ranges import total_ranges
-from p2pfl.privacy.protocols.secagg_server import Aggregator
-from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
-from p2pfl.rounds.secure.messages import Confirm, Enlist, Mask, MeasureExtents, Reveal, Share
-from p2pfl.rounds.secure.session import AggregationLeft, SecAggContext, digest
+from p2pfl.rounds.secure.messages import Enlist
+from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.masked.messages import Confirm, Mask, MeasureExtents, Reveal, Share
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.ranges import total_ranges
+from p2pfl.sums.protocols.secagg_server import Aggregator
+from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
+from p2pfl.sums.vectors import digest
 from p2pfl.topology.families import build
 from tests.node.kit import QUIET, make
 from tests.rounds.kit import Played
@@ -195,7 +198,7 @@ async def test_what_an_earlier_version_has_kept_is_understood() -> None:
     table = Table()
     await Journal(table.disks[1], "run").keep("secagg", {"given": "one two", "revealed": "three"})
     table.restart(1)
-    assert list(table.trainers[1]._given) == ["one", "two"]
+    assert list(table.trainers[1]._pledges.given) == ["one", "two"]
     assert (await table.ask(1, table.enlist("first"))).keys
 
 
@@ -212,14 +215,14 @@ async def test_what_is_revealed_is_on_the_disk_before_it_leaves() -> None:
     table = Table()
     aggregator, reveal = await table.to_reveal()
     trainer, written = table.trainers[1], asyncio.Event()
-    keep = trainer._journal.keep
+    keep = trainer._pledges._journal.keep
 
     async def stuck(name: str, state: Any) -> None:
         await keep(name, state)
         written.set()
         await asyncio.Event().wait()  # and the process is killed here
 
-    trainer._journal.keep = stuck
+    trainer._pledges._journal.keep = stuck
     asking = asyncio.create_task(table.ask(1, reveal(1)))
     await written.wait()
     asking.cancel()
@@ -227,7 +230,7 @@ async def test_what_is_revealed_is_on_the_disk_before_it_leaves() -> None:
     kept = Journal(table.disks[1], "run").kept("secagg")
     assert kept["revealed"] and kept["given"]
     table.restart(1)
-    assert table.trainers[1]._revealed == kept["revealed"]
+    assert table.trainers[1]._pledges.revealed == kept["revealed"]
     with pytest.raises(AggregationAborted, match="not take part in this session"):
         await table.ask(1, reveal(1))
     for seat in range(2, N + 1):  # the others are enough

@@ -10,15 +10,15 @@ from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import CourseError
 from p2pfl.node.events import AggregationFailed, CourseEnded, RoundEnded, UpdateMissing
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.secagg import Revealed
-from p2pfl.privacy.thresholds import Resilience, ThresholdPlan, plan
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.secure.masked_client import SecretTrainer
-from p2pfl.rounds.secure.messages import Reveal, Seeds
-from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.secure_settings import CONSISTENT, PRIVACY, SecAggSpec
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.masked.messages import Reveal, Seeds
+from p2pfl.sums.secagg import Revealed
+from p2pfl.sums.thresholds import Resilience, ThresholdPlan, plan
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 from tests.rounds.staged import Staged

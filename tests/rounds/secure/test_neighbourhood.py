@@ -18,20 +18,21 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError, RemotePro
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import AggregationFailed, CourseEnded, RoundEnded
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.protocols.neighbourhood import LeftOutSeats
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import Pulled
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.gossip.synchronous import Model
-from p2pfl.rounds.secure.messages import Keys, Masked
+from p2pfl.rounds.secure.messages import Keys
 from p2pfl.rounds.secure.neighbourhood import GiveMasked, JoinSum, SummingMixer
-from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.secure_settings import HoodSpec
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.network import NetworkSpec
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.masked.messages import Masked
+from p2pfl.sums.protocols.neighbourhood import LeftOutSeats
 from p2pfl.topology.families import build
 from tests.rounds.kit import At, Played, Roles
 from tests.sweeps import full

@@ -11,18 +11,18 @@ from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.node.events import RoundEnded
-from p2pfl.privacy.encoding import TensorSpan
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure.cuts import SumDominated
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.masked_server import SecureAggregation
-from p2pfl.rounds.secure.messages import Mask, MaskedExtents, MeasureExtents
-from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.secure.shares_client import ThresholdTrainer
 from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.wrappers.noisy import check_model
+from p2pfl.sums.encoding import TensorSpan
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.masked.messages import Mask, MaskedExtents, MeasureExtents
 from tests.rounds.secure.test_combinations import tapped
 from tests.rounds.secure.test_masked_server import failing, fedavg, plain
 

@@ -12,28 +12,23 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
+from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.node import Node
+from p2pfl.offload import unhurried
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.plan import shared_plan
-from p2pfl.privacy.secagg import AggregationSession
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.secure.session import (
-    SecAggContext,
-    SessionInput,
-    digest,
-    distributed,
-    signer_of,
-    tensors_of,
-    unhurried,
-)
+from p2pfl.rounds.secure.session import SecAggContext, SessionInput, distributed
 from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.sums.masked.member import signer_of
+from p2pfl.sums.secagg import AggregationSession
+from p2pfl.sums.vectors import digest, tensors_of
 from p2pfl.topology.families import build
 from p2pfl.wire.tensor import Tensors
 from tests.rounds.kit import Played
@@ -173,5 +168,5 @@ async def test_a_digest_is_that_of_the_bytes() -> None:
 
 
 def test_who_cannot_sign_has_no_part_in_it() -> None:
-    with pytest.raises(ConfigError, match=r"course.privacy needs signatures, and .* cannot sign"):
+    with pytest.raises(ConfigError, match=r"a secure sum needs signatures, and .* cannot sign"):
         signer_of(Node(transport=MemoryNetwork().transport("a")))

@@ -9,10 +9,10 @@ from p2pfl.node.events import AggregationFailed
 from p2pfl.node.node import Node
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
-from p2pfl.rounds.secure.session import AggregationLeft
-from p2pfl.rounds.secure.shares_client import AdditiveTrainer
 from p2pfl.rounds.secure.shares_server import Split
 from p2pfl.rounds.server.server import Server
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.masked.pledges import Pledges
 from tests.rounds.kit import Roles
 from tests.rounds.secure.test_shares_server import fedavg
 
@@ -48,23 +48,23 @@ def test_who_asks_in_the_clear_or_out_of_turn_gets_nothing() -> None:
     ] * 3
 
 
-class Forgetful(AdditiveTrainer):
+class Forgetful(Pledges):
     """Cannot write down what it gives in the first round."""
 
-    async def _keep(self) -> None:
-        if self._pledge is not None and self._pledge.round == 0:
+    async def _save(self) -> None:
+        if len(self.given) == 1:
             raise AggregationAborted("the client sends nothing: the disk is full")
-        await super()._keep()
+        await super()._save()
 
 
 def test_what_is_given_is_written_down_before_shares_leave() -> None:
     played = fedavg(4).play()
     clients = [played.world.seats[seat].roles[0] for seat in (1, 2, 3)]
-    assert [len(client._given) for client in clients] == [2, 2, 2]  # an update for each round
+    assert [len(client._pledges.given) for client in clients] == [2, 2, 2]  # an update for each round
 
     def recast(seat: int, roles: Roles) -> Roles:
         if seat == 1:
-            roles[0].__class__ = Forgetful
+            roles[0]._pledges.__class__ = Forgetful
         return roles
 
     played = replace(fedavg(4), recast=recast).play()

@@ -9,13 +9,13 @@ from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.protocols.additive import RING, sealed_bytes
-from p2pfl.rounds.secure.messages import Masked
-from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.secure.shares_client import ThresholdTrainer
 from p2pfl.rounds.secure.shares_server import AddShares, Split, SplitShares, agreed, packed
 from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.masked.messages import Masked
+from p2pfl.sums.protocols.additive import RING, sealed_bytes
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 

@@ -14,8 +14,8 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, RoundEnded, UpdateMissing
-from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.rounds.server.round_rules import RoundRules
+from p2pfl.sums.minimums import SiteMinimums
 from tests.app.host.kit import Sites, course, patients
 from tests.node.kit import until
 from tests.sweeps import mostly_slow

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
+from p2pfl.group.replica import StateDiffers
 from p2pfl.rounds.election import sliced
-from p2pfl.rounds.election.replica import StateDiffers
 from p2pfl.rounds.server.summed_state import ClientsForgotten, Contributors
 from tests.rounds.planes import ELECTED, Planes
 from tests.sweeps import sweep

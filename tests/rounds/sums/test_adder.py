@@ -16,13 +16,13 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.node import Node
-from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.protocols.exact import Summand
-from p2pfl.privacy.sum_record import SumRecord
-from p2pfl.rounds.sums.adder import SumAdder
-from p2pfl.rounds.sums.contributor import Contributor, SumRules
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.sums.exact.adder import SumAdder
+from p2pfl.sums.exact.contributor import Contributor, SumRules
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exact import Summand
+from p2pfl.sums.sum_record import SumRecord
 
 IDS = [f"seat{number:07d}" for number in range(4)]
 HUB = IDS[0]
@@ -192,7 +192,7 @@ async def test_two_sites_cannot_mask():
 
 @pytest.mark.slow
 def test_sums_need_no_torch():
-    program = "import sys, p2pfl.rounds.sums.adder; sys.exit('torch' in sys.modules)"
+    program = "import sys, p2pfl.sums.exact.adder; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 

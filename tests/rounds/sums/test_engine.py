@@ -23,14 +23,14 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.settings import NodeSettings
-from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.protocols.exact import Total
 from p2pfl.rounds.sums.engine import TableNode
-from p2pfl.rounds.sums.messages import MaskedSummand, PlainSummand, bytes_of
 from p2pfl.rounds.sums.method import Question
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
+from p2pfl.sums.exact.messages import MaskedSummand, PlainSummand, bytes_of
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exact import Total
 
 SALARY = 98_765.25
 

@@ -16,8 +16,8 @@ from p2pfl.data.graphs.neighbour_sums import NeighbourTerms
 from p2pfl.errors import CourseError
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.sums import neighbours
-from p2pfl.rounds.sums.adder import SumAdder
 from p2pfl.rounds.sums.neighbours import NeighbourSite
+from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites
 from tests.data.graphs.kit import graph_course, site_files

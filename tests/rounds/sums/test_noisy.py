@@ -17,10 +17,10 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundStarted
 from p2pfl.privacy.noise import Secret
-from p2pfl.privacy.protocols.exact import Total
-from p2pfl.rounds.sums.messages import MaskedSummand, PlainSummand, SiteNote
 from p2pfl.rounds.sums.method import Question
 from p2pfl.sim.disk import SimulatedDisk
+from p2pfl.sums.exact.messages import MaskedSummand, PlainSummand, SiteNote
+from p2pfl.sums.protocols.exact import Total
 from tests.algorithms.tables.noisy.kit import answers_of, dealt, setup_of, study, tables_of
 from tests.rounds.sums.test_engine import crashing, played, world_of
 

@@ -34,8 +34,6 @@ from p2pfl.rounds.gossip.strategy import MixedModel
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.secure.masked_client import SecretTrainer
-from p2pfl.rounds.secure.messages import Mask, Masked, Reveal, Seeds
-from p2pfl.rounds.secure.session import digest, tensors_of
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server import collector
 from p2pfl.rounds.server.client import Trainer
@@ -44,6 +42,8 @@ from p2pfl.sim.faults.checkers import Evidence, Violation, check
 from p2pfl.sim.faults.history import Charged, WatchedLedger
 from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import Crash, Cut, Fault
+from p2pfl.sums.masked.messages import Mask, Masked, Reveal, Seeds
+from p2pfl.sums.vectors import digest, tensors_of
 from p2pfl.topology.families import build
 from p2pfl.wire.packet import Packet
 

@@ -13,22 +13,24 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import TopologySpec
 from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
+from p2pfl.group import voting
+from p2pfl.group.events import LeaderElected
+from p2pfl.group.replica import Fetched
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
-from p2pfl.privacy.protocols.secagg_client import Client
-from p2pfl.privacy.secagg import Revealed
-from p2pfl.privacy.sum_record import SumRecord
-from p2pfl.rounds.election import candidate, sliced, voting
-from p2pfl.rounds.election.candidate import Candidate
-from p2pfl.rounds.election.events import LeaderElected
-from p2pfl.rounds.election.replica import Fetched
-from p2pfl.rounds.election.slicer import Slicer
+from p2pfl.rounds.election import sliced
+from p2pfl.rounds.election import training_peer as candidate
+from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.secure import masked_client
 from p2pfl.rounds.server.client import Outbox
 from p2pfl.sim.faults.history import History, Injected, Sent
 from p2pfl.sim.faults.invariants import checked, checked_when_open
 from p2pfl.sim.faults.nemesis import Crash, Fault, Partition
 from p2pfl.sim.faults.turnover import Ambush, Departure
+from p2pfl.sums.protocols.secagg_client import Client
+from p2pfl.sums.secagg import Revealed
+from p2pfl.sums.sliced.slicer import Slicer
+from p2pfl.sums.sum_record import SumRecord
 from p2pfl.topology.families import build
 from tests.sweeps import full
 
@@ -160,15 +162,15 @@ def test_i14_sees_a_round_that_the_named_voters_have_not_signed(monkeypatch: pyt
 @pytest.mark.slow
 def test_i14_sees_a_state_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     """The models are equal, but one optimizer is not."""
-    run = Candidate.run
+    run = TrainingPeer.run
 
-    async def spoiling(self: Candidate, node: Node) -> None:
+    async def spoiling(self: TrainingPeer, node: Node) -> None:
         await run(self, node)
-        if node.seat == 2 and (last := self.council.committed):
+        if node.seat == 2 and (last := self.consensus.committed):
             state = self.replica[last.state].state
             next(value for name, value in state.items() if name != "params" and hasattr(value, "mul_")).mul_(2)
 
-    monkeypatch.setattr(Candidate, "run", spoiling)
+    monkeypatch.setattr(TrainingPeer, "run", spoiling)
     assert sentences(trial_of("I9", "I14", name="fedopt")).startswith("I14 is violated: the final states differ")
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.expressions.formula import Formula
-from p2pfl.data.names import listed, matches, name_key, places_of
+from p2pfl.data.names import listed, matches, places_of
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require, unknown
 from p2pfl.learn.columns.binned_rows import held_rows
@@ -20,6 +20,7 @@ from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.privacy.noisy_sums import RowTerms
 from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.text import name_key
 
 __all__ = ["LabelKind", "ListedMethod", "PublicColumns", "PublicRows", "RowQuestion"]
 

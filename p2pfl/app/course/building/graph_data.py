@@ -22,7 +22,7 @@ from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import takes_edges, with_channels
 from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.privacy.protocols.exact import MIN_MASKED
+from p2pfl.sums.protocols.exact import MIN_MASKED
 
 __all__ = ["dealt_graphs", "own_graphs", "uses_graph", "whole_batches"]
 

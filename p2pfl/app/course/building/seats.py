@@ -13,8 +13,8 @@ from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
 from p2pfl.errors import ConfigError, require
-from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.rounds.open_seats import OpenSeats
+from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.topology.families import build
 from p2pfl.topology.file import loads
 from p2pfl.topology.graph import OPEN, Topology

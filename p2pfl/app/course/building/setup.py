@@ -20,10 +20,10 @@ from p2pfl.learn.import_path import failure_of
 from p2pfl.learn.specs import Tier, TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
 from p2pfl.moved import formerly
-from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext, TableContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.endless import ENDLESS
+from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.topology.graph import OPEN
 from p2pfl.topology.schedule import Schedule
 

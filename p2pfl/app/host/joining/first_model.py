@@ -19,12 +19,13 @@ from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RunReplaced, UserError
 from p2pfl.journal.journal import Journal
-from p2pfl.learn.arrays import ArrayLayout, Floats, Laid, vector_hash
+from p2pfl.learn.arrays import ArrayLayout, Floats, Laid
 from p2pfl.learn.first_model import FirstModel, check_layout
 from p2pfl.learn.state_entries import StateEntry
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import MODEL
+from p2pfl.sums.vectors import vector_hash
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec

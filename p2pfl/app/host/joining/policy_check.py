@@ -26,7 +26,7 @@ from p2pfl.app.terminal.questions import can_ask, confirm
 from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
 from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
-from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.sums.minimums import SiteMinimums
 
 __all__ = ["PolicyCheck"]
 

@@ -18,8 +18,8 @@ from p2pfl.errors import ConfigError, CourseError, LinkClosed, RemoteError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exact import MIN_MASKED, Summand
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 
@@ -116,7 +116,7 @@ class JointPreparation:
     async def contribute(self, dataset: Dataset, journal: Journal, floors: SiteMinimums) -> None:
         """Answer the hub's sum from these data. Raises ConfigError if this site has answered from others."""
         from p2pfl.data.pooled import summand  # noqa: PLC0415 - only courses that pool need sums
-        from p2pfl.rounds.sums.contributor import Contributor, SumRules  # noqa: PLC0415 - the same
+        from p2pfl.sums.exact.contributor import Contributor, SumRules  # noqa: PLC0415 - the same
 
         sums = await asyncio.to_thread(summand, dataset, self.draft.kind, self.min_rows)
 
@@ -137,7 +137,7 @@ class JointPreparation:
         """
         from p2pfl.app.course.building.preparation import agreed  # noqa: PLC0415 - only courses that pool need it
         from p2pfl.data.pooled import is_total, summand  # noqa: PLC0415 - the same
-        from p2pfl.rounds.sums.adder import SumAdder  # noqa: PLC0415 - the same
+        from p2pfl.sums.exact.adder import SumAdder  # noqa: PLC0415 - the same
 
         offers, outline = await self._present(config, collected), self.draft.kind
         sites = {offer.peer: offer.kind for offer in offers if offer.kind is not None}

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from p2pfl.learn.columns.portable import combined, swept
 from p2pfl.learn.columns.site_table import Numbers
-from p2pfl.privacy.protocols.exact import Total
+from p2pfl.sums.protocols.exact import Total
 
 __all__ = ["Curvature", "Newton", "aliases", "symmetric", "upper_half"]
 

@@ -17,7 +17,7 @@ from p2pfl.learn.columns.regression.estimates import HazardsTest
 from p2pfl.learn.columns.regression.newton import Curvature, symmetric, upper_half
 from p2pfl.learn.columns.regression.tails import chi_squared_tail
 from p2pfl.learn.columns.site_table import Numbers
-from p2pfl.privacy.protocols.exact import Total
+from p2pfl.sums.protocols.exact import Total
 
 __all__ = ["PartialLikelihood", "hazards_tests", "trend_sums"]
 

@@ -3,7 +3,7 @@
 H. B. McMahan, D. Ramage, K. Talwar, L. Zhang: "Learning Differentially Private Recurrent Language Models", ICLR 2018,
 https://arxiv.org/abs/1710.06963. It works with any strategy whose updates are models. The noise comes from the server
 (`cdp`), from each client for its own update (`ldp`), or in shares from all clients, in a sum that hides the single
-updates (`ddp`; see privacy/distributed.py):
+updates (`ddp`; see learn/noise/distributed.py):
 
     client    update = clip(trained - received)          ldp: + N(0, (z clip)²)
     server    mean   = (sum of updates + N(0, (z clip)²)) / expected cohort       ldp: the mean of the updates
@@ -18,8 +18,8 @@ that it makes.
 
 Deviations: cohorts are drawn as in federated averaging, and no privacy amplification is claimed for that. All updates
 have the same weight. Clipped updates are added in float32; the effect of rounding on the sensitivity, a ten millionth,
-is not accounted for. With `mechanism = "tree"`, the noise is that of privacy/tree.py. A restarted server begins a new
-tree, since the noise is never stored.
+is not accounted for. With `mechanism = "tree"`, the noise is that of learn/noise/tree.py. A restarted server begins a
+new tree, since the noise is never stored.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from torch import Tensor
 
 from p2pfl.errors import ConfigError, PrivacySpent, RemoteProtocolError, require
 from p2pfl.learn.model import Model
+from p2pfl.learn.noise.clipping import clipped, gaussian, is_within, next_bound, update_multiplier
+from p2pfl.learn.noise.tree import Tree
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.clipping import clipped, gaussian, is_within, next_bound, update_multiplier
 from p2pfl.privacy.noise import Source, source_of
-from p2pfl.privacy.tree import Tree
 from p2pfl.rounds.algorithm import RoleState, SeatContext
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL

@@ -19,14 +19,14 @@ import torch
 from torch import Tensor
 
 from p2pfl.learn.compression.settings import UpSpec
-from p2pfl.privacy.encoding import TensorSpan
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import MODEL
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
 from p2pfl.rounds.server.wrappers.compressed import coded_lengths
+from p2pfl.sums.encoding import TensorSpan
 
 __all__ = ["selected"]
 

@@ -12,8 +12,8 @@ from p2pfl.compute.inline import Inline
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.noise import Keyed
-from p2pfl.privacy.protocols.exact import Total
 from p2pfl.rounds.sums.noisy import NoisyAnswers
+from p2pfl.sums.protocols.exact import Total
 
 SITES = 3
 

@@ -15,7 +15,7 @@ from p2pfl.app.host.options import LocalData
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.errors import AggregationAborted, ConfigError, PolicyError, RemoteError, RunReplaced
-from p2pfl.rounds.sums.adder import SumAdder
+from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, patients, take_seat
 

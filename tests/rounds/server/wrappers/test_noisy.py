@@ -22,10 +22,10 @@ from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, CourseError, PrivacySpent, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model
+from p2pfl.learn.noise.clipping import clipped, gaussian, next_bound, update_multiplier
+from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.node.events import UpdateMissing
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.clipping import clipped, gaussian, next_bound, update_multiplier
-from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.gaussian import epsilon_of
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.noise import DeterministicNoise, Keyed

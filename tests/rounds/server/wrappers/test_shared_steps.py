@@ -15,7 +15,7 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import Config
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
-from p2pfl.privacy.distributed import DistributedGradients
+from p2pfl.learn.noise.distributed import DistributedGradients
 from p2pfl.privacy.gaussian import noise_multiplier
 from p2pfl.privacy.noise import Keyed
 from tests.app.host.kit import Sites, course, patients, played

@@ -1,0 +1,311 @@
+"""Every peer's copy of the committed state, so that any peer can go on.
+
+A state is named by the hash of its manifest, which has its plain values and the hash of each tensor. A peer that lacks
+a state fetches the manifest, repeats the round's step from the state before, and fetches only the tensors whose hashes
+still differ. They do after a missed round, on another kind of CPU, or if the leader cheats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+import msgspec
+import numpy as np
+
+from p2pfl.errors import CourseError, ImpossibleValue, LinkClosed, RemoteProtocolError
+from p2pfl.group.driver import ConsensusDriver
+from p2pfl.journal.certificate import Certificate
+from p2pfl.journal.journal import Journal
+from p2pfl.node.events import Trouble
+from p2pfl.node.peer import Peer
+from p2pfl.offload import offload
+from p2pfl.sums.sliced.recipe import Recipe
+from p2pfl.sums.vectors import Vector, hash_of, vector_hash
+from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
+from p2pfl.wire.tensor import DType, Tensors, TensorSpec
+
+__all__ = [
+    "Fetched", "HeldState", "Keeper", "Manifest", "Replica", "RoundStep", "Snapshot", "StateArrays", "StateDiffers",
+    "TensorHash",
+]  # fmt: skip
+
+_HELD = "held-"
+_PLAIN = (int, float, str)
+
+HeldState = Mapping[str, Any]
+"""Plain values and arrays, by name. The array `params` is the one that a certificate names beside the whole state."""
+
+
+@dataclass(frozen=True, slots=True)
+class StateDiffers(Trouble):
+    """The leader's state does not follow from the round's mean. Rounds count from 1."""
+
+    round: int
+    peer: str
+    names: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the state that {self.peer} gives for round {self.round} differs from this node's result in "
+            f"{self.names}; either that peer cheats, or the server's half of the algorithm uses something that its "
+            "state() does not return"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class TensorHash:
+    """A tensor of a state."""
+
+    hash: str
+    dtype: DType
+    shape: tuple[int, ...]
+
+
+_Tensors = Mapping[TensorHash, Any]
+
+
+class StateArrays(Protocol):
+    """Handles the arrays of a state, which are all of one library."""
+
+    def dtype(self, array: Any) -> DType:
+        """The type of its entries."""
+
+    def raw(self, array: Any) -> Vector:
+        """Its bytes, without a copy if possible."""
+
+    def made(self, raw: Vector, dtype: DType, shape: tuple[int, ...]) -> Any:
+        """The array with these bytes. Raises RemoteProtocolError for a type that no state has."""
+
+    def are_close(self, one: Any, other: Any) -> bool:
+        """Whether two arrays are equal, apart from the rounding of different CPUs."""
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """A state without the numbers of its tensors."""
+
+    values: dict[str, int | float | str]
+    tensors: dict[str, TensorHash]
+
+    @property
+    def hash(self) -> str:
+        return hashlib.blake2b(msgspec.json.encode(self, order="sorted"), digest_size=16).hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class RoundStep:
+    """The way to a state from the one with the hash `base`: the mean of `count` updates of `clients` clients."""
+
+    base: str
+    round: int
+    mean: TensorHash
+    count: int
+    num_examples: int
+    clients: int
+    loss: float | None = None
+    recipe: Recipe | None = None
+
+    def __post_init__(self) -> None:
+        if min(self.count, self.clients) < 1 or min(self.round, self.num_examples) < 0:
+            raise ImpossibleValue("a round with a mean has updates, and no negative numbers")
+
+
+class StateDescribed(Message, reveals=Reveals.DIGESTS):
+    """The answer to DescribeState. `step` is None if the round had no mean, or the sender has not seen it."""
+
+    manifest: Manifest
+    step: RoundStep | None
+
+
+class DescribeState(Request[StateDescribed], reveals=Reveals.NOTHING):
+    """Asks for the manifest of the state with this hash, which the receiver proposes or knows to be committed."""
+
+    hash: str
+
+
+class Fetched(Message, reveals=Reveals.COMMON_MODEL):
+    """The answer to Fetch: the tensor."""
+
+    params: Tensors
+
+
+class Fetch(Request[Fetched], reveals=Reveals.NOTHING):
+    """Asks for a tensor of a state, or for a round's mean."""
+
+    entry: TensorHash
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A state with its manifest. `tensors` has those of the state and the mean that has led to it."""
+
+    manifest: Manifest
+    tensors: _Tensors = field(repr=False)
+    mean: TensorHash | None = None
+    step: RoundStep | None = None
+
+    @classmethod
+    def of(cls, arrays: StateArrays, state: HeldState, mean: Any = None, known: _Tensors | None = None) -> Snapshot:
+        """Hash each tensor once, and none that is `known`."""
+        entries = {id(tensor): entry for entry, tensor in (known or {}).items()}
+        values = {name: value for name, value in state.items() if isinstance(value, _PLAIN)}
+        named = {name: value for name, value in state.items() if name not in values}
+        tensors = [*named.values(), *(() if mean is None else (mean,))]
+        for tensor in tensors:
+            if id(tensor) not in entries:
+                digest = vector_hash(arrays.raw(tensor))
+                entries[id(tensor)] = TensorHash(digest, arrays.dtype(tensor), tuple(tensor.shape))
+        manifest = Manifest(values, {name: entries[id(tensor)] for name, tensor in named.items()})
+        return cls(manifest, {entries[id(tensor)]: tensor for tensor in tensors}, entries.get(id(mean)))
+
+    @property
+    def state(self) -> HeldState:
+        return {**self.manifest.values, **{name: self.tensors[each] for name, each in self.manifest.tensors.items()}}
+
+
+class Keeper(Protocol):
+    """The owner of a replica, which knows what its states mean."""
+
+    @property
+    def most_bytes(self) -> float:
+        """The largest tensor that a peer's manifest can make this node accept."""
+
+    async def replay(self, base: HeldState, step: RoundStep, peer: Peer) -> tuple[HeldState, Any]:
+        """Repeat a peer's step from a state. Returns the part of the next state that follows from it, and the mean."""
+
+    def check(self, state: HeldState) -> None:
+        """Raise RemoteProtocolError for a state that this run cannot have."""
+
+    def hash_in(self, certificate: Certificate) -> str:
+        """The hash of a certificate's state."""
+
+    @property
+    def consensus(self) -> ConsensusDriver:
+        """It knows the members, and the certificates whose states must stay."""
+
+
+class Replica:
+    """The role that keeps the states of the last rounds, and gives them to the other members."""
+
+    accompanies = True  # its keeper's role ends the node
+
+    def __init__(self, journal: Journal | None, arrays: StateArrays, keeper: Keeper) -> None:
+        self._journal = journal
+        self._arrays = arrays
+        self._keeper = keeper
+        self._held: dict[str, Snapshot] = {}  # by hash, the newest last
+        self._files: dict[str, str] = {}  # the names in the journal, by hash
+        self._coming: dict[str, asyncio.Task[None]] = {}
+        for name in () if journal is None else journal.names():
+            if journal is not None and name.startswith(_HELD) and (state := journal.kept(name)) is not None:
+                snapshot = Snapshot.of(arrays, state)
+                self._held[snapshot.manifest.hash], self._files[snapshot.manifest.hash] = snapshot, name
+
+    def __getitem__(self, digest: str) -> Snapshot:
+        if digest not in self._held:
+            raise CourseError("this node does not have the state of that round")
+        return self._held[digest]
+
+    def _tensors(self) -> dict[TensorHash, Any]:
+        return {entry: tensor for snapshot in self._held.values() for entry, tensor in snapshot.tensors.items()}
+
+    async def snapshot(self, state: HeldState, mean: Any = None) -> Snapshot:
+        """Describe a state, and the mean that has led to it."""
+        numel = math.prod(state["params"].shape) if "params" in state else 0
+        return await offload(numel, Snapshot.of, self._arrays, state, mean, self._tensors())
+
+    def add(self, snapshot: Snapshot) -> None:
+        """Keep a state in memory, with the one before it and those that votes need."""
+        self._held.pop(digest := snapshot.manifest.hash, None)
+        self._held[digest] = snapshot
+        consensus = self._keeper.consensus
+        needed = {self._keeper.hash_in(each) for each in (consensus.committed, consensus.endorsed) if each is not None}
+        for old in list(self._held)[:-2]:
+            if old not in needed:
+                del self._held[old]
+
+    async def hold(self, certificate: Certificate, peer: Peer | None) -> None:
+        """Save the state of a certificate; see voting.Hold."""
+        snapshot = await self.obtain(digest := self._keeper.hash_in(certificate), peer)
+        if snapshot.manifest.tensors["params"].hash != certificate.aggregate_hash:
+            raise RemoteProtocolError("the state of a certificate has another model than it names")
+        self.add(snapshot)
+        if self._journal is None:
+            return
+        if digest not in self._files:
+            await self._journal.keep(_HELD + digest, snapshot.state)
+            self._files[digest] = _HELD + digest
+        self._files = {held: name for held, name in self._files.items() if held in self._held}
+        for name in self._journal.names():
+            if name.startswith(_HELD) and name not in self._files.values():
+                await self._journal.drop(name)
+
+    async def obtain(self, digest: str, peer: Peer | None) -> Snapshot:
+        """The state with this hash, from a peer if need be. Raises a P2pflError. Cancelling stops no transfer."""
+        if digest not in self._held:
+            if peer is None:
+                raise LinkClosed("no linked node has the state of that round")
+            self._coming = {wanted: task for wanted, task in self._coming.items() if not task.done()}
+            if digest not in self._coming:
+                self._coming[digest] = asyncio.create_task(self._obtain(digest, peer))
+                self._coming[digest].add_done_callback(lambda task: task.cancelled() or task.exception())
+            await asyncio.shield(self._coming[digest])
+        return self[digest]
+
+    async def _obtain(self, digest: str, peer: Peer) -> None:
+        described = await peer.ask(DescribeState(digest))
+        manifest, step = described.manifest, described.step
+        if manifest.hash != digest:
+            raise RemoteProtocolError("received another state than requested")
+        known, own = self._tensors(), Snapshot.of(self._arrays, {})
+        if step is not None and step.base in self._held:
+            own = await self.snapshot(*await self._keeper.replay(self._held[step.base].state, step, peer))
+            known |= own.tensors
+        for entry in manifest.tensors.values():
+            known[entry] = known[entry] if entry in known else await self.fetch(entry, peer)
+        is_same_mean = step is not None and step.mean == own.mean
+        kept = filter(None, (*manifest.tensors.values(), own.mean if is_same_mean else None))
+        snapshot = Snapshot(manifest, {entry: known[entry] for entry in kept}, step=step if is_same_mean else None)
+        self._keeper.check(theirs := snapshot.state)
+        wrong = [name for name, value in own.state.items() if not self._are_close(value, theirs.get(name))]
+        if step is not None and wrong:
+            peer.node.emit(StateDiffers(step.round + 1, peer.name, ", ".join(wrong)))
+        self.add(snapshot)
+
+    def _are_close(self, own: Any, theirs: Any) -> bool:
+        if not isinstance(own, _PLAIN):
+            return theirs is not None and not isinstance(theirs, _PLAIN) and self._arrays.are_close(own, theirs)
+        if isinstance(own, float) and isinstance(theirs, float):
+            return math.isclose(own, theirs, rel_tol=1e-4)
+        return isinstance(theirs, _PLAIN) and own == theirs
+
+    async def fetch(self, entry: TensorHash, peer: Peer) -> Any:
+        """A peer's tensor. Raises a P2pflError."""
+        spec = TensorSpec("params", entry.dtype, entry.shape)
+        if spec.nbytes <= self._keeper.most_bytes:
+            peer.node.expect(spec)
+        sent = (await peer.ask(Fetch(entry))).params
+        if sent.schema == (spec,):
+            raw = np.array(sent.buffers[0], np.uint8)
+            if await hash_of(raw) == entry.hash:
+                return self._arrays.made(raw, entry.dtype, entry.shape)
+        raise RemoteProtocolError("received another tensor than requested")
+
+    @DescribeState.handler
+    async def describe(self, request: DescribeState, peer: Peer) -> StateDescribed:
+        await self._keeper.consensus.asker(peer)
+        snapshot = self[request.hash]
+        return StateDescribed(snapshot.manifest, snapshot.step)
+
+    @Fetch.handler
+    async def give(self, request: Fetch, peer: Peer) -> Fetched:
+        await self._keeper.consensus.asker(peer)
+        if (tensor := self._tensors().get(entry := request.entry)) is None:
+            raise CourseError("this node no longer has the requested tensor")
+        return Fetched(Tensors((TensorSpec("params", entry.dtype, entry.shape),), (self._arrays.raw(tensor).data,)))

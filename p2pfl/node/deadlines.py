@@ -1,0 +1,34 @@
+"""Waits for changes at a node that give up quietly at a deadline."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from p2pfl.node.node import Node
+
+__all__ = ["change_by", "meet_within", "wait_while"]
+
+
+async def change_by(node: Node, looked: int, last: float) -> None:
+    """Wait for a change since `looked`, but at most until `last` on the event loop's clock; see `Node.change`."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(last if math.isfinite(last) else None):
+            await node.change(looked)
+
+
+async def wait_while(node: Node, condition: Callable[[], object], seconds: float | None) -> None:
+    """Wait while a condition holds, but at most so long. It is checked after each change at the node."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            while condition():
+                await node.change()
+
+
+async def meet_within(node: Node, seats: Iterable[int], seconds: float) -> None:
+    """Wait until all these seats are linked, but at most so long."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await node.meet(seats)

@@ -1,0 +1,26 @@
+"""The seats of nodes, as one of them knows them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import count, takewhile
+
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+
+__all__ = ["seat_of", "seated"]
+
+
+def seat_of(holder: Node | Peer) -> int:
+    """The seat of a node or a peer; -1 if it has lost its seat."""
+    seat = holder.seat
+    return -1 if seat is None else seat
+
+
+def seated(node: Node, parted: Mapping[str, int] | None = None) -> list[int]:
+    """The seats of all other known nodes. `parted`: by id, versions of records that do not count."""
+    members = node.members
+    unlisted = takewhile(bool, map(members.at, count(1)))  # the table of a simulation only answers questions
+    known = (*members, *filter(None, (members.at(0), *unlisted)))
+    heard = (each for each in known if each.id != node.id and (parted or {}).get(each.id) != each.version)
+    return sorted({seat for each in heard if (seat := members.seat_of(each.id)) is not None})

@@ -1,0 +1,48 @@
+"""Runs long calculations on another thread. On the event loop, a model of gigabytes would delay pings for seconds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import ParamSpec, TypeVar
+
+__all__ = ["HUGE", "offload", "on_thread_if", "unhurried"]
+
+HUGE = 1 << 24
+"""Calculations on this many numbers take up to a tenth of a second. Smaller ones run on the event loop, without a
+thread.
+"""
+_STEPS_AT_ONCE = 16
+
+ResultT = TypeVar("ResultT")
+Given = ParamSpec("Given")
+
+
+async def on_thread_if(is_slow: bool, call: Callable[..., ResultT], *args: object) -> ResultT:
+    """`offload` for work that is slow for fewer numbers, such as hashing."""
+    return await asyncio.to_thread(call, *args) if is_slow else call(*args)
+
+
+async def offload(numel: int, call: Callable[Given, ResultT], *args: Given.args, **kwargs: Given.kwargs) -> ResultT:
+    """Run `call`, which reads `numel` numbers, on another thread if they are many.
+
+    If the caller is cancelled, the call still runs to its end. So it must not change anything that others read
+    meanwhile.
+    """
+    if numel < HUGE:
+        return call(*args, **kwargs)
+    return await asyncio.to_thread(call, *args, **kwargs)
+
+
+async def unhurried(steps: Iterable[None]) -> None:
+    """Do heavy work in short steps. The first step runs at once, all others on another thread."""
+    rest = iter(steps)
+    has_more = _go_on(rest, 1)
+    while has_more:  # cancellation takes effect between two calls
+        has_more = await asyncio.to_thread(_go_on, rest, _STEPS_AT_ONCE)
+
+
+def _go_on(steps: Iterator[None], many: int) -> bool:
+    """Do so many steps. Returns whether there may be more."""
+    return sum(1 for _ in islice(steps, many)) == many

@@ -1,0 +1,120 @@
+"""The leader of a course among peers. Each peer can make one from any state: to lead, or to repeat another's step."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+
+import numpy as np
+from torch import Tensor
+
+from p2pfl.group.replica import RoundStep, TensorHash
+from p2pfl.node.node import Node
+from p2pfl.rounds.algorithm import RoleState
+from p2pfl.rounds.election.sliced import SlicedMasks, SlicedMean
+from p2pfl.rounds.messages import Train, number
+from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.roll_call import RollCall
+from p2pfl.rounds.server.server import CENTRAL, Leader
+from p2pfl.sums.sliced.recipe import Recipe
+from p2pfl.sums.vectors import Vector, by_hash, hash_of
+from p2pfl.wire.tensor import Tensors
+
+__all__ = ["Propose", "TermLeader", "digest_of"]
+
+Propose = Callable[[Node, Collected, Mapping[str, float]], Awaitable[str]]
+"""Lets a quorum commit the leader's state after a round, and returns its hash. Raises Deposed."""
+
+
+async def digest_of(tensors: Tensors) -> str:
+    """A hash of tensors as they are sent, as long as that of a state."""
+    hashes = [await hash_of(np.frombuffer(buffer, np.uint8)) for buffer in tensors.buffers]
+    return await hash_of(np.frombuffer("".join(hashes).encode(), np.uint8))
+
+
+class TermLeader(Leader):
+    """Runs the rounds of one term. A quorum commits each of them."""
+
+    _base = ""  # the hash of the state with which the current round began
+    _propose: Propose
+    _judges_alone = False  # whether the best model is chosen on this node's own examples
+    _is_at_target = False
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds that have ended."""
+        return self._round
+
+    @property
+    def reason(self) -> str:
+        """The reason why the course is over; empty while it goes on."""
+        return self._reason
+
+    @property
+    def sent(self) -> Tensors | None:
+        """The model of the current round, as it would be sent."""
+        return self._clients.known_model and self._clients.known_model[0]
+
+    async def lead_term(self, node: Node, base: str, propose: Propose) -> None:
+        """Run rounds until the course is over. `base`: the hash of this state. Raises Deposed."""
+        self._base, self._propose = base, propose
+        if not self._round and (isinstance(self._clients.absences, RollCall) or self._settings.min_clients):
+            await self._clients.begin(node)
+        if self._best.params is not None and self._best.value is None:  # measured on another leader's examples
+            self._best.value = self._goal.merit(await self._measure(self._best.params, self._round - 1))
+        await self.lead(node)
+
+    async def _ask(self, round: int) -> Train:
+        request = await super()._ask(round)
+        self._clients.known_model = request.params, by_hash(self._base + await digest_of(request.params))
+        return request
+
+    async def _measure(self, params: Tensor, round: int) -> dict[str, float]:
+        found = await super()._measure(params, round)
+        self._judges_alone = self._goal.merit(found) is not None
+        return found
+
+    async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
+        self._is_at_target = self._goal.reached(metrics) is not None
+        self._base = await self._propose(node, collected, metrics)
+
+    def state(self) -> RoleState:
+        """The state that all peers hold. It has no value that was measured on this node's own examples."""
+        state = {**super().state(), **({"ended": "the target is reached"} if self._is_at_target else {})}
+        hidden = {"best_value"} if self._judges_alone else set()
+        if self._settings.keep != "best" and not self._settings.patience:
+            hidden = set(self._best.state())
+        return {name: value for name, value in state.items() if name not in hidden}
+
+    def step(self, collected: Collected, mean: TensorHash) -> RoundStep:
+        """The step of the round that has just ended."""
+        recipe = self._aggregation.recipe if isinstance(self._aggregation, SlicedMean | SlicedMasks) else None
+        counts = collected.count, collected.num_examples, self._members or self._clients.total
+        return RoundStep(self._base, self._round - 1, mean, *counts, number(collected.loss), recipe)
+
+    # -- at a peer that follows ------------------------------------------------------------------------------------
+
+    async def request(self, round: int) -> Train:
+        """The request that the leader makes from this state."""
+        await self._round_model()
+        return await super()._ask(round)
+
+    async def mean(self, step: RoundStep, recipe: Recipe, total: Vector, request: Train) -> Tensor:
+        """The mean of a step, from the sum of its slices."""
+        assert isinstance(self._aggregation, SlicedMean | SlicedMasks), "only slices have such a sum"
+        return await self._aggregation.mean(recipe, total, request, step.count)
+
+    async def repeat(self, step: RoundStep, mean: Tensor) -> RoleState:
+        """Apply the mean of the round of `request`. Returns the part of the state that follows from it."""
+        await self._resize(step.clients)
+        await self._absorb(Collected(mean, step.count, step.num_examples, step.loss), step.round)
+        await self._round_model()
+        return {name: value for name, value in self.state().items() if name == "params" or name.startswith(CENTRAL)}
+
+    async def own_metrics(self) -> dict[str, float]:
+        """The metrics of the last round's model on this node's own examples."""
+        return await self._measure(self.params, self._round - 1)
+
+    async def result(self) -> Tensors:
+        """Settle on the model that the course ends with. Returns it as a server would send it."""
+        self._settle()
+        return await self._serve()

@@ -1,0 +1,374 @@
+"""A seat of a course among peers. It holds the server's state, follows the leader, and leads while it is elected.
+
+Before a round is committed, a quorum has saved its state to disk. So any later leader can continue from it.
+group/driver.py explains the election, and why two leaders cannot both commit a round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+
+from torch import Tensor
+
+from p2pfl.errors import CourseError, JournalError, P2pflError, PeersLost, RemoteProtocolError
+from p2pfl.group.driver import ConsensusDriver, Deposed
+from p2pfl.group.ending import Conclude, Concluded, peer_at, tell_end, was_linked
+from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, StateDiffers, TensorHash
+from p2pfl.journal.certificate import Certificate
+from p2pfl.node.deadlines import wait_while
+from p2pfl.node.events import RoundEnded
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.node.seats import seated
+from p2pfl.node.waiting import missing_seats
+from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
+from p2pfl.rounds.durable import NotDurable, RoundStore
+from p2pfl.rounds.election import sliced
+from p2pfl.rounds.election.seat_parts import SeatParts
+from p2pfl.rounds.election.term_leader import TermLeader, digest_of
+from p2pfl.rounds.election.torch_states import TorchArrays
+from p2pfl.rounds.messages import Finish
+from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
+from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.sliced.slicer import Slicer
+from p2pfl.sums.sliced.slicing import Slicing
+from p2pfl.sums.vectors import Vector, hash_in
+from p2pfl.wire.message import Request
+from p2pfl.wire.reveals import Reveals
+from p2pfl.wire.tensor import Tensors
+
+__all__ = ["ROLES", "TrainingPeer"]
+
+_VOTE = "vote"
+_FEWEST_IN_A_SUM = 3
+_MODELS_IN_A_TENSOR = 64  # the most that a peer's manifest can make this node accept
+_LINGER_SECONDS = 5.0
+_RESTART_SECONDS = 60.0  # for nodes that have said goodbye only to start again
+
+
+class FetchModel(Request[Fetched], reveals=Reveals.NOTHING):
+    """Asks the leader for the model of its round, because the sender has derived another one from the state."""
+
+
+class TrainingPeer:
+    """Keeps up with the committed rounds, and leads while it is elected. Its client trains for whoever leads."""
+
+    def __init__(self, context: SeatContext, parts: SeatParts, client: Trainer | None) -> None:
+        """`client`: None for a seat 0 without examples."""
+        self.rounds = 0  # the number of committed rounds in our journal
+        self._context, self._parts, self._client = context, parts, client
+        self.strategy = parts.strategy
+        self._learner = context.learner
+        self._settings: FedAvgSettings = context.settings
+        self._durable = RoundStore(context.journal)
+        self._run = self._durable.run or "simulated"
+        self.common = self._learner.model.initial
+        """The model of the last committed round. At the end it is the course's result, which may be an earlier one."""
+        self._reason = ""  # why the course is over, once it is
+        self._leading: TermLeader | None = None
+        self._last: TermLeader | None = None  # in the state of the last committed round
+        self._linger_seconds = max(_LINGER_SECONDS, self._settings.rejoin_seconds)  # to wait for nodes that are away
+        self._began = 0.0  # on the event loop's clock
+        self.most_bytes = _MODELS_IN_A_TENSOR * self.common.nbytes
+        self._arrays = TorchArrays()
+        self.replica = Replica(context.journal, self._arrays, self)
+        is_open = parts.opening is not None
+        voters = range(1 if is_open else context.topology.n)
+        self.consensus = ConsensusDriver(
+            self._run, context.seat, voters, self._keep_vote, self.replica.hold, self._vote(), is_open=is_open
+        )
+        self._slicer = self._make_slicer()
+        self.withholds = self._slicer is not None
+        if self.consensus.committed is None:
+            self.replica.add(Snapshot.of(self._arrays, self._leader().state()))
+        if client is not None:
+            client.elected = self
+
+    @property
+    def roles(self) -> tuple[object, ...]:
+        """This role, and those that it needs besides its client."""
+        return self, self.consensus, self.replica, *filter(None, [self._slicer])
+
+    @property
+    def params(self) -> Tensor:
+        """The common model; at the end the seat's own result, which may be a personal model."""
+        return self._client.params if self._client is not None and self._reason else self.common
+
+    def state(self) -> RoleState:
+        return {"params": self.common, "rounds": self.rounds}
+
+    def resume(self, state: RoleState) -> None:
+        self.common, self.rounds = as_tensor(state["params"]), int(state["rounds"])
+
+    def _vote(self) -> RoleState | None:
+        """The saved vote. Raises JournalError if it is damaged: a voter that may have forgotten it must not vote."""
+        try:
+            return None if self._durable.journal is None else self._durable.journal.intact(_VOTE)
+        except JournalError as error:
+            raise JournalError(
+                f"the saved vote of this node in run {self._run} is damaged ({error}), so it must not vote in this "
+                "run again; start another run, or take part with another identity"
+            ) from error
+
+    async def _keep_vote(self, vote: Mapping[str, int | str]) -> None:
+        if self._durable.journal is not None:
+            await self._durable.journal.keep(_VOTE, vote)
+
+    def _make_slicer(self) -> Slicer | None:
+        """The role for sums by slices, if updates are large and nothing needs them whole."""
+        settings, secrecy, numel = self._settings, self._parts.secrecy, self._parts.strategy.up.numel
+        is_added_as_sent = type(self._parts.strategy.up).vector is Payload.vector  # unlike a compressed update
+        is_a_mean = is_added_as_sent and settings.robust.plain and not settings.diagnose
+        if numel < sliced.SLICED_FROM or not is_a_mean or settings.privacy not in ("plain", SECAGG, CONSISTENT):
+            return None
+        if secrecy is None:
+            return Slicer(self.consensus, numel, "f32", settings.deadline_seconds, sliced.mean_of_slices)
+        return Slicer(self.consensus, secrecy.size, secrecy.schema[0].dtype, settings.deadline_seconds)
+
+    # -- the server's state ----------------------------------------------------------------------------------------
+
+    def _leader(self, state: RoleState | None = None, rounds: int = 0) -> TermLeader:
+        """A leader at the start, or in a state after so many rounds."""
+        parts, settings, seat = self._parts, self._settings, self._learner.seat
+        rules, first, aggregation = settings.rules, int(not settings.server_trains), parts.aggregation
+        if parts.secrecy is not None:  # with fewer, each round would fail at once
+            with_noise = parts.secrecy.terms.encoding.least(0)
+            rules = replace(rules, min_clients=max(rules.min_clients, _FEWEST_IN_A_SUM, with_noise))
+        if self._slicer is not None and parts.secrecy is None:
+            aggregation = partial(sliced.SlicedMean, self._slicer)
+        elif self._slicer is not None and parts.secrecy is not None:
+            aggregation = partial(sliced.SlicedMasks, parts.secrecy, self._slicer)
+        fixed = [other for other in range(first, self._context.topology.n) if other != seat]
+        seats = fixed if parts.opening is None else replace(parts.opening, first_seat=first)
+        clients = Clients(seats, rules, self._learner, self._client, strategy=parts.strategy, certify=True)
+        clients.profiles = parts.profiles
+        leader = TermLeader(settings, clients, aggregation)
+        if state is not None:  # up to 0.3.0, a state was only the model
+            counts = {} if "round" in state else {**leader.state(), "round": rounds, "updates": rounds}
+            leader.resume({**counts, **state})
+        return leader
+
+    def hash_in(self, certificate: Certificate) -> str:
+        """See replica.Keeper. In the runs of releases up to 0.3.0, a state is only the model."""
+        model = TensorHash(certificate.aggregate_hash, "f32", (len(self.common),))
+        return certificate.state or Manifest({}, {"params": model}).hash
+
+    def check(self, state: RoleState) -> None:
+        """See replica.Keeper."""
+        try:
+            fits = self._leader(state).params.shape == self.common.shape
+        except (AssertionError, KeyError, RuntimeError, TypeError, ValueError, JournalError):
+            fits = False
+        if not fits:
+            raise RemoteProtocolError("received a state that the server of this course cannot have")
+
+    async def replay(self, base: RoleState, step: RoundStep, peer: Peer) -> tuple[RoleState, Tensor]:
+        """See replica.Keeper. A mean that cannot be made from its slices is fetched from the peer."""
+        leader, mean = self._leader(base, step.round), None
+        request = await leader.request(step.round)
+        if self._slicer is not None and step.recipe is not None:
+            total = await self._slicer.whole(peer.node, step.recipe.slices)
+            mean = None if isinstance(total, list) else await leader.mean(step, step.recipe, total, request)
+        if mean is None:
+            mean = await self.replica.fetch(step.mean, peer)
+        return await leader.repeat(step, mean), mean
+
+    # -- following -------------------------------------------------------------------------------------------------
+
+    async def run(self, node: Node) -> None:
+        strategy = self._parts.strategy
+        node.agree((strategy.served or self._learner.parts).schema, *strategy.down.schemas, *strategy.up.schemas)
+        self._began, resumed = asyncio.get_running_loop().time(), self.consensus.committed
+        await self.consensus.begun()
+        while True:
+            looked = node.changes
+            await self._catch_up(node)
+            if (last := self._last) is not None and last.reason:
+                break
+            await (self._run_term(node) if self.consensus.leads else self._follow(node, looked))
+        served = await last.result()
+        self.common = last.params
+        lingers = self.consensus.leads or self.consensus.committed is resumed
+        await tell_end(node, self.consensus, self._linger_seconds, self.common.nbytes, self._began if lingers else None)
+        self.consensus.adjourn()
+        last.require_updates()
+        if self._client is not None:
+            self._client.params = self.common
+            await self._client.conclude(Finish(self.rounds, served))
+        self._reason = last.reason
+        node.emit(last.ending())
+
+    async def _follow(self, node: Node, looked: int) -> None:
+        """Wait for a change. If too few peers are there for a sum, say so, since the leader waits for them too."""
+        if self._is_left_behind(node):
+            await wait_while(node, lambda: self._is_left_behind(node), _RESTART_SECONDS + self._linger_seconds)
+            if self._is_left_behind(node):
+                raise PeersLost("the other nodes left as this one joined; if the course is not over, join again later")
+        first = int(not self._settings.server_trains)
+        there = {node.seat, *(each.seat for each in self.consensus.members())}
+        lacking = _FEWEST_IN_A_SUM - len(there - set(range(first)))
+        away = [seat for seat in self.consensus.voters if seat >= first and seat not in there]
+        is_short = self._parts.secrecy is not None and lacking > 0 and away
+        with node.waiting(f"{missing_seats(node, away, lacking)}, for a sum") if is_short else nullcontext():
+            await node.change(looked)
+
+    def _is_left_behind(self, node: Node) -> bool:
+        """Whether this is a newcomer without a round, and the peers that it has met have all said goodbye."""
+        if self._settings.endless or self.consensus.committed or not 0 < self._context.least <= self._context.seat:
+            return False
+        met = [peer for seat in seated(node) if (peer := peer_at(node, seat)) and was_linked(peer)]
+        return bool(met) and all(peer.has_left and not peer.connected for peer in met)
+
+    async def _catch_up(self, node: Node, metrics: Mapping[str, float] | None = None) -> None:
+        """Adopt the last committed round. If its saved state is damaged, any member gives it again."""
+        certificate = self.consensus.committed
+        if certificate is None or (self._last is not None and self._last.rounds > certificate.round):
+            return
+        snapshot, rounds = None, certificate.round + 1
+        for peer in (None, *self.consensus.members()):
+            with suppress(P2pflError):
+                snapshot = snapshot or await self.replica.obtain(self.hash_in(certificate), peer)
+        if snapshot is None:
+            return
+        last = self._leader(snapshot.state, rounds)
+        self.common = last.params
+        if self.rounds < rounds:
+            loss = {} if snapshot.step is None or snapshot.step.loss is None else {"train_loss": snapshot.step.loss}
+            state: RoleState = {"params": last.params, "rounds": rounds}
+            await self._durable.commit(node, rounds, state, metrics or loss, certificate, final=bool(last.reason))
+        self._last, self.rounds = last, rounds
+        node.notify_change()
+
+    @Conclude.handler
+    async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
+        """Adopt the last round. Only its state says that the course is over."""
+        await self.consensus.asker(peer)
+        await self.consensus.learn(request.certificate, peer)
+        while self.rounds <= request.certificate.round:
+            await peer.node.change()
+        return Concluded()
+
+    # -- for the client; see ElectedServer -------------------------------------------------------------------------
+
+    @property
+    def fewest_in_a_sum(self) -> int:
+        settings = self._settings
+        trainers = sum(bool(seat or settings.server_trains) for seat in self.consensus.voters)
+        return (settings.enough(trainers) // (settings.robust.groups or 1) + 1) // 2
+
+    async def obey(self, peer: Peer) -> None:
+        await self.consensus.obey(peer)
+
+    async def model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
+        if self.consensus.committed is not None and round <= self.consensus.committed.round:
+            raise CourseError(f"round {round + 1} is already committed")
+        if not (hashes := hash_in(sent)):
+            return sent
+        if self._leading is not None and (own := self._leading.sent) is not None:
+            return own
+        state, model = hashes[: len(hashes) // 2], hashes[len(hashes) // 2 :]
+        derived = (await self._leader((await self.replica.obtain(state, peer)).state, round).request(round)).params
+        if peer is None or await digest_of(derived) == model:
+            return derived
+        fetched, down = (await peer.ask(FetchModel())).params, self._parts.strategy.down
+        if not self._arrays.are_close(down.vector(derived), down.vector(fetched)):
+            peer.node.emit(StateDiffers(round + 1, peer.name, "the model to train from"))
+        return fetched
+
+    @FetchModel.handler
+    async def fetch_model(self, request: FetchModel, peer: Peer) -> Fetched:
+        await self.consensus.asker(peer)
+        if self._leading is None or (sent := self._leading.sent) is None:
+            raise CourseError("this node leads no round")
+        return Fetched(sent)
+
+    def withhold(self, vector: Vector, digest: str) -> Tensors:
+        assert self._slicer is not None, "only sums by slices leave an update at its client"
+        return self._slicer.withhold(vector, digest)
+
+    def has_met(self, node: Node, peer_id: str) -> bool:
+        seat, end = node.members.seat_of(peer_id), math.inf if self._parts.opening else self._context.topology.n
+        if seat is None or not int(not self._settings.server_trains) <= seat < end:
+            return False
+        return peer_id == node.id or was_linked(node.peer(peer_id))
+
+    # -- leading ---------------------------------------------------------------------------------------------------
+
+    async def _run_term(self, node: Node) -> None:
+        """Lead until the course is over or another node leads. A round that is not committed by then is void."""
+        leading = asyncio.create_task(self._lead(node))
+        deposed = asyncio.create_task(self.consensus.deposed(node))
+        try:
+            await asyncio.wait((leading, deposed), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in (leading, deposed):
+                task.cancel()
+            await asyncio.wait((leading, deposed))
+            self._leading = None
+        if not leading.cancelled():
+            leading.result()
+
+    async def _lead(self, node: Node) -> None:
+        term = await self.consensus.elected(node)
+        try:
+            if (pending := self.consensus.pending) is not None:
+                await self.consensus.certify(node, replace(pending, term=term, signatures={}))
+                await self._catch_up(node)
+                if self._last is not None:  # its own leader may have died before it could report it
+                    node.emit(RoundEnded(self.rounds, len(pending.contributions), await self._last.own_metrics()))
+                return  # the course may be over
+            await self._await_voters(node)
+            await self._catch_up(node)
+            if (committed := self.consensus.committed) is None:
+                self.replica.add(start := await self.replica.snapshot(self._leader().state()))
+            elif self._last is not None and self._last.rounds > committed.round:
+                start = self.replica[self.hash_in(committed)]
+            else:
+                raise JournalError("no linked node has the state of the last round")
+            self._leading = leader = self._leader(start.state, self.rounds)
+            await leader.lead_term(node, start.manifest.hash, partial(self._propose, leader, term))
+        except Deposed:
+            return
+        except JournalError as error:  # a leader must be able to save what it proposes
+            node.emit(NotDurable("a round that this node coordinates", str(error)))
+            self.consensus.resign()
+
+    async def _await_voters(self, node: Node) -> None:
+        """Wait until all seats are taken with which a course begins. Give nodes that have not been met time to link."""
+        settings, since = self._settings, self._began
+        wanted = [seat for seat in self.consensus.voters if seat != node.seat and (seat or settings.server_trains)]
+        if self.consensus.committed is None:
+            if settings.min_clients:
+                return
+            with node.waiting("links") as reword:
+                while empty := [seat for seat in wanted if node.members.at(seat) is None]:
+                    reword(missing_seats(node, empty, len(empty)))
+                    await node.change()
+            since = asyncio.get_running_loop().time()
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(since + self._linger_seconds):
+                await node.meet(seat for seat in wanted if not was_linked(peer_at(node, seat)))
+
+    async def _propose(
+        self, leader: TermLeader, term: int, node: Node, collected: Collected, metrics: Mapping[str, float]
+    ) -> str:
+        """See elected.Propose."""
+        snapshot = await self.replica.snapshot(leader.state(), collected.mean)
+        self.replica.add(replace(snapshot, step=leader.step(collected, snapshot.mean) if snapshot.mean else None))
+        manifest, voters = snapshot.manifest, self.consensus.next_voters(term)
+        about = self._run, leader.rounds - 1, term, manifest.tensors["params"].hash, collected.contributions
+        await self.consensus.certify(node, Certificate(*about, state=manifest.hash, voters=voters))
+        await self._catch_up(node, metrics)
+        return manifest.hash
+
+
+ROLES = (TrainingPeer, ConsensusDriver, Replica, Slicer, Slicing)

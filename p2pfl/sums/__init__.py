@@ -1,0 +1,1 @@
+"""Secure sums: masks, shares and slices. Nothing here knows of leaders, courses or training."""

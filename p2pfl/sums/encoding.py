@@ -1,0 +1,342 @@
+"""Encodes weighted vectors as integers that can be added under masks, and decodes their sum as the weighted mean.
+
+The scale comes from the data. For each tensor, a member's *extent* is its weight times its largest entry. The total of
+the extents is the tensor's *range*: no entry of the weighted sum can exceed it, so nothing is clipped and nothing wraps
+around. protocols/ranges.py adds the extents without showing them.
+
+The integers are signed, so zero is exact. An entry of a large tensor takes one word, and is rounded at random, which is
+exact on average. An entry of a *wide* tensor takes two words, and is rounded up. So the mean change of a variance is
+never below the true one, and the variance cannot become negative.
+
+    weight, loss, clipped share | the first word of each entry | the second words of those that are wide
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pfl.errors import AggregationAborted, RemoteProtocolError, require
+
+__all__ = [
+    "MAX_BITS", "Doubles", "Floats", "Mean", "Ring", "ScaledEncoding", "SumEncoding", "SumGrid", "TensorSpan",
+    "WeightedVector", "Words", "check_settings", "packed_ranges", "unpacked_ranges",
+]  # fmt: skip
+
+Words = npt.NDArray[np.uint32 | np.uint64]
+Floats = npt.NDArray[np.float32] | npt.NDArray[np.float64]
+Doubles = npt.NDArray[np.float64]
+_BITS = range(8, 25)
+MAX_BITS = _BITS[-1]
+"""The largest value of `course.secagg.bits`."""
+_SUM_BITS = 30  # fits the field of Shamir's shares, and leaves room to notice a sum whose masks have not cancelled
+_LONGEST_WIDE = 1 << 16  # entries of a vector that is wide without being asked
+_MAX_RANGES = 4096  # so many fit into the head of a message; further tensors share theirs
+_WEIGHT, _LOSS, _TENSORS = 0, 1, 2  # places among the extents and ranges
+_SCALARS = 3
+_CHUNK = 1 << 16  # entries that are encoded at once, so that they stay in the cache
+
+
+@dataclass(frozen=True, slots=True)
+class Ring:
+    """Integers modulo 2^bits, with 32 or 64 bits, in which sums are computed."""
+
+    bits: int
+
+    @property
+    def dtype(self) -> np.dtype[np.uint32 | np.uint64]:
+        """The type of arrays of such integers."""
+        return np.dtype("<u4") if self.bits == 32 else np.dtype("<u8")
+
+    def array(self, buffer: memoryview) -> Words:
+        """The integers in a buffer, in place."""
+        words: Words = np.frombuffer(buffer, dtype="<u4") if self.bits == 32 else np.frombuffer(buffer, dtype="<u8")
+        return words
+
+    @property
+    def word_bytes(self) -> int:
+        """Bytes of one integer."""
+        return self.bits // 8
+
+
+class SumEncoding(Protocol):
+    """All that a session needs to know of the way in which vectors become integers. It is a frozen dataclass."""
+
+    @property
+    def range_count(self) -> int:
+        """The number of ranges that the members find before they mask; 0 if the scale is public."""
+
+    def size(self, numel: int) -> int:
+        """The words of an encoded vector of `numel` numbers."""
+
+    def least(self, listed: int) -> int:
+        """The smallest number of vectors in a sum, for a list of `listed` members."""
+
+    def ring(self, most_clients: int) -> Ring:
+        """The ring in which the sum of so many vectors does not wrap around."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mean:
+    """The result of a sum. `vector` is the weighted mean."""
+
+    vector: Floats
+    weight: float
+    """The sum of the members' weights."""
+    loss: float
+    """The members' weighted mean loss; NaN if unknown."""
+    clipped: float
+    """The share of entries that were clipped; NaN if unknown."""
+
+
+class TensorSpan(NamedTuple):
+    """A tensor within a flat vector."""
+
+    size: int
+    is_wide: bool
+
+    @classmethod
+    def of(cls, shape: Sequence[int], *, is_statistic: bool = False) -> TensorSpan:
+        """Running statistics are wide, and so are short vectors, which may be such statistics under another name.
+
+        >>> TensorSpan.of((512,)), TensorSpan.of((512, 256))
+        (TensorSpan(size=512, is_wide=True), TensorSpan(size=131072, is_wide=False))
+        """
+        size = math.prod(shape)
+        return cls(size, is_statistic or max(shape, default=1) == size <= _LONGEST_WIDE)
+
+
+@dataclass(frozen=True, slots=True)
+class WeightedVector:
+    """The contribution of one member to a sum."""
+
+    vector: Floats
+    weight: float
+    loss: float = math.nan
+
+
+def check_settings(bits: int, clip: float, most_loss: float = 0.0) -> None:
+    """Raise ConfigError unless each of these settings of [course.secagg] is valid, or is 0."""
+    require(not bits or bits in _BITS, f"course.secagg.bits is {bits}; it must be one of {_BITS[0]} to {MAX_BITS}")
+    for name, value in (("clip", clip), ("most_loss", most_loss)):
+        require(0 <= value < math.inf, f"course.secagg.{name} is {value}; it must be a positive number")
+
+
+@dataclass(frozen=True, slots=True)
+class ScaledEncoding:
+    """All that the members of a sum agree on before they know its ranges."""
+
+    spans: tuple[TensorSpan, ...]
+    members: int
+    """The largest number of vectors in a sum."""
+    bits: int = 0
+    """The bits of one member's entry; 0: as many as a word has room for."""
+    clip: float = 0.0
+    """Entries times their weight, in units of `clip_weight`, are cut to this value; 0: nothing is cut."""
+    clip_weight: float = 0.0
+    """The weight that counts as 1 for `clip`; 0: that of all members together."""
+    most_loss: float = 0.0
+    """Losses are cut to this value; 0: nothing is cut."""
+
+    @property
+    def sum_bits(self) -> int:
+        """The low bits of a word that hold an entry of the sum, with its sign."""
+        return min(self.bits + (self.members - 1).bit_length(), _SUM_BITS) if self.bits else _SUM_BITS
+
+    @property
+    def range_count(self) -> int:
+        """The number of ranges: one for the weights, one for the losses, and those of the tensors."""
+        return _TENSORS + min(len(self.spans), _MAX_RANGES)
+
+    def size(self, numel: int) -> int:
+        """The words of an encoded vector of `numel` numbers."""
+        return numel + 2 * _SCALARS + sum(span.size for span in self.spans if span.is_wide)
+
+    def least(self, listed: int) -> int:
+        """The smallest number of vectors in a sum that the encoding needs, for a list of `listed` members."""
+        return 1
+
+    def ring(self, most_clients: int) -> Ring:
+        """The ring of a sum."""
+        return Ring(32)
+
+    def extents(self, addend: WeightedVector) -> Doubles:
+        """A member's weight, and its weight times its loss and times the largest entry of each tensor."""
+        largest = np.zeros(self.range_count)
+        largest[_WEIGHT] = 1.0
+        largest[_LOSS] = abs(self.counted_loss(addend.loss))
+        start = 0
+        for number, span in enumerate(self.spans):
+            tensor = addend.vector[start : start + span.size]
+            place = _place(number)
+            largest[place] = np.max([largest[place], tensor.max(initial=0), -tensor.min(initial=0)])  # keeps a NaN
+            start += span.size
+        return largest * addend.weight
+
+    def counted_loss(self, loss: float) -> float:
+        """A loss as it enters the sum. An unknown one counts as 0."""
+        return min(loss, self.most_loss or math.inf) if math.isfinite(loss) else 0.0
+
+
+def _place(tensor: int) -> int:
+    """The place of a tensor's range among all ranges."""
+    return _TENSORS + tensor % _MAX_RANGES
+
+
+def packed_ranges(ranges: Doubles) -> bytes:
+    """Round ranges up to bfloat16.
+
+    >>> unpacked_ranges(packed_ranges(np.array([0.0, 3.0, 1001.0])))
+    array([   0.,    3., 1004.])
+    """
+    fractions, exponents = np.frexp(ranges)
+    rounded = np.ldexp(np.ceil(fractions * 256) / 256, exponents).astype("<f4")
+    return bytes((rounded.view("<u4") >> 16).astype("<u2"))
+
+
+def unpacked_ranges(packed: bytes) -> Doubles:
+    """The inverse of `packed_ranges`. A `SumGrid` checks the result."""
+    halves = np.frombuffer(packed, "<u2", len(packed) // 2)
+    with np.errstate(invalid="ignore"):  # a peer may send any bits
+        return (halves.astype("<u4") << 16).view("<f4").astype(np.float64)
+
+
+class _Piece(NamedTuple):
+    """Entries that are encoded at once."""
+
+    entries: slice
+    """Their places in the vector."""
+    first_words: slice
+    second_words: slice | None
+    range: float
+
+
+class SumGrid:
+    """An encoding with the ranges of one sum."""
+
+    def __init__(self, encoding: ScaledEncoding, ranges: Doubles) -> None:
+        """Raises RemoteProtocolError for ranges that no sum can have."""
+        if ranges.shape != (encoding.range_count,) or not (np.isfinite(ranges) & (ranges >= 0)).all():
+            raise RemoteProtocolError("received ranges that do not fit the tensors of the sum")
+        self.encoding = encoding
+        self.total_weight = float(ranges[_WEIGHT])
+        """At least the sum of the members' weights."""
+        self.limit = encoding.clip * (encoding.clip_weight or self.total_weight) or math.inf
+        """Entries times their weight are cut to this value."""
+        self._ranges = ranges.copy()
+        self._ranges[_TENSORS:] = np.minimum(ranges[_TENSORS:], encoding.members * self.limit)
+        self._numel = sum(span.size for span in encoding.spans)
+        self._most = (1 << encoding.sum_bits - 1) - 1  # the largest entry of a sum
+        # Each member may round up once, and float32 is slightly inexact.
+        self._top = self._most - encoding.members - (self._most >> 20)
+        self._fine = self._most // encoding.members  # steps of a second word within one step of the first
+
+    def check(self, extents: Doubles) -> None:
+        """Raise AggregationAborted unless a member's extents lie within the ranges."""
+        cut = extents.copy()
+        cut[_TENSORS:] = np.minimum(extents[_TENSORS:], self.limit)
+        if not (cut <= self._ranges).all():
+            raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
+
+    def excess(self, extents: Doubles) -> float:
+        """A member's largest weighted entry, as a multiple of the value to which it is cut."""
+        return float(extents[_TENSORS:].max(initial=0)) / self.limit
+
+    def encoding_steps(self, words: Words, addend: WeightedVector, seed: bytes) -> Iterator[None]:
+        """Write a member's integers into `words`, in steps of a millisecond or less. `seed`: secret, for rounding."""
+        signed = words.view(f"<i{words.itemsize}")
+        random = np.random.SFC64(int.from_bytes(seed, "little"))
+        clipped = since_pause = 0
+        for piece in self._pieces():
+            entries = addend.vector[piece.entries]
+            if self.limit < math.inf and addend.weight:
+                bound = self.limit / addend.weight
+                clipped += int(np.count_nonzero(np.abs(entries) > bound))
+                entries = entries.clip(-bound, bound)
+            self._encode(signed, piece, entries, addend.weight, random)
+            since_pause += len(entries)
+            if since_pause >= _CHUNK:
+                since_pause = 0
+                yield
+        loss = self.encoding.counted_loss(addend.loss)
+        scalars = np.array([addend.weight, addend.weight * loss, clipped / max(self._numel, 1)])
+        for piece in self._scalar_pieces():
+            self._encode(signed, piece, scalars[piece.entries], 1.0, random)
+
+    def _encode(
+        self, signed: npt.NDArray[np.integer], piece: _Piece, entries: Floats, weight: float, random: np.random.SFC64
+    ) -> None:
+        factor = weight * self._top / piece.range if piece.range else 0.0
+        if piece.second_words is None:
+            steps = entries * factor
+            steps += _dither(random, len(steps))
+            signed[piece.first_words] = np.floor(steps, out=steps)
+        else:
+            exact = entries.astype(np.float64) * factor
+            whole = np.trunc(exact)
+            signed[piece.first_words] = whole
+            signed[piece.second_words] = np.ceil((exact - whole) * self._fine)
+
+    def decode(self, total: Words, members: int) -> Mean:
+        """The weighted mean of `members` vectors, in float32, from the sum of their integers.
+
+        An entry that is zero everywhere becomes -0.0, which changes no bit of a number that it is added to. Raises
+        RemoteProtocolError for a sum that valid vectors cannot have, and if all weights are 0.
+        """
+        signed = total.astype("<u4", copy=False).view("<i4")
+        if signed.max() > self._most or signed.min() < -self._most:
+            raise RemoteProtocolError(
+                f"the sum of {members} updates exceeds its range; at least one client sent an invalid update"
+            )
+        weight, loss, clipped = (float(self._decode(signed, piece, 1.0)[0]) for piece in self._scalar_pieces())
+        if weight <= 0:
+            raise RemoteProtocolError("all updates in the sum have the weight 0")
+        vector = np.empty(self._numel, np.float32)
+        for piece in self._pieces():
+            vector[piece.entries] = self._decode(signed, piece, weight)
+        return Mean(vector, weight, loss / weight or math.nan, abs(clipped) / members)  # 0: no member has a loss
+
+    def _decode(self, signed: npt.NDArray[np.int32], piece: _Piece, weight: float) -> Doubles:
+        negated = np.negative(signed[piece.first_words]).astype(np.float64)
+        if piece.second_words is not None:
+            negated -= signed[piece.second_words] / self._fine
+        negated *= -(piece.range / self._top / weight)
+        return negated
+
+    def errors(self, weight: float) -> Iterator[tuple[slice, float]]:
+        """Places in a mean of this total weight, each with the most that rounding moves its entries."""
+        for piece in self._pieces():
+            step = piece.range / self._top / (1 if piece.second_words is None else self._fine)
+            yield piece.entries, self.encoding.members * step / weight
+
+    def _scalar_pieces(self) -> Iterator[_Piece]:
+        ranges = (self._ranges[_WEIGHT], self._ranges[_LOSS], self.encoding.members)
+        for place, range_ in enumerate(ranges):
+            second = _SCALARS + self._numel + place
+            yield _Piece(slice(place, place + 1), slice(place, place + 1), slice(second, second + 1), float(range_))
+
+    def _pieces(self) -> Iterator[_Piece]:
+        start = 0
+        second = 2 * _SCALARS + self._numel
+        for number, span in enumerate(self.encoding.spans):
+            range_ = float(self._ranges[_place(number)])
+            for size in (min(_CHUNK, span.size - done) for done in range(0, span.size, _CHUNK)):
+                first_words = slice(_SCALARS + start, _SCALARS + start + size)
+                second_words = slice(second, second + size) if span.is_wide else None
+                yield _Piece(slice(start, start + size), first_words, second_words, range_)
+                start += size
+                second += size if span.is_wide else 0
+
+
+def _dither(random: np.random.SFC64, count: int) -> npt.NDArray[np.float32]:
+    """Uniform numbers between 0 and 1, with 16 random bits each."""
+    bits = np.asarray(random.random_raw(-(-count // 4))).view(np.uint16)[:count]
+    dither = bits.astype(np.float32)
+    dither += 0.5
+    dither *= 2.0**-16
+    return dither

@@ -1,0 +1,1 @@
+"""Exact sums over all sites of a list, on a node."""

@@ -1,0 +1,1 @@
+"""Masked sums that outlive lost members, on a node."""

@@ -1,0 +1,173 @@
+"""The leader of a secure sum on its node. It asks the members stage by stage, and learns only the sum."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from typing import Generic, Protocol, TypeVar
+
+from p2pfl.errors import AggregationAborted
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.node.seats import seat_of
+from p2pfl.offload import unhurried
+from p2pfl.sums.encoding import Words
+from p2pfl.sums.masked.messages import (
+    Confirm,
+    Confirmation,
+    Mask,
+    Masked,
+    MaskedExtents,
+    MeasureExtents,
+    Reveal,
+    Seeds,
+    Share,
+    Shares,
+)
+from p2pfl.sums.protocols.enlisting import ListKeeper
+from p2pfl.sums.protocols.ranges import total_ranges
+from p2pfl.sums.protocols.secagg_server import Aggregator
+from p2pfl.sums.secagg import Dealt, Revealed
+from p2pfl.sums.sliced.recipe import Recipe
+from p2pfl.sums.sliced.slicer import Addend
+from p2pfl.sums.sliced.slicing import Slicing
+from p2pfl.sums.vectors import digest, hash_in, words_of
+from p2pfl.wire.message import Message, Request
+
+__all__ = ["AskMembers", "MaskedSum", "SessionState"]
+
+AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
+ReplyT = TypeVar("ReplyT", bound=Message)
+
+
+class AskMembers(Protocol):
+    """Runs one stage of a session. It decides how long a member is waited for."""
+
+    async def __call__(
+        self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
+    ) -> None:
+        """Pass each answer to `take`. A member is left out if it gives none, or if `take` raises a P2pflError."""
+
+
+class SessionState(Generic[AggregatorT]):
+    """A session of any secure sum, in progress."""
+
+    accompanies = True  # another role ends the node
+
+    def __init__(self, node: Node, aggregator: AggregatorT, members: Iterable[Peer], ask: AskMembers) -> None:
+        """`members`: those that are invited. The leader is among them as a peer without a link, if it adds too."""
+        self.node = node
+        self.aggregator = aggregator
+        self.nonce = aggregator.session.nonce
+        self.round = aggregator.session.round
+        self.peers = {peer.id: peer for peer in members}
+        self.ask = ask
+        self.survivors: list[int] = []
+        self.is_revealing = False
+        """Whether members have been asked to reveal. If the session fails then, its vectors enter no other."""
+
+    def of(self, peer_ids: Iterable[str]) -> list[Peer]:
+        """These peers, ordered by seat."""
+        return sorted((self.peers[peer_id] for peer_id in peer_ids), key=seat_of)
+
+    async def find_ranges(self, members: Collection[str], adverts: list[tuple[str, bytes, str]]) -> list[Peer]:
+        """Put the ranges of the sum into its roster. Returns those of the members whose vectors they cover."""
+        roster = self.aggregator.roster
+        count = roster.session.terms.encoding.range_count
+        if not count:
+            return self.of(members)
+        summands: dict[str, bytes] = {}
+
+        async def take(peer: Peer, extents: MaskedExtents) -> None:
+            summands[peer.id] = extents.summand
+
+        while len(members) >= roster.plan.threshold:
+            request = MeasureExtents(self.nonce, roster.indices(members), adverts)
+            await self.ask(dict.fromkeys(self.of(members), request), take)
+            if len(summands) == len(members):
+                roster.ranges = total_ranges(summands.values(), count)
+                return self.of(members)
+            members = list(summands)  # their masks cancel only without the lost ones
+            summands.clear()
+        raise AggregationAborted(f"only {len(members)} clients have measured; {roster.plan.threshold} are needed")
+
+
+class MaskedSum(SessionState[Aggregator]):
+    """A session in which the members mask their vectors.
+
+    With `slicing`, each peer adds one slice. Nothing is revealed before the leader has the whole sum, so a lost slice
+    costs no second set of survivors.
+    """
+
+    slicing: Slicing | None = None
+
+    async def total(self) -> Words:
+        """The sum, once the members' keys are in the aggregator. Raises AggregationAborted and RemoteProtocolError."""
+        await self._share()
+        await self._mask()
+        if self.aggregator.session.terms.resilience.active:
+            await self._confirm()
+        await self._reveal()
+        await unhurried(self.aggregator.unmasking())
+        return self.aggregator.unmask()
+
+    @property
+    def recipe(self) -> Recipe | None:
+        """The way in which other peers get the same total; None unless it was added by slices."""
+        if self.slicing is None:
+            return None
+        roster = self.aggregator.roster
+        masks = tuple((mask.secret, mask.added) for mask in self.aggregator.removed)
+        return Recipe(self.slicing.slices, self.nonce, roster.session.model, roster.sum_id, masks, roster.ranges)
+
+    async def _share(self) -> None:
+        async def take(peer: Peer, shares: Shares) -> None:
+            self.aggregator.deal(peer.id, Dealt(shares.commitment, shares.sealed, shares.signature))
+
+        adverts = self.aggregator.close_list()
+        request = Share(self.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
+        await self.ask(dict.fromkeys(self.of(advert.peer for advert in adverts), request), take)
+
+    async def _mask(self) -> None:
+        aggregator = self.aggregator
+        sharers = aggregator.close_shares()
+        asked = await self.find_ranges(aggregator.roster.chosen(sharers), adverts=[])
+        ranges = aggregator.roster.ranges
+        requests = {peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), ranges) for peer in asked}
+        if self.slicing is None:
+            await self.ask(requests, self._take_words)
+        else:
+            await self.ask(requests, self._take_hash)
+            await self._add_by_slices(self.slicing)
+        self.survivors = aggregator.close_sum()
+
+    async def _take_words(self, peer: Peer, masked: Masked) -> None:
+        words = words_of(masked.words, self.aggregator.session.terms.ring, self.aggregator.size)
+        self.aggregator.add(peer.id, words, await digest(words), masked.signature)
+
+    async def _take_hash(self, peer: Peer, masked: Masked) -> None:
+        self.aggregator.announce(peer.id, bytes.fromhex(hash_in(masked.words)), masked.signature)
+
+    async def _add_by_slices(self, slicing: Slicing) -> None:
+        hashes = self.aggregator.masked
+        senders = {seat_of(peer): peer.id for peer in self.of(hashes)}
+        addends = [Addend(seat, hashes[sender].hex()) for seat, sender in senders.items()]
+        total, seats = await slicing.total(self.node, self.round, addends)
+        if total is None:
+            raise AggregationAborted("no masked update has reached the peers that add them")
+        self.aggregator.adopt(total, [senders[seat] for seat in sorted(seats)])
+
+    async def _confirm(self) -> None:
+        async def take(peer: Peer, confirmation: Confirmation) -> None:
+            self.aggregator.confirm(peer.id, confirmation.signature)
+
+        request = Confirm(self.nonce, self.survivors)
+        await self.ask(dict.fromkeys(self.of(self.aggregator.survivors), request), take)
+
+    async def _reveal(self) -> None:
+        async def take(peer: Peer, seeds: Seeds) -> None:
+            self.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))
+
+        self.is_revealing = True
+        asked = self.of(self.aggregator.close_confirmations())
+        request = Reveal(self.nonce, self.survivors, dict(self.aggregator.confirmations))
+        await self.ask(dict.fromkeys(asked, request), take)

@@ -1,0 +1,198 @@
+"""A member of secure sums on its node. It answers the leader of a session, stage by stage."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Generic, Protocol, TypeVar
+
+from p2pfl.crypto.signing import Signer
+from p2pfl.errors import AggregationAborted, ConfigError, JournalError
+from p2pfl.node.events import Trouble
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.offload import unhurried
+from p2pfl.sums.encoding import Doubles, Words
+from p2pfl.sums.masked.messages import (
+    Confirm,
+    Confirmation,
+    Mask,
+    Masked,
+    MaskedExtents,
+    MeasureExtents,
+    Reveal,
+    Seeds,
+    Share,
+    Shares,
+)
+from p2pfl.sums.masked.pledges import Pledges
+from p2pfl.sums.protocols.enlisting import ListedClient
+from p2pfl.sums.protocols.secagg_client import Client
+from p2pfl.sums.protocols.secagg_masks import masking
+from p2pfl.sums.secagg import AdvertisedKeys
+from p2pfl.sums.vectors import digest, tensors_of
+from p2pfl.wire.message import Message, Request, handled_by
+from p2pfl.wire.tensor import Tensors
+
+__all__ = ["AggregationLeft", "MaskingMember", "SecretVector", "SessionPledge", "SumMember", "signer_of"]
+
+ClientT = TypeVar("ClientT", bound=ListedClient)
+ReplyT = TypeVar("ReplyT", bound=Message)
+
+
+@dataclass(frozen=True, slots=True)
+class AggregationLeft(Trouble):
+    """A client leaves a session, because the server's request could reveal its update."""
+
+    round: int
+    reason: str
+
+    @classmethod
+    def because(cls, round: int, error: Exception) -> AggregationLeft:
+        """The event for an error. It names the file that cannot be written, which peers are not told."""
+        return cls(round, f"{error}: {error.__cause__}" if isinstance(error.__cause__, JournalError) else str(error))
+
+    def __str__(self) -> str:
+        return f"WARNING: this client has left the secure aggregation of round {self.round}: {self.reason}"
+
+
+class SecretVector(Protocol):
+    """The numbers that a member adds to one session."""
+
+    async def extents(self) -> Doubles:
+        """Their extents, from which the ranges of the sum are found; see encoding.py."""
+
+    async def encoded(self, ranges: bytes) -> Words:
+        """The integers for these packed ranges. Raises AggregationAborted if they do not fit, or must not be sent."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SessionPledge(Generic[ClientT]):
+    """A vector that is committed to one session. pledges.py explains `digest` and `basis`."""
+
+    client: ClientT
+    vector: SecretVector
+    digest: str
+    basis: str
+    leader: str
+    """The id of the node that runs the session. Its successor has to begin another one."""
+
+    @property
+    def round(self) -> int:
+        """The round of the session, from 0."""
+        return self.client.session.round
+
+
+class SumMember(Generic[ClientT]):
+    """Takes part in one session at a time. A subclass has the request that begins a session, and sets `_pledge`."""
+
+    def __init__(self, pledges: Pledges) -> None:
+        self._pledges = pledges
+        self._pledge: SessionPledge[ClientT] | None = None
+
+    async def answer(self, request: Request[ReplyT], own: Peer) -> ReplyT:
+        """Answer the leader on this very node. `own` stands for this node."""
+        role: type = type(self)
+        (handler,) = (getattr(self, name) for name, kind in handled_by(role) if kind is type(request))
+        reply: ReplyT = await handler(request, own)
+        return reply
+
+    @MeasureExtents.handler
+    async def measure_extents(self, request: MeasureExtents, peer: Peer) -> MaskedExtents:
+        pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
+        if not pledge.client.session.terms.encoding.range_count:
+            raise AggregationAborted("the server asked for the extents of an update, but this sum's scale is public")
+        with self._watched(peer.node, pledge.round):
+            extents = await pledge.vector.extents()
+            self._join(pledge.client, request.adverts)
+            return MaskedExtents(pledge.client.measure(request.members, extents))
+
+    def _join(self, client: ClientT, adverts: Sequence[tuple[str, bytes, str]]) -> None:
+        """Accept the list of a session, unless an earlier stage has brought it."""
+
+    async def _meet(self, node: Node, members: Sequence[str]) -> None:
+        """Give the node a short time to get to know the members of a list."""
+
+    def _asked(self, peer: Peer, session: str) -> SessionPledge[ClientT]:
+        """The pledge for a session that this peer leads. Raises AggregationAborted if there is none."""
+        if (pledge := self._pledged(session)).leader != peer.id:
+            raise AggregationAborted("another node runs this session")
+        return pledge
+
+    async def _listed(self, peer: Peer, session: str, members: Sequence[str]) -> SessionPledge[ClientT]:
+        """`_asked`, for a request that has the list of members."""
+        self._asked(peer, session)
+        await self._meet(peer.node, members)
+        return self._asked(peer, session)
+
+    def _pledged(self, session: str) -> SessionPledge[ClientT]:
+        """The current pledge. Raises AggregationAborted if `session` is not the current session."""
+        if self._pledge is None or self._pledge.client.session.nonce != session:
+            raise AggregationAborted("this client does not take part in this session")
+        return self._pledge
+
+    @contextmanager
+    def _watched(self, node: Node, round: int) -> Iterator[None]:
+        """Leave the session and report it if the protocol is broken."""
+        try:
+            yield
+        except AggregationAborted as error:
+            self._leave()
+            node.emit(AggregationLeft.because(round + 1, error))
+            raise
+
+    def _leave(self) -> None:
+        """Leave the current session and erase its secrets."""
+        if self._pledge is not None:
+            self._pledge.client.wipe()
+        self._pledge = None
+
+
+class MaskingMember(SumMember[Client]):
+    """A member that masks its vector, and gives out shares from which the masks of lost members can be removed."""
+
+    @Share.handler
+    async def share(self, request: Share, peer: Peer) -> Shares:
+        pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
+        with self._watched(peer.node, pledge.round):
+            dealt = pledge.client.share([AdvertisedKeys(*each) for each in request.adverts])
+        return Shares(dealt.commitment, dict(dealt.sealed), dealt.signature)
+
+    @Mask.handler
+    async def mask(self, request: Mask, peer: Peer) -> Masked:
+        pledge = self._asked(peer, request.session)
+        with self._watched(peer.node, pledge.round):
+            masks = pledge.client.receive(request.sharers, request.sealed, request.ranges)
+            words = await pledge.vector.encoded(request.ranges)
+            await unhurried(masking(words, masks, pledge.client.roster.binding))
+            found = await digest(words)
+            await self._pledges.give(pledge.digest)
+            signature = self._pledged(request.session).client.sign_masked(found)
+        return Masked(self._sent(words, found.hex()), signature)
+
+    def _sent(self, words: Words, digest: str) -> Tensors:
+        """The tensors that the leader gets: the masked vector, unless it is added by slices."""
+        return tensors_of(words)
+
+    @Confirm.handler
+    async def confirm(self, request: Confirm, peer: Peer) -> Confirmation:
+        pledge = self._asked(peer, request.session)
+        with self._watched(peer.node, pledge.round):
+            return Confirmation(pledge.client.confirm(request.survivors))
+
+    @Reveal.handler
+    async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
+        pledge = self._asked(peer, request.session)
+        with self._watched(peer.node, pledge.round):
+            self._pledges.revealed = pledge.client.decide(request.survivors, request.confirmations).hex()
+            await self._pledges.reveal(pledge.basis, request.session)
+            revealed = self._pledged(request.session).client.reveal()
+        return Seeds(request.session, dict(revealed.own), dict(revealed.mask), revealed.signature)
+
+
+def signer_of(node: Node) -> Signer:
+    """The node's signer, which also draws its secrets. Raises ConfigError if there is none."""
+    if node.transport.signer is None:
+        raise ConfigError(f"a secure sum needs signatures, and {node.transport!r} cannot sign; give it a signer")
+    return node.transport.signer

@@ -1,0 +1,91 @@
+"""The messages of a masked sum, after its members have advertised their keys. secagg.py explains the stages."""
+
+from __future__ import annotations
+
+from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
+from p2pfl.wire.tensor import Tensors
+
+__all__ = [
+    "Confirm", "Confirmation", "Mask", "Masked", "MaskedExtents", "MeasureExtents", "Reveal", "Seeds", "Share",
+    "Shares",
+]  # fmt: skip
+
+
+class Shares(Message, reveals=Reveals.NOTHING):
+    """The answer to Share: a hash of the client's own seed, and one sealed share for each neighbour, by id."""
+
+    commitment: bytes
+    sealed: dict[str, bytes]
+    signature: str
+
+
+class Share(Request[Shares], reveals=Reveals.NOTHING):
+    """The complete list of the session's members: ids, keys and signatures."""
+
+    session: str
+    adverts: list[tuple[str, bytes, str]]
+
+
+class MaskedExtents(Message, reveals=Reveals.MASKED_EXTENTS):
+    """The answer to MeasureExtents; see sums/protocols/ranges.py."""
+
+    summand: bytes
+
+
+class MeasureExtents(Request[MaskedExtents], reveals=Reveals.NOTHING):
+    """Send the extents of your update, for a sum over these members of the list.
+
+    `adverts`: the list, in a session that has not sent it with an earlier request.
+    """
+
+    session: str
+    members: list[int]
+    adverts: list[tuple[str, bytes, str]]
+
+
+class Masked(Message, reveals=Reveals.MASKED_UPDATE):
+    """The answer to Mask: the client's update with all masks applied."""
+
+    words: Tensors
+    signature: str
+
+
+class Mask(Request[Masked], reveals=Reveals.RANGES):
+    """The clients that have shared, as numbers in the list, and the shares that your neighbours have sealed for you."""
+
+    session: str
+    sharers: list[int]
+    sealed: dict[str, bytes]
+    ranges: bytes = b""
+    """The packed ranges of the sum; empty if the clients share noise."""
+
+
+class Confirmation(Message, reveals=Reveals.NOTHING):
+    """The answer to Confirm: a signature of the list of survivors."""
+
+    signature: str
+
+
+class Confirm(Request[Confirmation], reveals=Reveals.NOTHING):
+    """The clients that have sent a masked update (the survivors). Sign this list."""
+
+    session: str
+    survivors: list[int]
+
+
+class Seeds(Message, reveals=Reveals.NOTHING):
+    """The answer to Reveal: by owner, shares of the survivors' own seeds and of the other clients' mask keys."""
+
+    session: str
+    own: dict[str, bytes]
+    mask: dict[str, bytes]
+    signature: str
+
+
+class Reveal(Request[Seeds], reveals=Reveals.NOTHING):
+    """The clients that have sent a masked update, and the confirmations of your neighbours."""
+
+    session: str
+    survivors: list[int]
+    confirmations: dict[str, str]

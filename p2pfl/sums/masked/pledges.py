@@ -1,0 +1,96 @@
+"""A member's record of what it has given to sums, and of the sums that it has helped to reveal.
+
+Two sums can reveal a vector. If a member is in only one of them, and the others give nearly the same both times, their
+difference is nearly that member's vector. So each vector has a *basis*, such as the model that it was trained from, and
+a member refuses a basis once it has helped to reveal a sum with its vector from it. Revealing a sum takes several
+honest members, and none of them is in a later sum from the same basis. Therefore no combination of such sums can single
+out one member. A sum that fails before anything is revealed may begin again from the same basis.
+
+Sums from two different bases can also be compared. The more similar these are, the more that reveals. Only noise
+protects against it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from p2pfl.errors import AggregationAborted, JournalError
+from p2pfl.journal.journal import Journal
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.sum_record import SumRecord
+
+__all__ = ["UNSAVED", "Pledges"]
+
+UNSAVED = "the node sends nothing, because it cannot save a record of it"
+_NAME = "secagg"  # in the journal
+_MAX_REMEMBERED = 1000
+_USED = "this node has already helped to reveal a sum with these values, or with an update from the same model"
+
+
+class Pledges:
+    """Saves each step before the member takes it, so that the member still refuses after a restart."""
+
+    def __init__(self, journal: Journal | None, minimums: SiteMinimums, *, is_endless: bool = False) -> None:
+        """`is_endless`: keep only the latest bases in the journal; `record` goes back further.
+
+        Raises JournalError if the saved record is damaged.
+        """
+        self.record = minimums.record or SumRecord()
+        """The sums of other runs too."""
+        self.given: deque[str] = deque(maxlen=_MAX_REMEMBERED)
+        """The digests of the vectors that were sent."""
+        self.revealed = ""
+        """A hash of the last revealed session and its survivors."""
+        self.revealed_session = ""
+        """The nonce of that session."""
+        self._used: dict[str, None] = {}
+        self._journal = journal
+        self._sessions_per_hour = minimums.sessions_per_hour
+        self._is_endless = is_endless
+        if journal is not None and (kept := journal.intact(_NAME)) is not None:
+            self.given.extend(str(kept["given"]).split())
+            self.revealed = str(kept["revealed"])
+            self.revealed_session = str(kept.get("session", ""))
+            self._used = dict.fromkeys(str(kept.get("models", "")).split())
+
+    def is_used(self, basis: str) -> bool:
+        """Whether this member has helped to reveal a sum with its vector from this basis."""
+        return basis in self._used or self.record.is_used(basis)
+
+    def begin(self, basis: str, digest: str) -> None:
+        """Count a session for the vector with this digest. Raises AggregationAborted if it must not enter one."""
+        if self.is_used(basis):
+            raise AggregationAborted(_USED)
+        if digest in self.given:
+            raise AggregationAborted("this update was already given to another session")
+        self.record.begin(self._sessions_per_hour)
+
+    async def give(self, digest: str) -> None:
+        """Record that a vector is about to be sent. Raises AggregationAborted if that fails."""
+        if digest not in self.given:
+            self.given.append(digest)
+        await self._save()
+
+    async def reveal(self, basis: str, session: str) -> None:
+        """Record that the member is about to help to reveal a sum. Raises AggregationAborted if that fails."""
+        if basis not in self._used and not self.record.use(basis):  # in another run that goes on at the same time
+            raise AggregationAborted(_USED)
+        self._used[basis] = None
+        self.revealed_session = session
+        if self._is_endless and len(self._used) > _MAX_REMEMBERED:
+            del self._used[next(iter(self._used))]
+        await self._save()
+
+    async def _save(self) -> None:
+        if self._journal is None:
+            return
+        kept = {
+            "given": " ".join(self.given),
+            "revealed": self.revealed,
+            "session": self.revealed_session,
+            "models": " ".join(self._used),
+        }
+        try:
+            await self._journal.keep(_NAME, kept)
+        except JournalError as error:
+            raise AggregationAborted(UNSAVED) from error

@@ -1,0 +1,95 @@
+"""The gate through which a site enters every sum: its own minimum requirements, which no course can lower."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from p2pfl.errors import AggregationAborted, require
+
+if TYPE_CHECKING:
+    from p2pfl.sums.secagg import SessionRoster
+    from p2pfl.sums.sum_record import SumRecord
+    from p2pfl.sums.thresholds import ThresholdPlan
+
+__all__ = ["SiteMinimums"]
+
+
+@dataclass(frozen=True, slots=True)
+class SiteMinimums:
+    """A site's minimum requirements for a sum, whatever the course says. Raises ConfigError.
+
+    `admits` decides whether the node with an id may take part. A node that is not admitted could be the server itself.
+    """
+
+    min_cohort: int = 3
+    min_threshold: float = 0.5
+    """The share of the holders of a client's secrets that must not be enough to unmask it."""
+    sessions_per_hour: int = 0
+    """The largest number of sessions; 0 for no limit."""
+    admits: Callable[[str], bool] = field(default=lambda peer: True)
+    record: SumRecord | None = None
+    """The sums of all runs with this client's data; None: only those of this process count."""
+    counts_server: bool = True
+    """Whether a server that trains counts for `min_cohort`, although its update hides nothing from itself."""
+    server: str = ""
+    """The id of the server, which may be on the list too."""
+    min_rows: int = 0
+    """The fewest rows behind a value that a method on tables publishes; 0: only the course's own limit."""
+    needs_masks: bool = False
+    """Whether the site's policy or its course promises that no node sees the site's own share of a sum."""
+    forbids_single_rows: bool = False
+    """Whether no total may have fewer than `min_rows` rows behind it, even for the node that adds."""
+    all_read: bool = False
+    """Whether every member gets the sum, as with an elected server. Any of them then stands for the server."""
+    forbids_unequal_sums: bool = False
+    """Whether the site stays out of a sum in which it would have nearly all the weight."""
+
+    def __post_init__(self) -> None:
+        require(self.min_cohort >= 3, f"min_cohort is {self.min_cohort}; it must be at least 3, or a sum hides nothing")
+        require(0 <= self.min_threshold < 1, f"min_threshold is {self.min_threshold}; it must lie in [0, 1)")
+        require(self.sessions_per_hour >= 0, f"sessions_per_hour is {self.sessions_per_hour}; it must not be negative")
+
+    def accepts(self, plan: ThresholdPlan, *, server_holds: bool = False) -> bool:
+        """Whether enough clients must collude to unmask one. `server_holds`: the server has one share itself."""
+        return plan.threshold - server_holds > self.min_threshold * (plan.degree + 1 - server_holds)
+
+    def counted(self, peers: Collection[str]) -> int:
+        """The number of these members that count for `min_cohort`."""
+        return len(peers) - (not self.counts_server and self._has_reader(peers))
+
+    def _has_reader(self, peers: Collection[str]) -> bool:
+        """Whether one of these members, other than this site, gets their sum."""
+        return self.all_read or self.server in peers
+
+    def admit(self, peers: Collection[str], *, masked: bool = True, rows: int | None = None) -> None:
+        """Raise AggregationAborted unless this site may add to a sum over these peers.
+
+        `rows`: the rows or persons behind its share; None if they are checked when it trains, or noise protects them.
+        """
+        if rows is not None:
+            self.admit_rows(rows)
+        if not masked:
+            if self.needs_masks:
+                raise AggregationAborted(f"this site adds only to a masked sum of at least {self.min_cohort} sites")
+            return
+        if strangers := tuple(peer for peer in peers if not self.admits(peer)):
+            raise AggregationAborted("is on the list of clients, but is not admitted here", culprits=strangers)
+        if (count := self.counted(peers)) < self.min_cohort:
+            raise AggregationAborted(f"{count} clients are on the list, but this client asks for {self.min_cohort}")
+
+    def admit_rows(self, rows: int) -> None:
+        """The part of `admit` that a site can check before it knows the other members."""
+        if rows < self.min_rows and (self.needs_masks or self.forbids_single_rows):
+            raise AggregationAborted("this site adds to a sum only with the rows that its min_rows asks for")
+
+    def check(self, roster: SessionRoster) -> None:
+        """`admit` for a session of secure aggregation, which has a threshold too."""
+        self.admit(roster.peers)
+        plan = roster.plan
+        if not self.accepts(plan, server_holds=self._has_reader(roster.peers)):
+            raise AggregationAborted(
+                f"{plan.threshold} of {plan.degree + 1} clients could unmask this client, but its min_threshold asks "
+                f"for more than {self.min_threshold:g} of them"
+            )

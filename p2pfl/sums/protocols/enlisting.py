@@ -1,0 +1,112 @@
+"""The first stage of every secure sum, for both sides: clients advertise signed keys, and all get the same list."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence, Sized
+
+from p2pfl.crypto.signing import Signer
+from p2pfl.errors import AggregationAborted
+from p2pfl.sums.encoding import Doubles
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.ranges import masked_extents
+from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, SessionRoster, SessionStage, Verifies, digest_of
+
+__all__ = ["ListKeeper", "ListedClient"]
+
+
+class ListedClient(ABC):
+    """A client's side of a session. It begins with its advert, the signed keys."""
+
+    advert: AdvertisedKeys
+
+    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
+        self.session = session
+        self.me = signer.peer_id
+        self.stage = SessionStage.ADVERTISED
+        self._signer = signer
+        self._floors = floors
+        self._roster: SessionRoster | None = None
+
+    @property
+    def roster(self) -> SessionRoster:
+        """The list of clients. Raises AggregationAborted before it has arrived."""
+        if self._roster is None:
+            raise AggregationAborted("there is no list of clients yet")
+        return self._roster
+
+    def measure(self, members: Sequence[int], extents: Doubles) -> bytes:
+        """Our extents, under masks that cancel among exactly these members of the list. Raises AggregationAborted."""
+        self._expect(SessionStage.SHARED)
+        roster = self.roster
+        chosen = roster.chosen(members)
+        partners = [peer for peer in self._partners() if peer in chosen]
+        is_enough = self._floors.counted(chosen) >= self._floors.min_cohort
+        if self.me not in chosen or not is_enough or len(partners) + 1 < roster.plan.threshold:
+            raise AggregationAborted(f"the ranges are asked of {len(chosen)} clients, which is too few to hide ours")
+        secrets = {peer: self._agreed(peer) for peer in partners}
+        return masked_extents(extents, self.me, secrets, roster.sid + digest_of(chosen))
+
+    @abstractmethod
+    def wipe(self) -> None:
+        """End the session and erase its secrets."""
+
+    @abstractmethod
+    def _partners(self) -> Sequence[str]:
+        """The clients of the list with which we share a secret."""
+
+    @abstractmethod
+    def _agreed(self, other: str) -> bytes:
+        """The secret that we share with one of `_partners`. Nobody ever reveals it."""
+
+    def _expect(self, stage: SessionStage) -> None:
+        if self.stage != stage:
+            raise AggregationAborted(f"this request came in stage {self.stage.name}; it belongs after {stage.name}")
+
+    def _advertise(self, keys: bytes) -> None:
+        self.advert = AdvertisedKeys(self.me, keys, self._signer.sign(self.session.advertised(keys)))
+
+    def _accept(self, adverts: Sequence[AdvertisedKeys]) -> SessionRoster:
+        """Check the whole list. Raises AggregationAborted."""
+        roster = SessionRoster(self.session, adverts, self._signer.verifies)
+        if self.me not in roster or roster[self.me] != self.advert:
+            raise AggregationAborted("the list of clients does not have our own entry as we signed it")
+        self._floors.check(roster)
+        self._roster = roster
+        return roster
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of session {self.session.nonce[:8]} {self.stage.name.lower()}>"
+
+
+class ListKeeper:
+    """The side of the node that receives the sum. It collects the adverts."""
+
+    def __init__(self, session: AggregationSession, verifies: Verifies) -> None:
+        self.session = session
+        self._verifies = verifies
+        self._adverts: dict[str, AdvertisedKeys] = {}
+        self._roster: SessionRoster | None = None
+
+    @property
+    def roster(self) -> SessionRoster:
+        """The list of clients. It exists after `close_list`."""
+        assert self._roster is not None, "`close_list` runs first"
+        return self._roster
+
+    def enlist(self, peer: str, advert: AdvertisedKeys) -> None:
+        """Accept a client's keys."""
+        if advert.peer != peer:
+            raise AggregationAborted("has sent another client's keys", culprits=(peer,))
+        advert.check(self.session, self._verifies)
+        self._adverts[peer] = advert
+
+    def close_list(self) -> tuple[AdvertisedKeys, ...]:
+        """The whole list, sorted by id. Raises AggregationAborted if it is not valid."""
+        self._roster = SessionRoster(self.session, (self._adverts[peer] for peer in sorted(self._adverts)), None)
+        return self._roster.adverts
+
+    def _enough(self, peers: Sized, what: str) -> None:
+        threshold = self.roster.plan.threshold
+        if len(peers) < threshold:
+            raise AggregationAborted(f"only {len(peers)} clients {what}; {threshold} are needed")

@@ -1,0 +1,237 @@
+"""The client's side of a secure aggregation, without I/O: messages go in, and answers come out.
+
+The client trusts nobody. It checks every list, set and signature against its own knowledge. Anything invalid ends the
+session for it, and erases its secrets. Each stage is answered once. If the same question comes again, it gets the same
+answer, because the first one may have been lost. Any other question ends the session.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from typing import TypeVar
+
+import msgspec
+
+from p2pfl.crypto.masks import SCALAR_BYTES, agree, commitment, field_element, mask_key, open_sealed, public_of, seal
+from p2pfl.crypto.shares import split
+from p2pfl.crypto.signing import Signer
+from p2pfl.errors import AggregationAborted, RemoteProtocolError
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.enlisting import ListedClient
+from p2pfl.sums.protocols.secagg_masks import SeededMask
+from p2pfl.sums.secagg import KEY_BYTES, AdvertisedKeys, AggregationSession, Dealt, Revealed, SessionStage, digest_of
+
+__all__ = ["Client"]
+
+AnswerT = TypeVar("AnswerT")
+_FIELD_BYTES = 48  # random bytes from which an element of the field is drawn
+_SHARES_BYTES = 2 * SCALAR_BYTES  # a share of the own seed, then one of the mask key
+
+
+class Client(ListedClient):
+    """One client in one session. After any exception, the session is over for it: see `wipe`."""
+
+    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
+        super().__init__(session, signer, floors)
+        self._share_key = bytearray(signer.draw(KEY_BYTES))
+        self._mask_seed = bytearray(_drawn(signer))
+        self._own_seed = bytearray(_drawn(signer))
+        self._mask_key = bytearray(mask_key(_number(self._mask_seed)))
+        self._secrets: dict[str, bytearray] = {}  # keys that encrypt shares, by neighbour
+        self._held: dict[str, bytearray] = {}  # shares of both seeds of our neighbours and ourselves, by owner
+        self._sharers: frozenset[str] = frozenset()
+        self._survivors: frozenset[str] = frozenset()
+        self._answers: dict[SessionStage, tuple[bytes, object]] = {}
+        keys = public_of(self._share_key) + public_of(self._mask_key) + signer.draw(KEY_BYTES)
+        self._advertise(keys)
+
+    # -- the stages ------------------------------------------------------------------------------------------------
+
+    def share(self, adverts: Sequence[AdvertisedKeys]) -> Dealt:
+        """Check the whole list, and make shares of our seeds. Raises AggregationAborted."""
+        return self._once(SessionStage.SHARED, msgspec.json.encode(adverts), lambda: self._deal(adverts))
+
+    def _deal(self, adverts: Sequence[AdvertisedKeys]) -> Dealt:
+        roster = self._accept(adverts)
+        holders, threshold = roster.holders(self.me), roster.plan.threshold
+        own, mask = (
+            split(_number(seed), threshold, [*holders.values()], self._coefficient)
+            for seed in (self._own_seed, self._mask_seed)
+        )
+        sealed: dict[str, bytes] = {}
+        for holder, place in holders.items():
+            shares = _octets(own[place]) + _octets(mask[place])
+            if holder == self.me:
+                self._held[self.me] = bytearray(shares)
+            else:
+                secret = agree(self._share_key, roster[holder].parts[0])
+                self._secrets[holder] = bytearray(secret)
+                sealed[holder] = seal(secret, roster.sid, self.me, holder, shares)
+        bare = Dealt(commitment(_number(self._own_seed)), sealed, "")
+        return Dealt(bare.commitment, sealed, self._sign("share", *bare.body))
+
+    def receive(
+        self, sharers: Sequence[int], sealed: Mapping[str, bytes], ranges: bytes = b""
+    ) -> tuple[SeededMask, ...]:
+        """Accept the encrypted shares of those neighbours that have also shared. Returns the masks for our vector.
+
+        `masking` adds them, with `roster.binding`. Raises AggregationAborted, with the client whose shares are
+        invalid.
+        """
+        asked = msgspec.json.encode([list(sharers), sorted(sealed.items()), ranges])
+        return self._once(SessionStage.MASKED, asked, lambda: self._unseal(sharers, sealed, ranges))
+
+    def _unseal(self, sharers: Sequence[int], sealed: Mapping[str, bytes], ranges: bytes) -> tuple[SeededMask, ...]:
+        roster = self.roster
+        roster.ranges = ranges
+        self._sharers = roster.chosen(sharers)
+        there = [peer for peer in roster.neighbours(self.me) if peer in self._sharers]
+        if self.me not in self._sharers or set(sealed) != set(there):
+            raise AggregationAborted("the shares received are not exactly those of our neighbours that have shared")
+        self._enough(self._sharers, "have shared")
+        for peer in there:
+            try:
+                shares = open_sealed(self._agreed(peer), roster.sid, peer, self.me, sealed[peer])
+            except RemoteProtocolError as error:
+                raise AggregationAborted("sent us shares that cannot be decrypted", culprits=(peer,)) from error
+            if len(shares) != _SHARES_BYTES:
+                raise AggregationAborted("sent us shares of the wrong size", culprits=(peer,))
+            self._held[peer] = bytearray(shares)
+        agreed = [SeededMask(agree(self._mask_key, roster[peer].parts[1]), self.me < peer) for peer in there]
+        return (SeededMask(bytes(self._own_seed), True), *agreed)
+
+    def sign_masked(self, digest: bytes) -> str:
+        """Our signature on the hash of our masked vector."""
+        self._expect(SessionStage.MASKED)
+        return self._sign("mask", self.roster.sid, digest)
+
+    def confirm(self, survivors: Sequence[int]) -> str:
+        """Check the set of clients that sent a vector, and sign exactly this set. Raises AggregationAborted."""
+        asked = msgspec.json.encode(list(survivors))
+
+        def sign() -> str:
+            self._survivors = self._checked(survivors)
+            return self._signer.sign(self.roster.confirmation(self._survivors))
+
+        return self._once(SessionStage.CONFIRMED, asked, sign)
+
+    def decide(self, survivors: Sequence[int], confirmations: Mapping[str, str]) -> bytes:
+        """Decide finally which clients' seeds we reveal. Returns 32 bytes that identify the session and the set.
+
+        The caller must store them before it calls `reveal`, so that they survive a crash. Raises AggregationAborted,
+        also if the set differs from the one that we confirmed or decided before: that would be an attack.
+        """
+        asked = msgspec.json.encode(list(survivors))
+        return self._once(SessionStage.DECIDED, asked, lambda: self._settle(survivors, confirmations))
+
+    def _settle(self, survivors: Sequence[int], confirmations: Mapping[str, str]) -> bytes:
+        roster, chosen = self.roster, self._checked(survivors)
+        if self.session.terms.resilience.active:
+            if chosen != self._survivors:
+                raise AggregationAborted("we are asked to reveal for another set of clients than we have confirmed")
+            statement, threshold = roster.confirmation(chosen), roster.plan.threshold
+            signed = [peer for peer in roster.holders(self.me) if peer in chosen and peer in confirmations]
+            good = (peer for peer in signed if self._signer.verifies(peer, statement, confirmations[peer]))
+            found = len(list(islice(good, threshold)))  # no more signatures than necessary
+            if found < threshold:
+                raise AggregationAborted(f"only {found} neighbours have confirmed this set; {threshold} are needed")
+        self._survivors = chosen
+        return hashlib.sha256(roster.sid + digest_of(chosen)).digest()
+
+    def reveal(self) -> Revealed:
+        """The shares for the decided set. Afterwards there is nothing left to reveal."""
+        self._expect(SessionStage.DECIDED)
+        roster = self.roster
+        if self._answers.get(SessionStage.OVER) is None:
+            others = [peer for peer in roster.neighbours(self.me) if peer in self._sharers]
+            own = {
+                peer: bytes(self._held[peer][:SCALAR_BYTES]) for peer in (*others, self.me) if peer in self._survivors
+            }
+            mask = {peer: bytes(self._held[peer][SCALAR_BYTES:]) for peer in others if peer not in self._survivors}
+            bare = Revealed(own, mask, "")
+            self._answers[SessionStage.OVER] = b"", Revealed(own, mask, self._sign("reveal", roster.sid, *bare.body))
+            self._forget()
+        answer = self._answers[SessionStage.OVER][1]
+        assert isinstance(answer, Revealed), "this stage has no other answers"
+        return answer
+
+    def wipe(self) -> None:
+        """End the session, and overwrite our secrets. Copies that Python has made cannot be overwritten."""
+        self._forget()
+        self._answers.clear()
+        self.stage = SessionStage.OVER
+
+    # -- shared by all stages --------------------------------------------------------------------------------------
+
+    def _partners(self) -> Sequence[str]:
+        return self.roster.neighbours(self.me)
+
+    def _agreed(self, other: str) -> bytes:
+        return bytes(self._secrets[other])
+
+    def _once(self, stage: SessionStage, asked: bytes, answer: Callable[[], AnswerT]) -> AnswerT:
+        """The answer of a stage. It is computed at the first request, and repeated later."""
+        if stage in self._answers:
+            before, found = self._answers[stage]
+            if before != asked:
+                self.wipe()
+                raise AggregationAborted(f"we got a second, different request in stage {stage.name}")
+            return found  # type: ignore[return-value]  # the type of this stage's answer
+        try:
+            self._expect(SessionStage(stage - 1) if stage != SessionStage.DECIDED else self._before_deciding)
+            self._answers[stage] = asked, answer()
+        except (AggregationAborted, RemoteProtocolError):
+            self.wipe()
+            raise
+        self.stage = stage
+        return self._answers[stage][1]  # type: ignore[return-value]  # as above
+
+    @property
+    def _before_deciding(self) -> SessionStage:
+        return SessionStage.CONFIRMED if self.session.terms.resilience.active else SessionStage.MASKED
+
+    def _checked(self, survivors: Sequence[int]) -> frozenset[str]:
+        """The clients that are reported to have sent a vector, after checking that this is possible."""
+        chosen = self.roster.chosen(survivors)
+        if self.me not in chosen:
+            raise AggregationAborted("we have sent our vector, but are reported as lost")
+        if not chosen <= self._sharers:
+            raise AggregationAborted("a client is reported to have sent a vector, but it has not shared its seeds")
+        if (count := self._floors.counted(chosen)) < self._floors.min_cohort:
+            raise AggregationAborted(f"the sum has {count} vectors, but we ask for {self._floors.min_cohort}")
+        self._enough(chosen, "have sent a vector")
+        self.roster.check_sum(chosen)
+        return chosen
+
+    def _enough(self, peers: frozenset[str], what: str) -> None:
+        there, threshold = peers.intersection(self.roster.holders(self.me)), self.roster.plan.threshold
+        if len(there) < threshold:
+            raise AggregationAborted(f"only {len(there)} of our neighbours and us {what}; {threshold} are needed")
+
+    def _coefficient(self) -> int:
+        return field_element(self._signer.draw(_FIELD_BYTES))
+
+    def _sign(self, stage: str, *body: object) -> str:
+        return self._signer.sign(self.session.statement(stage, *body))
+
+    def _forget(self) -> None:
+        keys = (self._share_key, self._mask_key, self._mask_seed, self._own_seed)
+        for secret in (*keys, *self._secrets.values(), *self._held.values()):
+            secret[:] = bytes(len(secret))
+        self._answers.pop(SessionStage.MASKED, None)  # the secrets of our masks
+        self._secrets.clear()
+        self._held.clear()
+
+
+def _drawn(signer: Signer) -> bytes:
+    return _octets(field_element(signer.draw(_FIELD_BYTES)))
+
+
+def _number(secret: bytearray) -> int:
+    return int.from_bytes(secret, "little")
+
+
+def _octets(number: int) -> bytes:
+    return number.to_bytes(SCALAR_BYTES, "little")

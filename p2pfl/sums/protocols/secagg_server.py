@@ -1,0 +1,221 @@
+"""The server's side of a secure aggregation, without I/O. It holds a sum of masked vectors, never a single one.
+
+An invalid message of a client raises AggregationAborted, and the client counts as lost from then on. The whole session
+fails if too few clients are left, or if a seed cannot be recovered from its shares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+import numpy as np
+
+from p2pfl.crypto.aead import TAG_BYTES
+from p2pfl.crypto.masks import SCALAR_BYTES, agree, commitment, mask_key, public_of
+from p2pfl.crypto.shares import PRIME, SharesInconsistent, combine, correct
+from p2pfl.errors import AggregationAborted
+from p2pfl.sums.encoding import Words
+from p2pfl.sums.protocols.enlisting import ListKeeper
+from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
+from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed, SessionStage, Verifies
+
+__all__ = ["Aggregator"]
+
+_SEALED_BYTES = 2 * SCALAR_BYTES + TAG_BYTES
+
+
+class Aggregator(ListKeeper):
+    """One session. Each stage accepts answers until it is closed; closing it returns the data for the next request."""
+
+    def __init__(self, session: AggregationSession, size: int, verifies: Verifies) -> None:
+        """`size`: the length of a vector before it is encoded."""
+        super().__init__(session, verifies)
+        self.culprits: dict[str, str] = {}
+        """Peers that have broken the protocol without ending the session, and what they did."""
+        self._stage = SessionStage.ADVERTISED
+        self._dealt: dict[str, Dealt] = {}
+        self._sharers: frozenset[str] = frozenset()
+        self.size = session.terms.encoding.size(size)
+        """The words of a masked vector."""
+        self._sum: Words = np.zeros(self.size, dtype=session.terms.ring.dtype)
+        self.masked: dict[str, bytes] = {}
+        """The hashes of the masked vectors in the sum, by sender."""
+        self.survivors: frozenset[str] = frozenset()
+        """The clients whose vectors are in the sum. Empty before `close_sum`."""
+        self._confirmation = b""  # the statement about the survivors that clients sign
+        self.confirmations: dict[str, str] = {}
+        """The signatures on the set of survivors, by peer. A client reveals only after it has seen its neighbours'."""
+        self._revealed: dict[str, Revealed] = {}
+        self.removed: list[SeededMask] = []
+        """The masks that `unmask` has applied to the sum."""
+
+    # -- advertise -------------------------------------------------------------------------------------------------
+
+    def enlist(self, peer: str, advert: AdvertisedKeys) -> None:
+        self._expect(SessionStage.ADVERTISED)
+        super().enlist(peer, advert)
+
+    def close_list(self) -> tuple[AdvertisedKeys, ...]:
+        self._expect(SessionStage.ADVERTISED)
+        adverts = super().close_list()
+        self._stage = SessionStage.SHARED
+        return adverts
+
+    # -- share -----------------------------------------------------------------------------------------------------
+
+    def deal(self, peer: str, dealt: Dealt) -> None:
+        """Accept a client's encrypted shares for its neighbours."""
+        self._expect(SessionStage.SHARED)
+        self._signed(peer, "share", dealt.body, dealt.signature)
+        fits = all(len(sealed) == _SEALED_BYTES for sealed in dealt.sealed.values())
+        if not fits or set(dealt.sealed) != set(self.roster.neighbours(peer)):
+            raise AggregationAborted("has not sent shares to exactly its neighbours", culprits=(peer,))
+        self._dealt[peer] = dealt
+
+    def close_shares(self) -> list[int]:
+        """The clients that have shared, by number in the list."""
+        self._expect(SessionStage.SHARED)
+        self._sharers = frozenset(self._dealt)
+        self._enough(self._sharers, "have shared")
+        self._stage = SessionStage.MASKED
+        return self.roster.indices(self._sharers)
+
+    def sealed_for(self, peer: str) -> dict[str, bytes]:
+        """The encrypted shares that a client's neighbours have sent for it."""
+        return {
+            other: self._dealt[other].sealed[peer] for other in self.roster.neighbours(peer) if other in self._sharers
+        }
+
+    # -- mask ------------------------------------------------------------------------------------------------------
+
+    def add(self, peer: str, words: Words, digest: bytes, signature: str) -> None:
+        """Add a masked vector to the sum, and keep its hash. Rejected after the sum is closed."""
+        if words.shape != self._sum.shape or words.dtype != self._sum.dtype:
+            raise AggregationAborted("has sent a vector of the wrong size", culprits=(peer,))
+        self.announce(peer, digest, signature)
+        np.add(self._sum, words, out=self._sum)
+
+    def announce(self, peer: str, digest: bytes, signature: str) -> None:
+        """Keep the hash of a masked vector that others add up; see `adopt`."""
+        self._expect(SessionStage.MASKED)
+        self._signed(peer, "mask", (self.roster.sid, digest), signature)
+        if peer not in self._sharers or peer in self.masked:
+            raise AggregationAborted("has sent a vector that was not asked for", culprits=(peer,))
+        self.masked[peer] = digest
+
+    def adopt(self, total: Words, peers: Iterable[str]) -> None:
+        """Take the sum of the announced vectors of these clients. All others count as lost."""
+        self._expect(SessionStage.MASKED)
+        self._sum[:] = total
+        self.masked = {peer: self.masked[peer] for peer in peers}
+
+    def close_sum(self) -> list[int]:
+        """The clients whose vectors are in the sum, by number in the list."""
+        self._expect(SessionStage.MASKED)
+        self.survivors = frozenset(self.masked)
+        self._enough(self.survivors, "have sent a vector")
+        self.roster.check_sum(self.survivors)
+        self._confirmation = self.roster.confirmation(self.survivors)
+        self._stage = SessionStage.CONFIRMED
+        return self.roster.indices(self.survivors)
+
+    # -- confirm ---------------------------------------------------------------------------------------------------
+
+    def confirm(self, peer: str, signature: str) -> None:
+        """Accept a client's signature on the set of clients that sent a vector."""
+        self._expect(SessionStage.CONFIRMED)
+        if peer not in self.survivors or not self._verifies(peer, self._confirmation, signature):
+            raise AggregationAborted("has not signed the set of clients that sent a vector", culprits=(peer,))
+        self.confirmations[peer] = signature
+
+    def close_confirmations(self) -> frozenset[str]:
+        """The clients that may be asked to reveal: those that confirmed, or without consistency all in the sum."""
+        self._expect(SessionStage.CONFIRMED)
+        self._stage = SessionStage.DECIDED
+        active = self.session.terms.resilience.active
+        return frozenset(self.confirmations) if active else self.survivors
+
+    # -- reveal ----------------------------------------------------------------------------------------------------
+
+    def reveal(self, peer: str, revealed: Revealed) -> None:
+        """Accept a client's shares."""
+        self._expect(SessionStage.DECIDED)
+        self._signed(peer, "reveal", (self.roster.sid, *revealed.body), revealed.signature)
+        others = set(self.roster.neighbours(peer)) & self._sharers
+        shares = (*revealed.own.values(), *revealed.mask.values())
+        fits = all(len(share) == SCALAR_BYTES and _number(share) < PRIME for share in shares)
+        if (
+            not fits
+            or peer not in self.survivors
+            or set(revealed.own) != {peer, *(others & self.survivors)}
+            or set(revealed.mask) != others - self.survivors
+        ):
+            raise AggregationAborted("has not revealed exactly the shares that were asked for", culprits=(peer,))
+        self._revealed[peer] = revealed
+
+    def unmask(self) -> Words:
+        """The sum of the vectors of all survivors. Raises AggregationAborted.
+
+        It has to compute one mask for each survivor, and several for each lost client.
+        """
+        for _ in self.unmasking():
+            pass
+        return self._sum
+
+    def unmasking(self) -> Iterator[None]:
+        """`unmask` in steps of a few milliseconds. Afterwards, `unmask` returns the sum at once."""
+        if self._stage == SessionStage.OVER:
+            return
+        self._expect(SessionStage.DECIDED)
+        for mask in self._left_over():
+            self.removed.append(mask)
+            yield
+        yield from masking(self._sum, self.removed, self.roster.binding)
+        self._stage = SessionStage.OVER
+
+    def _left_over(self) -> Iterator[SeededMask]:
+        """The masks that are still in the sum, to be removed."""
+        for owner in sorted(self.survivors):
+            shares = {peer: each.own[owner] for peer, each in self._revealed.items() if owner in each.own}
+            seed = self._seed(owner, shares, commitment, self._dealt[owner].commitment)
+            yield SeededMask(seed.to_bytes(SCALAR_BYTES, "little"), added=False)
+        for owner in sorted(self._sharers - self.survivors):
+            shares = {peer: each.mask[owner] for peer, each in self._revealed.items() if owner in each.mask}
+            seed = self._seed(owner, shares, lambda seed: public_of(mask_key(seed)), self.roster[owner].parts[1])
+            private = mask_key(seed)
+            for peer in self.roster.neighbours(owner):
+                if peer in self.survivors:
+                    yield SeededMask(agree(private, self.roster[peer].parts[1]), added=peer > owner)
+
+    def _seed(self, owner: str, shares: Mapping[str, bytes], told_of: Callable[[int], bytes], told: bytes) -> int:
+        """Recover an owner's seed from its shares, and record clients that sent wrong ones.
+
+        `told` is what the owner published about its seed; `told_of` computes it from a seed.
+        """
+        places = {place: peer for peer, place in self.roster.holders(owner).items() if peer in shares}
+        values = {place: _number(shares[peer]) for place, peer in places.items()}
+        if told_of(seed := combine(values)) == told:  # no wrong shares: searching for them takes ten times as long
+            return seed
+        try:
+            seed, wrong = correct(values, self.roster.plan.threshold)
+        except SharesInconsistent as error:
+            raise AggregationAborted(f"cannot be unmasked: {error}", culprits=(owner,)) from error
+        if told_of(seed) != told:
+            raise AggregationAborted("has shared another seed than the one it committed to", culprits=(owner,))
+        for place in wrong:
+            self.culprits[places[place]] = "has revealed wrong shares"
+        return seed
+
+    # -- shared by all stages --------------------------------------------------------------------------------------
+
+    def _expect(self, stage: SessionStage) -> None:
+        if self._stage != stage:
+            raise AggregationAborted(f"this message came in stage {self._stage.name}; it belongs to {stage.name}")
+
+    def _signed(self, peer: str, stage: str, body: tuple[object, ...], signature: str) -> None:
+        if peer not in self.roster or not self._verifies(peer, self.session.statement(stage, *body), signature):
+            raise AggregationAborted(f"has not signed its message in stage {stage}", culprits=(peer,))
+
+
+def _number(share: bytes) -> int:
+    return int.from_bytes(share, "little")

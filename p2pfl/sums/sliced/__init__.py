@@ -1,0 +1,1 @@
+"""Sums of large vectors, of which each peer adds one slice."""

@@ -1,0 +1,43 @@
+"""The description of a sum by slices, from which every peer can make the sum itself."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pfl.crypto.masks import Binding
+from p2pfl.offload import unhurried
+from p2pfl.sums.encoding import Words
+from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
+
+__all__ = ["Recipe", "Slice"]
+
+
+@dataclass(frozen=True, slots=True)
+class Slice:
+    """The entries from `start` to `stop` of a vector with this hash, which the peer in this seat keeps."""
+
+    seat: int
+    hash: str
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """The slices of a sum. For a masked one also its session, the masks left in it with their signs, its ranges."""
+
+    slices: tuple[Slice, ...]
+    nonce: str = ""
+    model: str = ""
+    roster: bytes = b""
+    masks: tuple[tuple[bytes, bool], ...] = ()
+    ranges: bytes = b""
+
+    async def unmasked(self, total: Words, schema: str) -> Words:
+        """A copy of the sum of the slices, without its masks. `schema`: that of the session's terms."""
+        words = np.array(total)
+        masks = (SeededMask(*each) for each in self.masks)
+        await unhurried(masking(words, masks, Binding(self.roster, self.model, schema)))
+        return words

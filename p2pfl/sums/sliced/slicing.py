@@ -1,0 +1,113 @@
+"""The leader's side of sums by slices. It handles only lists and hashes; slicer.py moves the numbers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import accumulate, pairwise
+from statistics import median
+
+from p2pfl.errors import P2pflError
+from p2pfl.node.events import UpdateMissing
+from p2pfl.node.node import Node
+from p2pfl.node.seats import seat_of
+from p2pfl.sums.sliced.recipe import Slice
+from p2pfl.sums.sliced.slicer import Addend, AddSlice, SliceAdded, Slicer, SlicesAdded
+from p2pfl.sums.vectors import Vector
+
+__all__ = ["SLICED_FROM", "Slicing"]
+
+SLICED_FROM = 1 << 18
+"""Updates with so many numbers are added by slices. For smaller ones, further messages cost more than the bytes."""
+_ALIGNED = 64  # slices begin at multiples of this, so that vectorised sums round as they do over a whole update
+_LEAST_SHARE = 1 / 16  # of a usual slice; a slow peer keeps so much, so that its speed is still measured
+_LOST = "its slices did not reach the peers that add them"
+
+
+class Slicing:
+    """Assigns the slices of a leader's sums. A peer that is slow gets a smaller one, and one behind a relay none."""
+
+    accompanies = True  # another role ends the node
+
+    def __init__(self, slicer: Slicer) -> None:
+        self.slices: tuple[Slice, ...] = ()
+        """The slices of the last sum."""
+        self._slicer = slicer
+        self._shares: dict[int, float] = {}  # by seat, the size of its slice as a share of a usual one
+
+    async def total(self, node: Node, round: int, addends: Sequence[Addend]) -> tuple[Vector | None, set[int]]:
+        """The sum of those updates that can be fetched, and their seats.
+
+        After a failure, the same updates are added again without the peer at fault. At last the leader adds alone.
+        """
+        own = seat_of(node)
+        unfit: set[int] = set()
+        while addends:
+            asks = self._cut(list(addends), sorted(self._owners(node, addends) - unfit) or [own])
+            answers = await self._ask(node, asks)
+            missed = {
+                (owner, addend.seat)
+                for owner, answer in answers.items()
+                for addend, seconds in zip(addends, answer.seconds, strict=True)
+                if seconds is None
+            }
+            lost = {seat for owner, seat in missed if owner == own or (seat != own and node.at(seat) is None)}
+            failed = (asks.keys() - answers.keys()) | {owner for owner, seat in missed if seat not in lost}
+            if not lost and not failed:
+                self._adapt(addends, answers)
+                self.slices = tuple(Slice(seat, answers[seat].hash, ask.start, ask.stop) for seat, ask in asks.items())
+                await node.tell_all(self._slicer.peers.members(), SlicesAdded(self.slices))
+                if not isinstance(whole := await self._slicer.whole(node, self.slices), list):
+                    return whole, {each.seat for each in addends}
+                failed = set(whole)
+            for member in filter(None, map(node.members.at, sorted(lost))):
+                node.emit(UpdateMissing(round + 1, node.peer(member.id).name, _LOST, "lost"))
+            unfit |= failed - {own}
+            addends = [each for each in addends if each.seat not in lost]
+        return None, set()
+
+    def _owners(self, node: Node, addends: Sequence[Addend]) -> set[int]:
+        """The seats that need no relay. If all of the leader's links have one, it is the leader that needs it."""
+        peers = list(filter(None, (node.at(each.seat) for each in addends)))
+        direct = {seat_of(peer) for peer in peers if not peer.connection().link.relay}
+        return {seat_of(node), *direct} if direct else set(map(seat_of, peers))
+
+    def _cut(self, addends: list[Addend], owners: Sequence[int]) -> dict[int, AddSlice]:
+        """The request of each owner whose slice is not empty."""
+        size, (*before, whole) = self._slicer.size, accumulate(self._shares.get(seat, 1.0) for seat in owners)
+        cuts = pairwise((0, *(int(size * share / whole) // _ALIGNED * _ALIGNED for share in before), size))
+        return {seat: AddSlice(addends, *cut) for seat, cut in zip(owners, cuts, strict=True) if cut[0] < cut[1]}
+
+    async def _ask(self, node: Node, asks: dict[int, AddSlice]) -> dict[int, SliceAdded]:
+        """The answers of the owners that do answer."""
+        answers: dict[int, SliceAdded] = {}
+
+        async def ask(seat: int, request: AddSlice) -> None:
+            if seat == node.seat:
+                answers[seat] = await self._slicer.add(node, request)
+            elif (peer := node.at(seat)) is not None:
+                with suppress(P2pflError, TimeoutError):
+                    async with asyncio.timeout(2 * self._slicer.deadline_seconds or None):
+                        answer = await peer.ask(request)
+                    if len(answer.seconds) == len(request.addends):
+                        answers[seat] = answer
+
+        async with asyncio.TaskGroup() as group:
+            for seat, request in asks.items():
+                group.create_task(ask(seat, request))
+        return answers
+
+    def _adapt(self, addends: Sequence[Addend], answers: dict[int, SliceAdded]) -> None:
+        """Halve the slice of a peer that receives or sends at less than half the usual speed. Let the others grow."""
+        times = [
+            (owner, addend.seat, seconds or 0.0)
+            for owner, answer in answers.items()
+            for addend, seconds in zip(addends, answer.seconds, strict=True)
+            if owner != addend.seat
+        ]
+        usual = median([seconds for _, _, seconds in times] or [0.0])
+        for seat in answers:
+            slowest = max(median([each[2] for each in times if each[end] == seat] or [0.0]) for end in (0, 1))
+            factor = 0.5 if slowest > 2 * usual else 2.0 if slowest < 1.25 * usual else 1.0
+            self._shares[seat] = min(1.0, max(_LEAST_SHARE, factor * self._shares.get(seat, 1.0)))

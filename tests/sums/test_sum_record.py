@@ -1,0 +1,40 @@
+"""The record of sums belongs to the data, not to a run."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from p2pfl.errors import AggregationAborted, JournalError
+from p2pfl.sums.sum_record import SumRecord
+
+
+def test_sums_of_all_runs_count_for_an_hour(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, now = tmp_path / "new" / "sums", time.time()
+    for run in "ab":
+        SumRecord(file, run, "me").begin(2)
+    with pytest.raises(AggregationAborted, match="sessions_per_hour"):
+        SumRecord(file, "c", "me with another key").begin(2)
+    monkeypatch.setattr(time, "time", lambda: now + 3700)
+    SumRecord(file, "c", "me").begin(2)
+    assert file.stat().st_mode & 0o077 == 0
+
+
+def test_a_model_is_used_once_but_other_nodes_of_the_run_have_other_data(tmp_path: Path) -> None:
+    own, other, later = (SumRecord(tmp_path / "sums", *each) for each in (("a", "me"), ("a", "you"), ("b", "me")))
+    assert own.use("model") and not own.use("model")
+    assert not other.is_used("model") and other.use("model")
+    assert later.is_used("model") and not later.use("model") and not later.is_used("another")
+
+
+def test_a_cut_line_is_dropped_and_damage_stops_all_sums(tmp_path: Path) -> None:
+    file = tmp_path / "sums"
+    SumRecord(file, "a", "me").use("first")
+    file.write_bytes(file.read_bytes() + b'{"run":"a","no')
+    SumRecord(file, "b", "me").use("second")
+    assert all(map(SumRecord(file, "c", "me").is_used, ("first", "second")))
+    file.write_bytes(b"x" + file.read_bytes())
+    with pytest.raises(JournalError, match="sums"):
+        SumRecord(file, "d", "me")

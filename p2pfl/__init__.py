@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         CourseError,
         HandshakeFailed,
         IdentityError,
+        InvalidTree,
         LinkClosed,
         LinkError,
         MessageError,
@@ -38,10 +39,12 @@ if TYPE_CHECKING:
         PolicyError,
         RemoteError,
         RemoteProtocolError,
+        SumLost,
         UnknownRequest,
         UntrustedPeer,
         UserError,
     )
+    from p2pfl.group.group import Group
     from p2pfl.link.memory import MemoryNetwork
     from p2pfl.link.web.websocket import WebSocketTransport
     from p2pfl.node.events import (
@@ -74,15 +77,15 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
-    "ALGORITHMS", "Config", "ConfigError", "CourseEnded", "CourseError", "Diverged", "Event", "HandlerFailed",
-    "HandshakeFailed", "Identity", "IdentityError", "LinkClosed", "LinkError", "Listening", "MemoryNetwork", "Message",
-    "MessageError", "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings",
-    "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable",
-    "PeerUnreached", "PolicyError", "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded",
-    "RoundStarted", "Setup", "Stream", "Study", "Sweep", "TensorSpec", "Tensors", "Topology", "TopologySpec",
-    "TrainingNode", "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting",
-    "WebSocketTransport", "from_mapping", "join", "load_config", "load_run", "mount", "prepare", "simulate", "study",
-    "sweep",
+    "ALGORITHMS", "Config", "ConfigError", "CourseEnded", "CourseError", "Diverged", "Event", "Group", "HandlerFailed",
+    "HandshakeFailed", "Identity", "IdentityError", "InvalidTree", "LinkClosed", "LinkError", "Listening",
+    "MemoryNetwork", "Message", "MessageError", "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey",
+    "Node", "NodeSettings", "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused",
+    "PeerUnreachable", "PeerUnreached", "PolicyError", "RemoteError", "RemoteProtocolError", "Replies", "Request",
+    "Reveals", "RoundEnded", "RoundStarted", "Setup", "Stream", "Study", "SumLost", "Sweep", "TensorSpec", "Tensors",
+    "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing",
+    "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "from_mapping", "join", "load_config", "load_run",
+    "mount", "prepare", "simulate", "study", "sweep",
 ]  # fmt: skip
 
 _HOMES = {
@@ -99,8 +102,9 @@ _HOMES = {
     "errors": (
         "ConfigError CourseError HandshakeFailed IdentityError LinkClosed LinkError MessageError MessageMismatch "
         "MissingPackage P2pflError PeerUnreachable PolicyError RemoteError RemoteProtocolError UnknownRequest "
-        "UntrustedPeer UserError "
+        "InvalidTree SumLost UntrustedPeer UserError "
     ),
+    "group.group": "Group",
     "link.memory": "MemoryNetwork",
     "link.web.websocket": "WebSocketTransport",
     "node.events": (

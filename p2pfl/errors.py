@@ -5,6 +5,7 @@ P2pflError
 │   ├── ConfigError           a course file, a topology file, an option
 │   │   └── PolicyError       a course breaks the policy of this site
 │   ├── IdentityError         a key file that is missing, readable by others, or damaged
+│   ├── InvalidTree           a value that a group cannot add; the message names the tensor
 │   └── MissingPackage        an optional package; the message contains the install command
 ├── LinkError                 a link could not be made, or was lost
 │   ├── PeerUnreachable       nobody answers at the address
@@ -29,6 +30,8 @@ P2pflError
 │   ├── NotAdmitted           this site was removed, or its invitation is refused
 │   ├── RunReplaced           the server of this client has started another run
 │   ├── AggregationAborted    a secure aggregation was stopped; names the peers that caused it
+│   │   └── SessionsExceeded  the site's policy allows no further sum within this hour
+│   ├── SumLost               a group's sum failed while its masks came off
 │   └── PrivacySpent          the privacy budget is spent
 ├── JournalError              a journal cannot be written or read
 └── ComputeError              a worker could not compute a job
@@ -74,6 +77,10 @@ class PolicyError(ConfigError):
 
 class IdentityError(UserError):
     """A key file is missing, readable by others, or damaged."""
+
+
+class InvalidTree(UserError):
+    """A tree cannot be added: a leaf is no number, is not finite, or differs in its shape from the others'."""
 
 
 class MissingPackage(UserError):
@@ -203,6 +210,14 @@ class AggregationAborted(CourseError):
     def __init__(self, sentence: str, culprits: tuple[str, ...] = ()) -> None:
         super().__init__(f"{', '.join(culprits)} {sentence}" if culprits else sentence)
         self.culprits = culprits
+
+
+class SumLost(CourseError):
+    """A sum has failed after its masks had begun to come off. Its values must not be added again."""
+
+
+class SessionsExceeded(AggregationAborted):
+    """A site has been in as many secure sums within an hour as its policy allows."""
 
 
 class PrivacySpent(CourseError):

@@ -12,7 +12,7 @@ An algorithm uses it like this:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -58,6 +58,7 @@ class ConsensusDriver:
         voter = Voter.first(run, min(voters)) if restored is None else Voter.restored(run, restored)
         self._voting = Voting(voter, seat, voters, keep, hold, is_open=is_open)
         self._election = Election(self._voting)
+        self._newcomers: dict[str, int | None] = {}  # with their former seats
 
     async def run(self, node: Node) -> None:
         """Keep links to the other voters, follow the server, and become a candidate when it is our turn.
@@ -81,6 +82,27 @@ class ConsensusDriver:
     def leads(self) -> bool:
         """Whether this node coordinates."""
         return self._election.leads
+
+    @property
+    def leadership(self) -> Leadership | None:
+        """The leader and its term, as far as this node knows."""
+        return self._election.lead
+
+    async def while_leading(self, node: Node, work: Coroutine[object, object, None]) -> None:
+        """Do the leader's work until it ends, or this node no longer leads. Raises its errors, except Deposed."""
+        leading = asyncio.create_task(work)
+        deposed = asyncio.create_task(self.deposed(node))
+        try:
+            await asyncio.wait((leading, deposed), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in (leading, deposed):
+                task.cancel()
+            await asyncio.wait((leading, deposed))
+        if not deposed.cancelled():
+            deposed.result()
+        if not leading.cancelled():
+            with suppress(Deposed):
+                leading.result()
 
     async def led_by(self, node: Node) -> Leadership:
         """Wait until there is a server, and return it."""
@@ -137,6 +159,54 @@ class ConsensusDriver:
             return {}
         ready = {peer.id: seat for peer, seat in voting.members().items() if seat in self._election.rounds}
         return changed_voters(voting.named or own, ready | own, term)
+
+    @property
+    def seats(self) -> Mapping[str, int]:
+        """The seats that committed rounds have given, by id."""
+        return {} if self.committed is None else self.committed.seats
+
+    async def admit(self, peer_id: str) -> int:
+        """Give a node a new seat, and return it once a round has committed it. Raises Deposed.
+
+        A node that has a seat and asks again has forgotten its votes, so it is voted out first.
+        """
+        former = self.seats.get(peer_id)
+        self._newcomers[peer_id] = former
+        self._voting.node.notify_change()
+        try:
+            while self.seats.get(peer_id) == former:
+                if not self.leads:
+                    raise Deposed("this node does not lead")
+                await self._voting.node.change()
+        finally:
+            self._newcomers.pop(peer_id, None)
+        return self.seats[peer_id]
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether the next round of this leader would change the seats or the voters."""
+        committed = self.committed
+        return committed is None or self._next_members() != (committed.voters, committed.seats)
+
+    def _next_members(self) -> tuple[dict[str, int], dict[str, int]]:
+        assert self.leadership is not None, "only the leader changes members"
+        seats = dict(self.seats or {self._voting.node.id: self._voting.seat})
+        named = self._voting.named
+        newcomers = [peer for peer, former in self._newcomers.items() if self.seats.get(peer) == former]
+        if forgetful := [peer for peer in newcomers if peer in named]:
+            return {peer: seat for peer, seat in named.items() if peer != forgetful[0]}, seats
+        for peer in newcomers:
+            seats[peer] = max(seats.values()) + 1
+        return self.next_voters(self.leadership.term), seats
+
+    async def propose(self, node: Node, aggregate_hash: str, state: str) -> Certificate:
+        """Commit the next round, with the changes of seats and voters that are due; see `certify`."""
+        if self.leadership is None or not self.leads:
+            raise Deposed("this node does not lead")
+        voter = self._voting.voter
+        voters, seats = self._next_members()
+        about = voter.run, voter.rounds, self.leadership.term, aggregate_hash, ()
+        return await self.certify(node, Certificate(*about, state=state, voters=voters, seats=seats))
 
     # -- certificates ----------------------------------------------------------------------------------------------
 

@@ -11,12 +11,15 @@ from p2pfl.errors import ConfigError
 from p2pfl.group.consensus import Voter, is_certified, majority
 from p2pfl.group.events import VotersChanged
 from p2pfl.journal.certificate import Certificate
+from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.seats import seated
 from p2pfl.node.waiting import missing_seats
 
 __all__ = ["Hold", "Keep", "Voting"]
+
+_SEATING_SECONDS = 2.0
 
 Keep = Callable[[Mapping[str, int | str]], Awaitable[None]]
 """Saves a voter's state so that it survives a crash. Raises JournalError if that fails; no answer is then sent."""
@@ -93,6 +96,8 @@ class Voting:
         Raises RemoteProtocolError if it is not a member.
         """
         await self.begun()
+        if self.is_open:  # the record with a newcomer's seat may arrive after its first request
+            await wait_while(self.node, lambda: peer.seat is None, _SEATING_SECONDS)
         return peer.seat if self.is_open and peer.seat is not None else require_seat(peer, *self._first)
 
     def members(self) -> dict[Peer, int]:

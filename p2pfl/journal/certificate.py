@@ -42,6 +42,7 @@ class Certificate:
     signatures: dict[str, str] = field(default_factory=dict)  # peer id -> signature of `statement`
     state: str = ""  # with an elected server: the hash of the server's whole state after the round
     voters: dict[str, int] = field(default_factory=dict)  # in an open course: the ids and seats that vote next
+    seats: dict[str, int] = field(default_factory=dict)  # the seats that leaders have given so far, by id
 
     @property
     def statement(self) -> bytes:
@@ -60,7 +61,7 @@ class Certificate:
     def plain(self) -> dict[str, Any]:
         """Convert the certificate to JSON values. Fields that releases lack are left out if empty, as they sign it."""
         found: dict[str, Any] = msgspec.to_builtins(self)
-        return {name: value for name, value in found.items() if value or name not in ("state", "voters")}
+        return {name: value for name, value in found.items() if value or name not in ("state", "voters", "seats")}
 
     @classmethod
     def of(cls, plain: object) -> Certificate:

@@ -247,10 +247,13 @@ class SumGrid:
         """A member's largest weighted entry, as a multiple of the value to which it is cut."""
         return float(extents[_TENSORS:].max(initial=0)) / self.limit
 
-    def encoding_steps(self, words: Words, addend: WeightedVector, seed: bytes) -> Iterator[None]:
-        """Write a member's integers into `words`, in steps of a millisecond or less. `seed`: secret, for rounding."""
+    def encoding_steps(self, words: Words, addend: WeightedVector, seed: bytes | None) -> Iterator[None]:
+        """Write a member's integers into `words`, in steps of a millisecond or less.
+
+        `seed`: secret, for rounding at random. None rounds to the nearest integer.
+        """
         signed = words.view(f"<i{words.itemsize}")
-        random = np.random.SFC64(int.from_bytes(seed, "little"))
+        random = None if seed is None else np.random.SFC64(int.from_bytes(seed, "little"))
         clipped = since_pause = 0
         for piece in self._pieces():
             entries = addend.vector[piece.entries]
@@ -269,12 +272,17 @@ class SumGrid:
             self._encode(signed, piece, scalars[piece.entries], 1.0, random)
 
     def _encode(
-        self, signed: npt.NDArray[np.integer], piece: _Piece, entries: Floats, weight: float, random: np.random.SFC64
+        self,
+        signed: npt.NDArray[np.integer],
+        piece: _Piece,
+        entries: Floats,
+        weight: float,
+        random: np.random.SFC64 | None,
     ) -> None:
         factor = weight * self._top / piece.range if piece.range else 0.0
         if piece.second_words is None:
             steps = entries * factor
-            steps += _dither(random, len(steps))
+            steps += 0.5 if random is None else _dither(random, len(steps))
             signed[piece.first_words] = np.floor(steps, out=steps)
         else:
             exact = entries.astype(np.float64) * factor
@@ -288,11 +296,7 @@ class SumGrid:
         An entry that is zero everywhere becomes -0.0, which changes no bit of a number that it is added to. Raises
         RemoteProtocolError for a sum that valid vectors cannot have, and if all weights are 0.
         """
-        signed = total.astype("<u4", copy=False).view("<i4")
-        if signed.max() > self._most or signed.min() < -self._most:
-            raise RemoteProtocolError(
-                f"the sum of {members} updates exceeds its range; at least one client sent an invalid update"
-            )
+        signed = self._checked(total)
         weight, loss, clipped = (float(self._decode(signed, piece, 1.0)[0]) for piece in self._scalar_pieces())
         if weight <= 0:
             raise RemoteProtocolError("all updates in the sum have the weight 0")
@@ -300,6 +304,21 @@ class SumGrid:
         for piece in self._pieces():
             vector[piece.entries] = self._decode(signed, piece, weight)
         return Mean(vector, weight, loss / weight or math.nan, abs(clipped) / members)  # 0: no member has a loss
+
+    def totals(self, total: Words) -> Iterator[tuple[Doubles, float]]:
+        """The weighted sum in pieces, each with the most that rounding has moved its entries.
+
+        Raises RemoteProtocolError for a sum that valid vectors cannot have.
+        """
+        signed = self._checked(total)
+        errors = (error for _, error in self.errors(weight=1.0))
+        return zip((self._decode(signed, piece, 1.0) for piece in self._pieces()), errors, strict=True)
+
+    def _checked(self, total: Words) -> npt.NDArray[np.int32]:
+        signed = total.astype("<u4", copy=False).view("<i4")
+        if signed.max() > self._most or signed.min() < -self._most:
+            raise RemoteProtocolError("the sum exceeds its range; at least one client sent an invalid update")
+        return signed
 
     def _decode(self, signed: npt.NDArray[np.int32], piece: _Piece, weight: float) -> Doubles:
         negated = np.negative(signed[piece.first_words]).astype(np.float64)

@@ -13,7 +13,10 @@ if TYPE_CHECKING:
     from p2pfl.sums.sum_record import SumRecord
     from p2pfl.sums.thresholds import ThresholdPlan
 
-__all__ = ["SiteMinimums"]
+__all__ = ["NEARLY_ALL", "SiteMinimums"]
+
+NEARLY_ALL = 0.9
+"""A sum does not hide a site that has this share of its weight."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from typing import BinaryIO
 import msgspec
 
 from p2pfl.atomic import lock_file, sync_descriptor, whole_file
-from p2pfl.errors import AggregationAborted, JournalError
+from p2pfl.errors import JournalError, SessionsExceeded
 from p2pfl.journal.owned import create_owned, make_owned_folder
 
 __all__ = ["SumRecord"]
@@ -57,15 +57,13 @@ class SumRecord:
             pass
 
     def begin(self, most: int) -> None:
-        """Count a sum. Raises AggregationAborted if `most` have begun within an hour; 0: no limit."""
+        """Count a sum. Raises SessionsExceeded if `most` have begun within an hour; 0: no limit."""
         now = asyncio.get_running_loop().time() if self._path is None else time.time()
         with self._turn() as file:
             while self._begun and self._begun[0] < now - _HOUR:
                 self._begun.popleft()
             if most and len(self._begun) >= most:
-                raise AggregationAborted(
-                    f"more than {most} sessions within an hour break sessions_per_hour of this site"
-                )
+                raise SessionsExceeded(f"more than {most} sessions within an hour break sessions_per_hour of this site")
             self._add(file, _Line(self._run, self._node, time=now))
 
     def is_used(self, model: str) -> bool:

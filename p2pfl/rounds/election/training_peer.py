@@ -305,17 +305,10 @@ class TrainingPeer:
 
     async def _run_term(self, node: Node) -> None:
         """Lead until the course is over or another node leads. A round that is not committed by then is void."""
-        leading = asyncio.create_task(self._lead(node))
-        deposed = asyncio.create_task(self.consensus.deposed(node))
         try:
-            await asyncio.wait((leading, deposed), return_when=asyncio.FIRST_COMPLETED)
+            await self.consensus.while_leading(node, self._lead(node))
         finally:
-            for task in (leading, deposed):
-                task.cancel()
-            await asyncio.wait((leading, deposed))
             self._leading = None
-        if not leading.cancelled():
-            leading.result()
 
     async def _lead(self, node: Node) -> None:
         term = await self.consensus.elected(node)

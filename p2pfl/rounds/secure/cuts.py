@@ -13,11 +13,10 @@ from p2pfl.errors import AggregationAborted
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.sums.encoding import Doubles, ScaledEncoding, SumGrid
-from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 
 __all__ = ["CutWatch", "SumDistorted", "SumDominated"]
 
-_NEARLY_ALL = 0.9  # of the weight of a sum
 _EVEN_OUT = 'ask for course.weights = "equal", or for a course.secagg.most_examples near the size of the other sites'
 
 
@@ -66,7 +65,7 @@ class CutWatch:
     def weight(self, node: Node, round: int, grid: SumGrid, weight: float, minimums: SiteMinimums) -> None:
         """Check a node's share of a sum, in a round from 0. Raises AggregationAborted if its policy forbids it."""
         share = weight / grid.total_weight if weight else 0.0
-        if share < _NEARLY_ALL:
+        if share < NEARLY_ALL:
             return
         if minimums.forbids_unequal_sums:
             raise AggregationAborted(

@@ -1,0 +1,108 @@
+"""One call of `start_from`, `average` or `sum`, and its value as the vector of a masked sum."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from p2pfl.errors import AggregationAborted, P2pflError, PolicyError
+from p2pfl.group.commits import TreeSum
+from p2pfl.group.results import GroupState, StepResult
+from p2pfl.group.step_messages import Operation, kind_of
+from p2pfl.node.events import Trouble
+from p2pfl.node.node import Node
+from p2pfl.offload import on_thread_if, unhurried
+from p2pfl.sums.encoding import Doubles, WeightedVector, Words
+from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
+from p2pfl.sums.trees.encoding import TreeAddend
+from p2pfl.sums.trees.layout import TreeLayout
+
+__all__ = ["CallVector", "GroupCall", "WeightDominates"]
+
+
+@dataclass(frozen=True, slots=True)
+class WeightDominates(Trouble):
+    """This member has nearly all the weight of a masked mean. No peer is told."""
+
+    share: float
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this member has {self.share:.0%} of the weight of the mean, which is therefore nearly its own "
+            "value; pass a weight nearer to the others'"
+        )
+
+
+@dataclass(slots=True, eq=False)
+class GroupCall:
+    """A call that waits for its result."""
+
+    operation: Operation
+    layout: TreeLayout
+    addend: TreeAddend
+    name: str = field(default_factory=lambda: secrets.token_hex(8))
+    sessions: list[str] = field(default_factory=list)
+    """The sessions that its value has entered."""
+    outcome: StepResult | P2pflError | None = None
+    ended_in: GroupState = field(default_factory=lambda: GroupState(0, {}))
+    """The state of the group when the call ended."""
+    dominates: bool = False
+    """Whether it has nearly all the weight of its mean."""
+
+    @property
+    def kind(self) -> str:
+        """See `kind_of`."""
+        return kind_of(self.operation, self.layout.digest)
+
+
+@dataclass(slots=True, eq=False)
+class CallVector:
+    """The value of a call in one session; see SecretVector."""
+
+    node: Node
+    call: GroupCall
+    sum: TreeSum
+    minimums: SiteMinimums
+    warns: bool
+    """Whether to report a weight that dominates."""
+    _measured: tuple[WeightedVector, Doubles] | None = None
+
+    async def extents(self) -> Doubles:
+        _, extents = await self._measure()
+        return extents
+
+    async def encoded(self, ranges: bytes) -> Words:
+        encoding = self.sum.encoding
+        unpacked = encoding.ranges(ranges)
+        large, extents = await self._measure()
+        self._measured = None  # it is as large as the tree
+        if not (extents <= unpacked).all():
+            raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
+        self._check_share(self.call.addend.weight / encoding.total_weight(unpacked))
+        words: Words = np.empty(encoding.words, "<u4")
+        await unhurried(encoding.encoding_steps(words, self.call.addend, large, unpacked))
+        return words
+
+    async def _measure(self) -> tuple[WeightedVector, Doubles]:
+        def measure() -> tuple[WeightedVector, Doubles]:
+            large = self.sum.encoding.large_tensors(self.call.addend, self.sum.base)
+            return large, self.sum.encoding.extents(self.call.addend, large)
+
+        if self._measured is None:
+            self._measured = await on_thread_if(self.sum.is_long, measure)
+        return self._measured
+
+    def _check_share(self, share: float) -> None:
+        if share < NEARLY_ALL:
+            return
+        if self.minimums.forbids_unequal_sums:
+            self.call.outcome = PolicyError(
+                f"weight is {share:.0%} of the total, so the mean would be nearly this member's own value; pass a "
+                "weight nearer to the others', or set unequal_sums in the policy"
+            )
+            raise AggregationAborted("this member's policy keeps it out of the sum")
+        self.call.dominates = True
+        if self.warns:
+            self.node.emit(WeightDominates(share))

@@ -1,0 +1,96 @@
+"""The state that a group commits: the latest result for each kind of tree."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.errors import RemoteProtocolError
+from p2pfl.group.replica import HeldState
+from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.vectors import Vector
+from p2pfl.wire.tensor import DType
+
+__all__ = ["ByteArrays", "GroupState", "StepResult"]
+
+_MAX_KINDS = 16  # the result of the kind that was used longest ago is forgotten
+
+
+class StepResult(NamedTuple):
+    """The result of a sum, or the tree that a group starts from."""
+
+    version: int
+    """The number of results up to this one."""
+    layout: Vector
+    """See `TreeLayout.encoded`."""
+    content: Vector
+    seats: tuple[int, ...]
+    """The members whose values are in it."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupState:
+    """A program may average a model and add up metrics in turn. A member that returns needs the latest of each."""
+
+    step: int
+    """The number of sums."""
+    results: dict[str, StepResult]
+    """By kind, the newest last."""
+
+    @property
+    def version(self) -> int:
+        """The number of results, which counts starts too."""
+        return max((result.version for result in self.results.values()), default=0)
+
+    def after(self, kind: str, layout: TreeLayout, content: Vector, seats: tuple[int, ...], steps: int) -> GroupState:
+        """The state with one more result. `steps`: 1 for a sum, and 0 for a start."""
+        encoded = self.results[kind].layout if kind in self.results else layout.encoded
+        others = [(other, result) for other, result in self.results.items() if other != kind]
+        newest = kind, StepResult(self.version + 1, encoded, content, seats)
+        return GroupState(self.step + steps, dict([*others, newest][-_MAX_KINDS:]))
+
+    def held(self) -> HeldState:
+        """The state as a replica holds it. The newest result is `params`."""
+        state: dict[str, object] = {"step": self.step, "kinds": " ".join(self.results), "params": np.empty(0, np.uint8)}
+        for kind, result in self.results.items():
+            state[f"version/{kind}"] = result.version
+            state[f"layout/{kind}"] = result.layout
+            state[f"seats/{kind}"] = " ".join(map(str, result.seats))
+            state["params" if result.version == self.version else f"content/{kind}"] = result.content
+        return state
+
+    @classmethod
+    def of(cls, state: HeldState) -> GroupState:
+        """The inverse of `held`. Raises RemoteProtocolError for any other state."""
+        try:
+            return cls(int(state["step"]), {kind: _result(state, kind) for kind in state["kinds"].split()})
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise RemoteProtocolError("received a state that no group can have") from error
+
+
+def _result(state: HeldState, kind: str) -> StepResult:
+    layout = state[f"layout/{kind}"]
+    content = state.get(f"content/{kind}", state["params"])
+    if content.shape != (TreeLayout.parse(layout).nbytes,):
+        raise ValueError("a result does not fit its layout")
+    return StepResult(int(state[f"version/{kind}"]), layout, content, tuple(map(int, state[f"seats/{kind}"].split())))
+
+
+class ByteArrays:
+    """The arrays of a group's state are flat bytes; see StateArrays."""
+
+    def dtype(self, array: Vector) -> DType:
+        return "u8"
+
+    def raw(self, array: Vector) -> Vector:
+        return array
+
+    def made(self, raw: Vector, dtype: DType, shape: tuple[int, ...]) -> Vector:
+        if dtype != "u8" or len(shape) != 1:
+            raise RemoteProtocolError("the state of a group has only flat bytes")
+        return raw
+
+    def are_close(self, one: Vector, other: Vector) -> bool:
+        return one is other or np.array_equal(one, other)

@@ -1,0 +1,1 @@
+"""Sums of trees: tensors, arrays and numbers, in dicts and lists."""

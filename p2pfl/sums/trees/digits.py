@@ -1,0 +1,63 @@
+"""Writes numbers as several words each, so that their sum is exact or nearly so.
+
+A digit has 24 bits and a sign. The digits of 128 members add up within a word, so no carry is needed before the end.
+Scales are powers of two, which makes sums such as 0.5 + 0.25 exact.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from p2pfl.sums.vectors import Vector
+
+__all__ = ["INTEGER_DIGITS", "MOST_MEMBERS", "integer_total", "real_total", "write_integers", "write_reals"]
+
+MOST_MEMBERS = 128
+INTEGER_DIGITS = 3
+_BITS = 24
+_FIRST_BITS = 29  # the range bounds the sum of the first digits, so they need no room for the members
+
+
+def write_reals(digits: Vector, values: Vector, range_: float) -> None:
+    """Write one row of `digits` after the other, the most significant first. `range_` bounds the sum of the values."""
+    rest = np.ldexp(values, _exponent(range_))
+    for row in digits:
+        whole = np.rint(rest)
+        row[:] = whole
+        rest = np.ldexp(rest - whole, _BITS)
+
+
+def real_total(digits: Vector, range_: float, dtype: type[np.floating]) -> Vector:
+    """The sum of the values, from the sum of their digits."""
+    total = np.zeros(digits.shape[1], dtype)
+    for row in digits[::-1]:
+        total = np.ldexp(total, -_BITS) + row
+    scaled: Vector = np.ldexp(total, -_exponent(range_))
+    return scaled
+
+
+def _exponent(range_: float) -> int:
+    return _FIRST_BITS - math.frexp(range_)[1]
+
+
+def write_integers(digits: Vector, values: Vector) -> None:
+    """Write integers of up to 64 bits, the least significant digit first. Small ones have only that digit."""
+    is_negative = values < 0
+    wrapped = values.astype(np.uint64)
+    magnitudes = np.where(is_negative, -wrapped, wrapped)
+    for place, row in enumerate(digits):
+        digit = (magnitudes >> np.uint64(place * _BITS) & np.uint64((1 << _BITS) - 1)).astype(np.int32)
+        row[:] = np.where(is_negative, -digit, digit)
+
+
+def integer_total(digits: Vector, dtype: np.dtype[np.generic]) -> Vector | None:
+    """The exact sum, in this type; None if it does not fit. The sum of truth values says whether any is true."""
+    wrapped = sum(row.astype(np.int64) << place * _BITS for place, row in enumerate(digits))
+    total = np.asarray(wrapped).astype(dtype)
+    if dtype == np.bool_:
+        return total
+    estimate = sum(np.ldexp(row.astype(np.float64), place * _BITS) for place, row in enumerate(digits))
+    half_of_wrap = 2.0 ** (8 * dtype.itemsize - 1)
+    return total if (np.abs(total - estimate) < half_of_wrap).all() else None

@@ -1,0 +1,160 @@
+"""Copies a caller's tree into one flat array of bytes, and makes a tree of the same kind from such bytes.
+
+torch and JAX are never imported here. A tree can have their arrays only if its owner has loaded them.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from dataclasses import dataclass, replace
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import numpy as np
+
+from p2pfl.errors import InvalidTree
+from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.vectors import Vector
+from p2pfl.wire.tensor import DType, TensorSpec
+
+__all__ = ["FlatTree"]
+
+TreeT = TypeVar("TreeT")
+_ROOT = "the value"  # the name of a tree that is a single leaf
+_DTYPES: dict[str, DType] = {
+    "bool": "bool", "int8": "i8", "uint8": "u8", "int16": "i16", "uint16": "u16", "int32": "i32", "uint32": "u32",
+    "int64": "i64", "uint64": "u64", "float16": "f16", "bfloat16": "bf16", "float32": "f32", "float64": "f64",
+}  # fmt: skip
+
+_Rebuild = Callable[[list[Vector]], Any]
+"""Makes a part of a tree from the stored entries of all leaves."""
+
+
+class _Leaf(NamedTuple):
+    spec: TensorSpec
+    raw: Callable[[], Vector]
+    """Gives its bytes."""
+    like: Callable[[Vector], Any]
+    """Makes a leaf of the same kind from bytes, which it may keep. It holds no reference to the first one."""
+
+
+@dataclass(frozen=True, slots=True)
+class FlatTree(Generic[TreeT]):
+    """A copy of a tree's numbers, which later changes of the tree do not touch."""
+
+    layout: TreeLayout
+    content: Vector
+    _rebuild: _Rebuild
+
+    @classmethod
+    def of(cls, tree: TreeT) -> FlatTree[TreeT]:
+        """Raises InvalidTree for a part that is no tensor, array, number, dict, list, tuple or None."""
+        leaves: list[_Leaf] = []
+        rebuild = _walk(tree, "", leaves)
+        if not leaves:
+            raise InvalidTree("the tree has no tensor, array or number; pass at least one")
+        layout = TreeLayout(tuple(leaf.spec for leaf in leaves))
+        content = np.zeros(layout.nbytes, np.uint8)
+        for leaf, (_, entries) in zip(leaves, layout.views(content), strict=True):
+            entries.view(np.uint8)[:] = leaf.raw()
+        return cls(layout, content, rebuild)
+
+    def without_content(self) -> FlatTree[TreeT]:
+        """Only what `rebuilt` needs."""
+        return replace(self, content=np.empty(0, np.uint8))
+
+    def rebuilt(self, content: Vector) -> TreeT:
+        """A new tree with these numbers, and with the containers, types and devices of the first one."""
+        tree: TreeT = self._rebuild([entries for _, entries in self.layout.views(content)])
+        return tree
+
+
+def _walk(part: Any, path: str, leaves: list[_Leaf]) -> _Rebuild:
+    """Append the leaves of a part of a tree."""
+    if part is None:
+        return lambda _: None
+    if isinstance(part, Mapping):
+        return _walk_mapping(part, path, leaves)
+    if isinstance(part, list | tuple):
+        children = [_walk(child, f"{path}[{place}]", leaves) for place, child in enumerate(part)]
+        make: Callable[[Iterator[Any]], Any] = getattr(type(part), "_make", type(part))  # a named tuple has its own
+        return lambda entries: make(child(entries) for child in children)
+    number = len(leaves)
+    leaves.append(_leaf(part, path or _ROOT))
+    like = leaves[number].like
+    return lambda entries: like(entries[number].view(np.uint8).copy())
+
+
+def _walk_mapping(part: Mapping[Any, Any], path: str, leaves: list[_Leaf]) -> _Rebuild:
+    children = {key: _walk(part[key], f"{path}.{key}" if path else str(key), leaves) for key in sorted(part, key=str)}
+    keys = list(part)
+    kind: Any = type(part)
+    empty = None
+    if isinstance(part, dict):
+        empty = copy.copy(part)  # keeps attributes, such as the versions of modules in a state_dict
+        empty.clear()
+
+    def rebuild(entries: list[Vector]) -> Any:
+        items = {key: children[key](entries) for key in keys}
+        if empty is None:
+            return kind(items)
+        filled: MutableMapping[Any, Any] = copy.copy(empty)
+        filled.update(items)
+        return filled
+
+    return rebuild
+
+
+def _leaf(value: Any, name: str) -> _Leaf:
+    torch = sys.modules.get("torch")
+    jax = sys.modules.get("jax")
+    if torch is not None and isinstance(value, torch.Tensor):
+        return _torch_leaf(torch, value, name)
+    if jax is not None and isinstance(value, jax.Array):
+        sharding = value.sharding
+        return _numpy_leaf(np.asarray(value), name, lambda array: jax.device_put(array, sharding))
+    if isinstance(value, np.ndarray) and not np.ma.isMaskedArray(value):
+        return _numpy_leaf(value, name, lambda array: array)
+    if isinstance(value, np.generic):
+        return _numpy_leaf(np.asarray(value), name, lambda array: array[()])
+    if isinstance(value, int | float):
+        return _numpy_leaf(np.asarray(value), name, lambda array: array.item())
+    raise InvalidTree(f"{name} is a {type(value).__name__}; leave it out, or pass a tensor, an array or a number")
+
+
+def _numpy_leaf(array: Vector, name: str, finish: Callable[[Vector], Any]) -> _Leaf:
+    dtype = array.dtype
+    native = dtype.newbyteorder("=")
+    shape = array.shape
+    return _Leaf(
+        TensorSpec(name, _dtype(dtype.name, name), shape),
+        lambda: np.ascontiguousarray(array, native).reshape(-1).view(np.uint8),
+        lambda raw: finish(raw.view(native).astype(dtype, copy=False).reshape(shape)),
+    )
+
+
+def _torch_leaf(torch: Any, tensor: Any, name: str) -> _Leaf:
+    dtype = tensor.dtype
+    device = tensor.device
+    shape = tuple(tensor.shape)
+    if tensor.layout != torch.strided or tensor.is_meta:
+        raise InvalidTree(f"{name} is sparse, or has no numbers; pass a dense tensor")
+
+    def like(raw: Vector) -> Any:
+        flat = torch.from_numpy(raw).view(dtype) if raw.size else torch.empty(0, dtype=dtype)
+        return flat.reshape(shape).to(device)
+
+    def raw() -> Vector:
+        flat = tensor.detach().cpu().reshape(-1)
+        dense = flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)
+        found: Vector = dense.view(torch.uint8).numpy()
+        return found
+
+    return _Leaf(TensorSpec(name, _dtype(str(dtype).removeprefix("torch."), name), shape), raw, like)
+
+
+def _dtype(kind: str, name: str) -> DType:
+    if kind not in _DTYPES:
+        raise InvalidTree(f"{name} has the type {kind}; convert it to floats or integers of at most 64 bits")
+    return _DTYPES[kind]

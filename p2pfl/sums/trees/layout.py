@@ -1,0 +1,98 @@
+"""The names, types and shapes of the leaves of a tree, and their places in one flat array of bytes."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+
+import msgspec
+import numpy as np
+
+from p2pfl.errors import RemoteProtocolError
+from p2pfl.sums.vectors import Vector
+from p2pfl.text import plain
+from p2pfl.wire.tensor import DType, Schema, TensorSpec, schema_bytes
+
+__all__ = ["FLOATS", "TreeLayout", "stored", "values_of"]
+
+FLOATS = frozenset({"f16", "bf16", "f32", "f64"})
+_STORAGE: dict[DType, str] = {
+    "bool": "?", "i8": "i1", "u8": "u1", "i16": "<i2", "u16": "<u2", "i32": "<i4", "u32": "<u4", "i64": "<i8",
+    "u64": "<u8", "f16": "<f2", "bf16": "<u2", "f32": "<f4", "f64": "<f8",
+}  # fmt: skip
+_ALIGNED = 8  # each leaf begins at a multiple of so many bytes
+_MAX_QUOTED = 200  # characters of a name
+
+
+@dataclass(frozen=True)
+class TreeLayout:
+    """The leaves of a tree, in an order that does not depend on the order of its dicts."""
+
+    leaves: Schema
+
+    @cached_property
+    def encoded(self) -> Vector:
+        """The layout as bytes; see `parse`."""
+        return np.frombuffer(msgspec.json.encode(self.leaves), np.uint8)
+
+    @classmethod
+    def parse(cls, encoded: Vector) -> TreeLayout:
+        """The layout that a peer has encoded. Raises RemoteProtocolError."""
+        try:
+            return cls(msgspec.json.decode(encoded.tobytes(), type=Schema))
+        except msgspec.DecodeError as error:
+            raise RemoteProtocolError(f"received an invalid layout of a tree: {error}") from error
+
+    @cached_property
+    def digest(self) -> str:
+        """A hash that is equal only for equal layouts."""
+        return hashlib.blake2b(self.encoded.data, digest_size=12).hexdigest()
+
+    @cached_property
+    def nbytes(self) -> int:
+        """The size of the flat array."""
+        return schema_bytes(self.leaves) + sum(-leaf.nbytes % _ALIGNED for leaf in self.leaves)
+
+    def views(self, content: Vector) -> Iterator[tuple[TensorSpec, Vector]]:
+        """Each leaf with its entries in a flat array, as they are stored; see `values_of`."""
+        start = 0
+        for leaf in self.leaves:
+            yield leaf, content[start : start + leaf.nbytes].view(_STORAGE[leaf.dtype])
+            start += leaf.nbytes + -leaf.nbytes % _ALIGNED
+
+    def difference(self, theirs: TreeLayout) -> str:
+        """Name the first leaf in which another layout differs; empty if there is none.
+
+        >>> TreeLayout((TensorSpec("w", "f32", (2,)),)).difference(TreeLayout((TensorSpec("w", "f32", (3,)),)))
+        'w is f32[2] here, and f32[3] at the others'
+        """
+        here = {leaf.name: leaf for leaf in self.leaves}
+        there = {leaf.name: leaf for leaf in theirs.leaves}
+        for name in (*here, *there):
+            if here.get(name) != there.get(name):
+                quoted = plain(name[:_MAX_QUOTED])
+                return f"{quoted} is {_described(here.get(name))} here, and {_described(there.get(name))} at the others"
+        return ""
+
+
+def _described(leaf: TensorSpec | None) -> str:
+    return "missing" if leaf is None else f"{leaf.dtype}{list(leaf.shape)}"
+
+
+def values_of(entries: Vector, dtype: DType) -> Vector:
+    """Stored entries as numbers. Only bfloat16 needs a conversion, since numpy lacks it."""
+    return (entries.astype("<u4") << 16).view("<f4") if dtype == "bf16" else entries
+
+
+def stored(values: Vector, dtype: DType) -> Vector:
+    """The nearest entries of this type. A float that is too large for it becomes infinite."""
+    if dtype not in FLOATS:
+        return np.asarray(np.rint(values) if values.dtype.kind == "f" else values, _STORAGE[dtype])
+    with np.errstate(over="ignore"):
+        if dtype != "bf16":
+            return values.astype(_STORAGE[dtype])
+        bits = values.astype("<f4").view("<u4")
+    rounded: Vector = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16  # a tie goes to the even one
+    return rounded.astype("<u2")

@@ -1,0 +1,83 @@
+"""Members of a group as tasks of one process, on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from p2pfl import Group, Identity, MemoryNetwork, Node, PeerUnreached, Trouble
+from p2pfl.crypto.signing import IdentitySigner
+from tests.node.kit import Log
+
+Program = Callable[[Group, int], Awaitable[Any]]
+
+
+class Hosts:
+    """Host number n listens at `host{n}`. With a folder, it keeps its identity and its state over restarts."""
+
+    def __init__(self, count: int, folder: Path | None = None, latency: float = 0.0, **options: Any) -> None:
+        self.network = MemoryNetwork(delay=lambda *_: latency)
+        self.addresses = [f"host{number}" for number in range(count)]
+        self.folder = folder
+        self.options = options
+        self.identities: dict[int, Identity] = {}
+        self.groups: dict[int, Group] = {}
+        self.nodes: dict[int, Node] = {}
+        self.tasks: dict[int, asyncio.Task[Any]] = {}
+        self.events: list[Any] = []
+        self._rng = random.Random(0)
+
+    def start(self, number: int, program: Program, **options: Any) -> asyncio.Task[Any]:
+        self.tasks[number] = asyncio.create_task(self._host(number, program, options))
+        return self.tasks[number]
+
+    async def _host(self, number: int, program: Program, options: dict[str, Any]) -> Any:
+        identity = Identity.from_seed(self._rng.randbytes(32))
+        if self.folder:
+            identity = self.identities.setdefault(number, identity)
+        transport = self.network.transport(identity.peer_id, signer=IdentitySigner(identity))
+        folder = self.folder and self.folder / str(number)
+        options = {"peers": self.addresses, "folder": folder, **self.options, **options}
+        async with Node(transport=transport, listen=f"host{number}", name=f"host{number}") as node:
+            self.nodes[number] = node
+            Log(node).events = self.events
+            async with Group(node, **options) as group:
+                self.groups[number] = group
+                return await program(group, number)
+
+    async def run(self, program: Program, seconds: float = 600) -> list[Any]:
+        """Start all hosts. Returns what each program returns or raises."""
+        for number in range(len(self.addresses)):
+            self.start(number, program)
+        return await self.outcomes(seconds)
+
+    async def outcomes(self, seconds: float = 600) -> list[Any]:
+        _, pending = await asyncio.wait(self.tasks.values(), timeout=seconds)
+        waits = {number: self.nodes[number].waits() for number, task in self.tasks.items() if task in pending}
+        failures = [task.exception() for task in self.tasks.values() if task.done() and task.exception()]
+        for number in waits:
+            await self.kill(number)
+        assert not waits, (waits, failures)
+        return [task.exception() or task.result() for _, task in sorted(self.tasks.items())]
+
+    async def kill(self, number: int) -> None:
+        """End a host without the last words of its group."""
+        task = self.tasks.pop(number)
+        task.cancel()
+        await asyncio.wait([task])
+
+    def told(self, kind: type) -> list[Any]:
+        return [event for _, event in self.events if isinstance(event, kind)]
+
+    @property
+    def troubles(self) -> list[Trouble]:
+        """All but those of dialling a host that is down."""
+        return [event for event in self.told(Trouble) if not isinstance(event, PeerUnreached)]
+
+    @property
+    def leader(self) -> int:
+        (number,) = (number for number in self.tasks if number in self.groups and self.groups[number].is_leader)
+        return number

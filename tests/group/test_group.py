@@ -1,0 +1,234 @@
+"""The calls of a group, among members that stay."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from fractions import Fraction
+
+import numpy as np
+import pytest
+
+from p2pfl import ConfigError, Group, InvalidTree, PolicyError, UserError
+from p2pfl.group.call import WeightDominates
+from p2pfl.privacy.policy import Policy
+from p2pfl.sums.sliced import slicing
+from tests.group.members import Hosts
+
+
+async def test_one_two_and_three_give_two():
+    async def program(group, number):
+        return await group.average(number + 1.0), await group.sum(number + 1), group.step
+
+    hosts = Hosts(3)
+    assert await hosts.run(program) == [(2.0, 6, 2)] * 3
+    assert hosts.troubles == []
+
+
+@pytest.mark.parametrize("way", ["masked", "sliced", "plain"])
+async def test_the_steps_are_those_of_federated_averaging(way, monkeypatch):
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1 if way == "sliced" else math.inf)
+    weights = [10, 200, 35, 1000]
+
+    def trained(model, number, step):
+        rng = np.random.default_rng([number, step])
+        return {name: (array + 1e-3 * rng.normal(size=array.shape)).astype(np.float32) for name, array in model.items()}
+
+    def first(number):
+        rng = np.random.default_rng(number)
+        return {"w": rng.normal(size=(300, 300)).astype(np.float32), "b": rng.normal(size=7).astype(np.float32)}
+
+    async def program(group, number):
+        models = [await group.start_from(first(number))]
+        while group.step < 3:
+            models.append(await group.average(trained(models[-1], number, group.step), weight=weights[number]))
+        assert group.contributors == group.members and len(group.members) == 4
+        assert np.array_equal(group.latest["w"], models[-1]["w"])
+        return models
+
+    hosts = Hosts(4, masked=way != "plain")
+    models, *others = await hosts.run(program)
+    assert len({b"".join(model["w"].tobytes() for model in each) for each in (models, *others)}) == 1
+    assert any(np.array_equal(models[0]["w"], first(number)["w"]) for number in range(4))
+    for step in range(3):
+        for name, found in models[step + 1].items():
+            given = [trained(models[step], number, step)[name].astype(np.float64) for number in range(4)]
+            expected = np.average(given, axis=0, weights=weights)
+            assert np.abs(found - expected).max() <= np.spacing(np.float32(np.abs(expected).max()))
+    assert hosts.troubles == []
+
+
+async def test_a_result_is_as_exact_as_a_double():
+    values = [0.1, 1e-9, -12345.678]
+
+    async def program(group, number):
+        return await group.average(values[number], weight=number + 0.5)
+
+    exact = sum(Fraction(value) * Fraction(number + 0.5) for number, value in enumerate(values)) / Fraction(4.5)
+    assert await Hosts(3).run(program) == [pytest.approx(float(exact), rel=3e-16)] * 3
+
+
+async def test_all_agree_on_the_members_and_the_leader():
+    async def program(group, number):
+        await group.sum(1)
+        found = group.members, group.leader, group.is_leader
+        await group.sum(1)
+        return found
+
+    hosts = Hosts(5)
+    members, leaders, leads = zip(*await hosts.run(program), strict=True)
+    assert set(members[0]) == {node.id for node in hosts.nodes.values()}
+    assert len(set(members)) == len(set(leaders)) == sum(leads) == 1
+
+
+@pytest.mark.parametrize("odd", [0, 3])
+@pytest.mark.parametrize(
+    ("bad", "named"),
+    [
+        ({"head": {"w": np.ones(3)}}, r"head\.w is f64\[3\] here, and f64\[2\] at the others"),
+        ({"head": {"v": np.ones(2)}}, r"head\.v is f64\[2\] here, and missing at the others"),
+        ({"head": {"w": np.array([1, np.nan])}}, r"head\.w has NaN"),
+        ({"head": {"w": "text"}}, r"head\.w is a str"),
+    ],
+)
+async def test_a_bad_tree_fails_only_its_own_member(bad, named, odd):
+    async def program(group, number):
+        if number == odd:
+            with pytest.raises(InvalidTree, match=named):
+                await group.average(bad)
+            await asyncio.sleep(100)
+            return None
+        mean = await group.average({"head": {"w": np.full(2, 2.0)}})
+        return mean["head"]["w"].tolist(), len(group.contributors), asyncio.get_running_loop().time() < began + 50
+
+    began = asyncio.get_running_loop().time()
+    assert await Hosts(4).run(program) == [None if number == odd else ([2.0, 2.0], 3, True) for number in range(4)]
+
+
+async def test_a_member_that_adds_while_the_others_average_is_told():
+    async def program(group, number):
+        return await (group.sum(1.0) if number == 2 else group.average(1.0))
+
+    outcomes = await Hosts(4).run(program)
+    assert "calls sum, and the others call average" in str(outcomes.pop(2))
+    assert outcomes == [1.0] * 3
+
+
+async def test_a_cancelled_call_leaves_the_group_usable():
+    async def program(group, number):
+        await group.sum(0)
+        if number == 0:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(5):
+                    await group.sum(1000)
+        else:
+            await asyncio.sleep(10)
+        return await group.sum(number + 1)
+
+    assert await Hosts(3).run(program) == [6] * 3
+
+
+async def test_a_call_can_run_beside_the_training():
+    async def program(group, number):
+        model = np.full(3, float(number))
+        averaging = asyncio.create_task(group.average(model))
+        await asyncio.sleep(0)
+        model += 100
+        with pytest.raises(UserError, match="another call"):
+            await group.average(model)
+        return (await averaging).tolist()
+
+    assert await Hosts(3).run(program) == [[1.0] * 3] * 3
+
+
+async def test_the_first_step_waits_for_a_listed_host_that_starts_late():
+    async def program(group, number):
+        return await group.sum(1)
+
+    hosts = Hosts(5)
+    for number in (4, 3, 2, 1):
+        hosts.start(number, program)
+    await asyncio.sleep(20)
+    hosts.start(0, program)
+    assert await hosts.outcomes() == [5] * 5
+
+
+async def test_a_majority_goes_on_without_a_listed_host():
+    hosts = Hosts(5)
+    for number in (1, 2, 4):
+        hosts.start(number, lambda group, number: group.sum(1))
+    assert await hosts.outcomes() == [3] * 3
+
+
+async def test_two_members_need_a_plain_sum_and_must_name_it():
+    refused = await Hosts(2).run(lambda group, number: group.sum(1))
+    assert all(isinstance(each, ConfigError) and "masked=False" in str(each) for each in refused)
+    assert (
+        await Hosts(2, masked=False).run(lambda group, number: group.average(number * 1.0, number + 1)) == [2 / 3] * 2
+    )
+
+
+async def test_a_member_without_masks_is_not_admitted_to_a_masked_group():
+    async def program(group, number):
+        await asyncio.sleep(50)
+        return await group.sum(1)
+
+    hosts = Hosts(4)
+    for number in range(3):
+        hosts.start(number, program)
+    await asyncio.sleep(10)
+    hosts.start(3, program, masked=False)
+    *sums, refused = await hosts.outcomes()
+    assert sums == [3] * 3
+    assert isinstance(refused, ConfigError) and "masked is False" in str(refused)
+
+
+@pytest.mark.parametrize("masked", [True, False])
+async def test_a_sum_that_overflows_raises(masked):
+    async def program(group, number):
+        with pytest.raises(Exception, match="the sum of counts is too large for its type, i8"):
+            await group.sum({"counts": np.int8(100)})
+        return await group.sum({"counts": np.int8(-40)})
+
+    assert await Hosts(3, masked=masked).run(program) == [{"counts": -120}] * 3
+
+
+async def test_a_member_with_nearly_all_the_weight_is_warned_once():
+    async def program(group, number):
+        return [await group.average(1.0, weight=1000 if number else 10**6) for _ in range(2)]
+
+    hosts = Hosts(3)
+    assert await hosts.run(program) == [[1.0, 1.0]] * 3
+    assert len(hosts.told(WeightDominates)) == 1
+
+
+async def test_a_policy_keeps_a_dominant_member_out():
+    hosts = Hosts(5)
+    for number in range(5):
+        policy = Policy(require="secure-sum") if number == 1 else None
+        hosts.start(number, lambda group, n: group.average(float(n == 1), 10**6 if n == 1 else 1), policy=policy)
+    outcomes = await hosts.outcomes()
+    assert isinstance(outcomes.pop(1), PolicyError)
+    assert outcomes == [0.0] * 4
+
+
+async def test_a_member_stays_out_of_sums_that_are_too_small_for_its_policy():
+    hosts = Hosts(4)
+    for number in range(4):
+        hosts.start(number, lambda group, n: group.sum(10**n), policy=Policy(min_cohort=5) if number == 2 else None)
+    assert await hosts.outcomes() == [1011] * 4
+
+
+@pytest.mark.parametrize("weight", [0, -1, math.nan, math.inf])
+async def test_a_weight_must_be_positive(weight):
+    (refused,) = await Hosts(1, masked=False).run(lambda group, number: group.average(1.0, weight))
+    assert isinstance(refused, ConfigError) and str(refused).startswith("weight is")
+
+
+async def test_a_group_is_called_within_its_context():
+    with pytest.raises(UserError, match="has not been entered"):
+        await Group(peers="host0").sum(1)
+    hosts = Hosts(1, masked=False)
+    assert await hosts.run(lambda group, number: group.sum(1)) == [1]
+    with pytest.raises(UserError, match="has been left"):
+        await hosts.groups[0].sum(1)

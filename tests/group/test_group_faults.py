@@ -1,0 +1,253 @@
+"""A group whose members die, return, and come late."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+
+import numpy as np
+import pytest
+
+from p2pfl import ConfigError, SumLost
+from p2pfl.group.commits import Commits
+from p2pfl.sums.masked.leader import MaskedSum
+from p2pfl.sums.sliced import slicing
+from tests.group.members import Hosts
+
+
+def counting(steps, seen=None):
+    """Each step adds 1 to the model, so a stale or random value shows in the result."""
+
+    async def program(group, number):
+        model = await group.start_from({"w": np.full(3, 0.0 if group.is_leader and not seen else 1e6)})
+        while group.step < steps:
+            await asyncio.sleep(1 + number / 10)
+            with suppress(SumLost):
+                model = await group.average({"w": model["w"] + 1})
+            if seen is not None:
+                seen.append((number, group.step, len(group.contributors)))
+        return model["w"].tolist()
+
+    return program
+
+
+async def until(condition):
+    async with asyncio.timeout(300):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("keeps_folder", [True, False])
+@pytest.mark.parametrize("victim", ["leader", "follower"])
+async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tmp_path):
+    hosts = Hosts(5, tmp_path if keeps_folder else None)
+    seen = []
+    for number in range(5):
+        hosts.start(number, counting(25, seen))
+    await until(lambda: seen and seen[-1][1] == 3)
+    dead = hosts.leader if victim == "leader" else (hosts.leader + 1) % 5
+    before = hosts.nodes[dead].id
+    await hosts.kill(dead)
+    await until(lambda: seen[-1][1] == 10)
+    hosts.start(dead, counting(25, seen))
+    assert await hosts.outcomes() == [[25.0] * 3] * 5
+    sizes = {step: size for _, step, size in seen}
+    assert (sizes[2], sizes[8], sizes[25]) == (5, 4, 5)
+    assert (hosts.nodes[dead].id == before) == keeps_folder
+    assert hosts.troubles == []
+
+
+async def test_a_member_that_skips_the_start_does_not_add_its_random_model():
+    async def late(group, number):
+        model = await group.average({"w": np.full(3, 1e6)})
+        assert group.step >= 5 and group.node.id not in group.contributors
+        return model["w"][0] == group.step
+
+    hosts = Hosts(3)
+    seen = []
+    for number in range(3):
+        hosts.start(number, counting(20, seen))
+    await until(lambda: seen and seen[-1][1] == 5)
+    hosts.start(7, late, peers=["host2"])
+    assert await hosts.outcomes() == [*[[20.0] * 3] * 3, True]
+
+
+async def test_a_latecomer_falls_into_step_with_a_program_that_has_two_kinds_of_calls():
+    async def program(group, number):
+        model = await group.start_from(np.zeros(2) if number < 3 else np.full(2, 1e6))
+        count = 0
+        while group.step < 30:
+            await asyncio.sleep(1)
+            model = await group.average(model + 1)
+            await asyncio.sleep(1)
+            count = await group.sum(1)
+        return model.tolist(), count
+
+    for delay in (10.5, 11.5):
+        hosts = Hosts(3)
+        for number in range(3):
+            hosts.start(number, program)
+        await asyncio.sleep(delay)
+        hosts.start(3, program, peers=["host0"])
+        assert await hosts.outcomes() == [([15.0, 15.0], 4)] * 4
+
+
+async def test_all_resume_from_their_folders(tmp_path):
+    hosts = Hosts(3, tmp_path)
+    assert await hosts.run(counting(4)) == [[4.0] * 3] * 3
+    assert await hosts.run(counting(6, seen=[None])) == [[6.0] * 3] * 3
+
+
+async def test_a_node_that_keeps_its_identity_but_loses_its_folder_gets_a_new_seat(tmp_path):
+    hosts = Hosts(3, tmp_path)
+    seen = []
+    for number in range(3):
+        hosts.start(number, counting(10, seen))
+    await until(lambda: seen and seen[-1][1] == 3)
+    dead = (hosts.leader + 1) % 3
+    await hosts.kill(dead)
+    hosts.start(dead, counting(10, seen), folder=None)
+    assert await hosts.outcomes() == [[10.0] * 3] * 3
+    assert hosts.nodes[dead].seat == 3
+
+
+async def test_a_folder_belongs_to_one_identity(tmp_path):
+    hosts = Hosts(1, tmp_path, masked=False)
+    await hosts.run(counting(1))
+    hosts.identities.clear()
+    (refused,) = await hosts.run(counting(1))
+    assert isinstance(refused, ConfigError) and str(refused).startswith("folder belongs to")
+
+
+def once(monkeypatch, owner, name, fault):
+    """Await `fault` in place of the next call of a method."""
+    real = getattr(owner, name)
+
+    async def replaced(*args):
+        monkeypatch.setattr(owner, name, real)
+        return await fault(lambda: real(*args))
+
+    monkeypatch.setattr(owner, name, replaced)
+
+
+async def adding(group, number):
+    """The outcomes of two sums of values that no two sums share."""
+    await group.sum(0)
+    await asyncio.sleep(10)
+    outcomes = []
+    for value in (10**number, 2 * 10**number):
+        try:
+            outcomes.append(await group.sum(value))
+        except SumLost:
+            outcomes.append("lost")
+    return outcomes
+
+
+@pytest.mark.parametrize("sliced", [False, True])
+@pytest.mark.parametrize(
+    ("owner", "stage", "is_lost"),
+    [
+        (MaskedSum, "_share", False),
+        (MaskedSum, "_mask", False),
+        (MaskedSum, "_reveal", True),
+        (Commits, "propose", False),
+    ],
+)
+async def test_a_leader_dies_after_a_stage(owner, stage, is_lost, sliced, monkeypatch):
+    async def die(go_on):
+        await go_on()
+        dead.append(hosts.leader)
+        hosts.tasks.pop(hosts.leader).cancel()
+        await asyncio.Event().wait()
+
+    if sliced:
+        monkeypatch.setattr(slicing, "SLICED_FROM", 1)
+    hosts = Hosts(5)
+    dead = []
+    for number in range(5):
+        hosts.start(number, adding)
+    await asyncio.sleep(8)
+    once(monkeypatch, owner, stage, die)
+    await until(lambda: dead)
+    others = 11111 - 10 ** dead[0]
+    first = "lost" if is_lost else 11111 if stage == "propose" else others
+    assert await hosts.outcomes() == [[first, 2 * others]] * 4
+
+
+@pytest.mark.parametrize(("deaths", "first"), [(1, "whole"), (2, "lost")])
+async def test_members_die_before_the_masks_come_off(deaths, first, monkeypatch):
+    async def kill_and_go_on(go_on):
+        for number in dead:
+            await hosts.kill(number)
+        await go_on()
+
+    hosts = Hosts(5)
+    for number in range(5):
+        hosts.start(number, adding)
+    await asyncio.sleep(8)
+    dead = [(hosts.leader + 1 + each) % 5 for each in range(deaths)]
+    once(monkeypatch, MaskedSum, "_reveal", kill_and_go_on)
+    await asyncio.sleep(5)
+    others = 11111 - sum(10**number for number in dead)
+    assert await hosts.outcomes() == [[11111 if first == "whole" else first, 2 * others]] * (5 - deaths)
+
+
+async def test_the_values_of_a_member_that_has_not_revealed_are_lost_too(monkeypatch):
+    """One member reveals, and the leader dies. The other three could make a sum of their own."""
+
+    async def reveal_to_one(session):
+        monkeypatch.setattr(MaskedSum, "_reveal", real)
+        ask = session.ask
+        other = next(peer for peer in session.peers.values() if peer.id != session.node.id)
+        session.ask = lambda requests, take: ask({other: requests[other]}, take)
+        await real(session)
+        hosts.tasks.pop(hosts.leader).cancel()
+        await asyncio.Event().wait()
+
+    real = MaskedSum._reveal
+    hosts = Hosts(5)
+    for number in range(5):
+        hosts.start(number, adding)
+    await asyncio.sleep(8)
+    monkeypatch.setattr(MaskedSum, "_reveal", reveal_to_one)
+    await asyncio.sleep(5)
+    assert [first for first, _ in await hosts.outcomes()] == ["lost"] * 4
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp_path, monkeypatch):
+    rng = random.Random(seed)
+    results = {}
+
+    async def program(group, number):
+        await group.start_from(np.zeros(5))
+        while not is_over:
+            await asyncio.sleep(rng.choice([0, 0.001, 0.5]))
+            with suppress(SumLost):
+                mean = await group.average(np.eye(5)[number])
+                found = mean.tobytes(), group.contributors
+                assert results.setdefault(group.step, found) == found
+                assert np.count_nonzero(mean) == len(group.contributors) >= 3
+
+    if seed % 2:
+        monkeypatch.setattr(slicing, "SLICED_FROM", 1)
+    is_over = False
+    hosts = Hosts(5, tmp_path, latency=0.02)
+    for number in range(5):
+        hosts.start(number, program)
+    await until(lambda: results)
+    for _ in range(6):
+        await asyncio.sleep(rng.uniform(0, 1.5))
+        dead = rng.sample(range(5), rng.choice([1, 1, 2, 3]))
+        for number in dead:
+            assert not hosts.tasks[number].done(), hosts.tasks[number].exception()
+            await hosts.kill(number)
+        await asyncio.sleep(rng.uniform(0, 4))
+        for number in dead:
+            hosts.start(number, program)
+    steps = max(results)
+    await until(lambda: max(results) > steps + 1 and len(results[max(results)][1]) == 5)
+    for number in range(5):
+        assert not hosts.tasks[number].done(), hosts.tasks[number].exception()
+        await hosts.kill(number)

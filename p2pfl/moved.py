@@ -220,7 +220,7 @@ MOVED = {
     "rounds.gossip.assemble:mixing": "algorithms:gossip_algorithm",
     "rounds.secure.masked_server:MetricsMissing": "rounds.secure.scores_server:*",
     "rounds.secure.masked_server:Play": "rounds.secure.masked_server:SessionState",
-    "rounds.secure.masked_server:SessionState": "sums.masked.leader:SessionState",
+    "rounds.secure.masked_server:SessionState": "sums.masked.leader:SumSession",
     "rounds.secure.messages:{Confirm,Confirmation,Mask,Masked,Reveal,Seeds,Share,Shares}": "sums.masked.messages:*",
     "rounds.secure.session:AggregationLeft": "sums.masked.member:AggregationLeft",
     "rounds.secure.session:Secrecy": "rounds.secure.session:SecAggContext",

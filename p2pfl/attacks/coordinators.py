@@ -29,7 +29,7 @@ from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
-from p2pfl.sums.masked.leader import SessionState
+from p2pfl.sums.masked.leader import MaskedSum, SumSession
 from p2pfl.sums.masked.messages import Reveal, Seeds
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AdvertisedKeys
@@ -89,7 +89,7 @@ def usurped(course: Algorithm, server: type[CheatingServer]) -> Algorithm:
 class _Inconsistent(MaskedAggregation):
     """Sends the model to the first client of a cohort, and to all others one whose updates do not show in the sum."""
 
-    async def _advertise(self, state: SessionState[Aggregator], request: Train) -> None:
+    async def _advertise(self, state: SumSession[Aggregator], request: Train) -> None:
         honest = state.aggregator
         strategy = self._secrecy.strategy
         state.aggregator = Aggregator(honest.session, strategy.up.numel, lambda peer, statement, signature: True)
@@ -120,7 +120,7 @@ class SeedsTaken(Event):
         )
 
 
-class _DoubleReveal(MaskedAggregation):
+class _DoublyRevealedSum(MaskedSum):
     """Tells each client that the first client is still there, and also that it is lost, in alternating order.
 
     K. Bonawitz et al.: "Practical Secure Aggregation for Privacy-Preserving Machine Learning", CCS 2017,
@@ -129,19 +129,23 @@ class _DoubleReveal(MaskedAggregation):
     the holders.
     """
 
-    async def _reveal(self, state: SessionState[Aggregator]) -> None:
-        victim = min(state.survivors)
-        owner = state.aggregator.roster.peers[victim]
-        there, lost = state.survivors, [each for each in state.survivors if each != victim]
+    async def _reveal(self) -> None:
+        victim = min(self.survivors)
+        owner = self.aggregator.roster.peers[victim]
+        there, lost = self.survivors, [each for each in self.survivors if each != victim]
         own = mask = 0
-        for number, peer in enumerate(state.of(state.aggregator.survivors)):
+        for number, peer in enumerate(self.of(self.aggregator.survivors)):
             for survivors in (there, lost) if number % 2 else (lost, there):
                 with suppress(RemoteError):
-                    request = Reveal(state.nonce, survivors, dict(state.aggregator.confirmations))
+                    request = Reveal(self.nonce, survivors, dict(self.aggregator.confirmations))
                     seeds: Seeds = await peer.ask(request)
                     own, mask = own + (owner in seeds.own), mask + (owner in seeds.mask)
-        state.node.emit(SeedsTaken(own, mask, state.aggregator.roster.plan.threshold))
+        self.node.emit(SeedsTaken(own, mask, self.aggregator.roster.plan.threshold))
         raise AggregationAborted("the shares were used for an attack, not for the sum")
+
+
+class _DoubleReveal(MaskedAggregation):
+    session_type = _DoublyRevealedSum
 
 
 class InconsistentServer(CheatingServer):

@@ -30,7 +30,7 @@ from p2pfl.learn.training.backends import tier_of
 from p2pfl.learn.training.train import FitResult
 from tests.compute.kit import check_compute
 from tests.learn.pretend_device import BACKEND, DEVICE
-from tests.sweeps import full
+from tests.sweeps import slow
 
 COMPUTES = {"inline": Inline, "cohort": CohortCompute, "threads": Threads}
 
@@ -171,7 +171,7 @@ def greedy(name: str, most: int) -> tuple[Model, Dataset]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["mlp", full("transformer")])
+@pytest.mark.parametrize("name", ["mlp", slow("transformer")])
 async def test_a_batch_that_does_not_fit_is_divided(name: str, caplog: pytest.LogCaptureFixture) -> None:
     made, dataset = greedy(name, 2)
     if dataset.vocabulary:

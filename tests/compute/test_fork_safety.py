@@ -25,7 +25,7 @@ from p2pfl.learn.tasks import Task
 from tests.compute.kit import fit_job
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
-from tests.sweeps import full
+from tests.sweeps import slow
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
@@ -38,7 +38,7 @@ async def trains_as_here(compute: Processes, job: FitJob) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("host", ["with a device", full("macOS")])
+@pytest.mark.parametrize("host", ["with a device", slow("macOS")])
 async def test_workers_train_where_a_fork_cannot(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     job = replace(fit_job(), spec=TrainSpec(optimizer="Adam"))
     if host == "macOS":

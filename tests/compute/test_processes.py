@@ -37,7 +37,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.sim.backlog import Backlog
 from p2pfl.sim.devices import Device, DeviceSpec
 from tests.compute.kit import Call, blobs, check_compute, fit_job
-from tests.sweeps import full
+from tests.sweeps import slow
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
@@ -259,9 +259,9 @@ asyncio.run(main())
     ("then", "number"),
     [
         ("os.kill(os.getpid(), 9)", -9),
-        full("pass", 0),
-        full("await compute.close()", 0),
-        full("os.kill(os.getpid(), 2)", None),
+        slow("pass", 0),
+        slow("await compute.close()", 0),
+        slow("os.kill(os.getpid(), 2)", None),
     ],
     ids=["killed", "forgotten", "closed", "interrupted"],
 )
@@ -365,7 +365,7 @@ async def test_a_training_function_may_start_the_workers_of_a_data_loader(tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spawned", [False, pytest.param(True, marks=pytest.mark.full)], ids=["forked", "spawned"])
+@pytest.mark.parametrize("spawned", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["forked", "spawned"])
 def test_fedproto_leaves_all_its_jobs_to_the_workers(spawned, monkeypatch):
     tables = {"course": {"name": "fedproto", "rounds": 3}, "topology": {"n": 4}, "data": {"subsample": 0.2}}
     alone = p2pfl.simulate(from_mapping(tables))

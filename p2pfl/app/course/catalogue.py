@@ -49,6 +49,7 @@ class AlgorithmEntry(NamedTuple):
     noisy: bool = False  # of a method on tables: whether it has a variant with differential privacy
     corrects: bool = False  # whether it adds a term to every gradient
     counts_steps: bool = False  # whether it calculates with the learning rate and the number of local steps
+    has_controls: bool = False  # whether the server adds up changes of control variates, which must arrive in full
     no_own_code: str = ""
     """Why it cannot train with a site's own code; empty if it can."""
     revision: int = 1
@@ -86,7 +87,7 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "fedbuff": _server("fedbuff"),
     "fedasync": _server("fedbuff"),
     "fedprox": _server("fedprox", audited=True, corrects=True),
-    "scaffold": _server("scaffold", audited=True, corrects=True, counts_steps=True),
+    "scaffold": _server("scaffold", audited=True, corrects=True, counts_steps=True, has_controls=True),
     "feddyn": _server("feddyn", audited=True, corrects=True),
     "fedopt": _server("fedopt", audited=True),
     "fedavgm": _server("fedopt", audited=True),

@@ -220,6 +220,10 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             server="" if server.id == me else server.id,
         )
 
+    @property
+    def _finds_ranges(self) -> bool:
+        return self._secrecy.terms.encoding.range_count > 0
+
     def _asked(self, peer: Peer, session: str) -> SessionPledge[ClientT]:
         if self.elected is None:
             require_seat(peer, self.server)

@@ -37,7 +37,7 @@ from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.encoding import Mean, Words
-from p2pfl.sums.masked.leader import MaskedSum, SessionState
+from p2pfl.sums.masked.leader import MaskedSum, SumSession
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.protocols.enlisting import ListKeeper
 from p2pfl.sums.protocols.secagg_server import Aggregator
@@ -238,7 +238,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             return 0
         return 1
 
-    async def _advertise(self, state: SessionState[AggregatorT], request: Train) -> None:
+    async def _advertise(self, state: SumSession[AggregatorT], request: Train) -> None:
         needs: list[int] = []
 
         async def take(peer: Peer, keys: Keys) -> None:
@@ -272,9 +272,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         difference = torch.from_numpy(mean.vector.astype(np.float32, copy=False))
         return difference.add_(self._secrecy.strategy.reference(received))
 
-    async def _collected(
-        self, state: SessionState[AggregatorT], total: Words, hashes: Mapping[str, bytes]
-    ) -> Collected:
+    async def _collected(self, state: SumSession[AggregatorT], total: Words, hashes: Mapping[str, bytes]) -> Collected:
         """The result of a session. `hashes`: by peer id, the hashes of what each client has sent."""
         secrecy, clients, members = self._secrecy, state.of(hashes), len(state.survivors)
         session, ranges = state.aggregator.session, state.aggregator.roster.ranges
@@ -294,6 +292,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 class MaskedAggregation(SecureAggregation[Aggregator]):
     """The clients mask their updates."""
 
+    session_type = MaskedSum
     recipe: Recipe | None = None
     """The way to the last mean, if it was added by slices."""
     _slicing: Slicing | None = None
@@ -301,7 +300,8 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         session = await self._begin(node, request)
         aggregator = Aggregator(session, self._secrecy.strategy.up.numel, signer_of(node).verifies)
-        state = MaskedSum(node, aggregator, self._members(node, cohort), partial(self._ask, node, request.round))
+        members = self._members(node, cohort)
+        state = self.session_type(node, aggregator, members, partial(self._ask, node, request.round))
         state.slicing = self._slicing
         await self._advertise(state, request)
         try:

@@ -17,7 +17,7 @@ from p2pfl.rounds.secure.masked_server import SecureAggregation
 from p2pfl.rounds.server.clients import Cohort
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.sums.encoding import Ring
-from p2pfl.sums.masked.leader import SessionState
+from p2pfl.sums.masked.leader import SumSession
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.additive import MAX_CLIENTS, Adder, sealed_bytes
@@ -76,7 +76,7 @@ class ShareAggregation(SecureAggregation[Adder]):
         node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
         session, kind = await self._begin(node, request), Adder if self._secrecy.additive else Interpolator
         adder = kind(session, self._secrecy.size, signer_of(node).verifies)
-        state = SessionState(node, adder, self._members(node, cohort), partial(self._ask, node, request.round))
+        state = SumSession(node, adder, self._members(node, cohort), partial(self._ask, node, request.round))
         await self._advertise(state, request)
         await self._split(state)
         await self._add(state)
@@ -85,7 +85,7 @@ class ShareAggregation(SecureAggregation[Adder]):
         await unhurried(state.aggregator.totalling())
         return await self._collected(state, state.aggregator.total(), state.aggregator.added)
 
-    async def _split(self, state: SessionState[Adder]) -> None:
+    async def _split(self, state: SumSession[Adder]) -> None:
         async def take(peer: Peer, shares: SplitShares) -> None:
             state.aggregator.deal(peer.id, shares.sealed.buffers)
 
@@ -95,7 +95,7 @@ class ShareAggregation(SecureAggregation[Adder]):
         await state.ask(dict.fromkeys(members, request), take)
         state.survivors = state.aggregator.close_shares()
 
-    async def _add(self, state: SessionState[Adder]) -> None:
+    async def _add(self, state: SumSession[Adder]) -> None:
         async def take(peer: Peer, masked: Masked) -> None:
             words = self._secrecy.words(masked.words)
             state.aggregator.add(peer.id, words, await digest(words), masked.signature)

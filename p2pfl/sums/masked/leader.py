@@ -33,7 +33,7 @@ from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.vectors import digest, hash_in, words_of
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["AskMembers", "MaskedSum", "SessionState"]
+__all__ = ["AskMembers", "MaskedSum", "SumSession"]
 
 AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
 ReplyT = TypeVar("ReplyT", bound=Message)
@@ -48,7 +48,7 @@ class AskMembers(Protocol):
         """Pass each answer to `take`. A member is left out if it gives none, or if `take` raises a P2pflError."""
 
 
-class SessionState(Generic[AggregatorT]):
+class SumSession(Generic[AggregatorT]):
     """A session of any secure sum, in progress."""
 
     accompanies = True  # another role ends the node
@@ -91,7 +91,7 @@ class SessionState(Generic[AggregatorT]):
         raise AggregationAborted(f"only {len(members)} clients have measured; {roster.plan.threshold} are needed")
 
 
-class MaskedSum(SessionState[Aggregator]):
+class MaskedSum(SumSession[Aggregator]):
     """A session in which the members mask their vectors.
 
     With `slicing`, each peer adds one slice. Nothing is revealed before the leader has the whole sum, so a lost slice

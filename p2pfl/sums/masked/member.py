@@ -100,13 +100,18 @@ class SumMember(Generic[ClientT]):
 
     @MeasureExtents.handler
     async def measure_extents(self, request: MeasureExtents, peer: Peer) -> MaskedExtents:
-        pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
-        if not pledge.client.session.terms.encoding.range_count:
+        if not self._finds_ranges:
             raise AggregationAborted("the server asked for the extents of an update, but this sum's scale is public")
+        pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
             extents = await pledge.vector.extents()
             self._join(pledge.client, request.adverts)
             return MaskedExtents(pledge.client.measure(request.members, extents))
+
+    @property
+    def _finds_ranges(self) -> bool:
+        """Whether the scale of this member's sums comes from the data. With noise, extents must not leave it."""
+        return True
 
     def _join(self, client: ClientT, adverts: Sequence[tuple[str, bytes, str]]) -> None:
         """Accept the list of a session, unless an earlier stage has brought it."""

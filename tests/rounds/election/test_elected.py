@@ -31,7 +31,7 @@ def has_a_mean(name):
 
 WITH_A_MEAN = [name for name in ALGORITHMS if has_a_mean(name)]
 USUAL = ("fedopt", "scaffold", "fedavg, compressed", "ditto", "fedex")
-EACH = [pytest.param(name, marks=() if name in USUAL else pytest.mark.full) for name in WITH_A_MEAN]
+EACH = [pytest.param(name, marks=() if name in USUAL else pytest.mark.slow) for name in WITH_A_MEAN]
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 DP_SGD = {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 8.0, "deterministic_noise": True}}
 FEATURES = {

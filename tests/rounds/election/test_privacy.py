@@ -36,7 +36,7 @@ from p2pfl.wire.message import Message, reveals_of
 from p2pfl.wire.reveals import Reveals
 from tests.package_classes import package_classes
 from tests.rounds.election.peers import Peers
-from tests.sweeps import sweep
+from tests.sweeps import mostly_slow
 
 SUMS = {"privacy": "secagg+consistency"}
 PROTECTIONS = {
@@ -78,7 +78,7 @@ def committed(run):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("by_slices", [False, True])
-@pytest.mark.parametrize("protection", sweep(PROTECTIONS, ("plain", "masks", "ddp")))
+@pytest.mark.parametrize("protection", mostly_slow(PROTECTIONS, ("plain", "masks", "ddp")))
 def test_peers_send_only_the_kinds_that_the_terms_list(protection, by_slices, monkeypatch):
     if by_slices:
         monkeypatch.setattr(sliced, "SLICED_FROM", 1)
@@ -102,7 +102,7 @@ def test_without_masks_a_peer_that_never_leads_gets_slices_of_all_updates(monkey
     assert len({heard.sender for heard in tap.heard}) == 3
 
 
-@pytest.mark.parametrize("protection", sweep(PROTECTIONS, ("plain", "masks", "ldp")))
+@pytest.mark.parametrize("protection", mostly_slow(PROTECTIONS, ("plain", "masks", "ldp")))
 def test_the_state_and_the_certificate_count_single_sites_only_where_the_terms_say_so(protection):
     setup = prepared(protection)
     certificate, state = committed(peers(setup).run())

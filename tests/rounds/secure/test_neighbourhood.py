@@ -35,7 +35,7 @@ from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.neighbourhood import LeftOutSeats
 from p2pfl.topology.families import build
 from tests.rounds.kit import At, Played, Roles
-from tests.sweeps import full
+from tests.sweeps import slow
 
 TORUS = build("torus", 9)
 FINE = HoodSpec(bits=24, clip=1.0)
@@ -64,7 +64,7 @@ def recast(played: Played, kind: type[SummingMixer], *seats: int) -> Played:
     ("topology", "settings"),
     [
         (TORUS, {}),
-        full(build("watts-strogatz", 9, degree=6, seed=1), {"order": "combine"}),  # where weights differ
+        slow(build("watts-strogatz", 9, degree=6, seed=1), {"order": "combine"}),  # where weights differ
         (build("full", 5), {"private": ("1.bias",)}),
     ],
 )
@@ -179,7 +179,7 @@ def test_the_others_go_on_after_a_window_without_sums_and_so_does_a_node_that_re
 
 @pytest.mark.parametrize(
     ("topology", "spec"),
-    [(build("full", 4), HoodSpec(window=2)), (build("full", 5), HoodSpec(colluders=3, window=1)), full(TORUS, FINE)],
+    [(build("full", 4), HoodSpec(window=2)), (build("full", 5), HoodSpec(colluders=3, window=1)), slow(TORUS, FINE)],
 )
 def test_nodes_that_can_never_sum_safely_stop_with_the_cure(topology: object, spec: HoodSpec) -> None:
     played = recast(summed(topology, spec, rounds=16, rejoin_seconds=0.0), Away, 3)

@@ -186,7 +186,7 @@ class Unmasked(SecretTrainer):
     @Mask.handler
     async def mask(self, ask: Mask, peer: Peer) -> Masked:
         await super().mask(ask, peer)
-        words = await self._encoded(peer.node, self._pledged(ask.session))
+        words = await self._pledged(ask.session).vector.encoded(ask.ranges)
         return Masked(tensors_of(words), self._pledged(ask.session).client.sign_masked(await digest(words)))
 
 

@@ -27,6 +27,7 @@ from p2pfl.sim.faults.history import History, Injected, Sent
 from p2pfl.sim.faults.invariants import checked, checked_when_open
 from p2pfl.sim.faults.nemesis import Crash, Fault, Partition
 from p2pfl.sim.faults.turnover import Ambush, Departure
+from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import Revealed
 from p2pfl.sums.sliced.slicer import Slicer
@@ -233,7 +234,7 @@ def test_i15_sees_two_sums_that_differ_by_one_update(privacy: str, monkeypatch: 
     ambush = Ambush(0, 0, "Endorse", of_sender=True)
     assert not sentences(trial_of("I6", "I15", privacy=privacy), ambush)
     monkeypatch.setattr(masked_client, "_MAX_REMEMBERED", 0)
-    monkeypatch.setattr(masked_client.PledgedTrainer, "_is_used", lambda self, model: False)
+    monkeypatch.setattr(Pledges, "is_used", lambda self, model: False)
     monkeypatch.setattr(SumRecord, "use", lambda self, model: True)
     found = sentences(trial_of("I6", "I15", privacy=privacy), ambush)
     assert "seat 1 can solve for an update of seat 0" in found and "I6" not in found

@@ -18,9 +18,9 @@ from p2pfl.attacks.gradients import gradient_of
 from p2pfl.attacks.leaks import layer_input
 from p2pfl.errors import CourseError
 from p2pfl.node.events import AggregationFailed, Event
-from p2pfl.rounds.secure import masked_server
 from p2pfl.rounds.server.server import Server
 from p2pfl.sums.encoding import packed_ranges
+from p2pfl.sums.masked import leader
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.secagg import AdvertisedKeys
 from tests.attacks.victims import example, relu
@@ -68,7 +68,7 @@ def test_two_models_in_one_session_are_refused_by_all_clients(privacy: str) -> N
 def test_without_that_check_nothing_that_is_sealed_for_another_model_opens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AdvertisedKeys, "check", lambda self, session, verifies: None)
     # The masks on the extents do not cancel either, so this server makes up the ranges.
-    monkeypatch.setattr(masked_server, "total_ranges", lambda _, count: packed_ranges(np.full(count, 2.0**20)))
+    monkeypatch.setattr(leader, "total_ranges", lambda _, count: packed_ranges(np.full(count, 2.0**20)))
     told = played("secagg", InconsistentServer)
     refused = [str(event) for event in told if isinstance(event, AggregationLeft)]
     assert len(refused) == CLIENTS

@@ -21,16 +21,15 @@ from p2pfl.node.node import Node
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election import training_peer as candidate
 from p2pfl.rounds.election.training_peer import TrainingPeer
-from p2pfl.rounds.secure import masked_client
 from p2pfl.rounds.server.client import Outbox
 from p2pfl.sim.faults.history import History, Injected, Sent
 from p2pfl.sim.faults.invariants import checked, checked_when_open
 from p2pfl.sim.faults.nemesis import Crash, Fault, Partition
 from p2pfl.sim.faults.turnover import Ambush, Departure
+from p2pfl.sums.masked import member, pledges
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import Revealed
-from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.topology.families import build
 from tests.sweeps import full
@@ -178,9 +177,9 @@ def test_i14_sees_a_state_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("slices")
 def test_i1_sees_an_update_that_counts_twice_in_a_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    add = Slicer._sum
+    add = sliced.mean_of_slices
     monkeypatch.setattr(
-        Slicer, "_sum", lambda self, parts, addends: add(self, [*parts, parts[1]], [*addends, addends[1]])
+        sliced, "mean_of_slices", lambda parts, addends: add([*parts, parts[1]], [*addends, addends[1]])
     )
     assert "all must be equal" in sentences(trial_of("I1", "I12"))
 
@@ -188,7 +187,7 @@ def test_i1_sees_an_update_that_counts_twice_in_a_slice(monkeypatch: pytest.Monk
 @pytest.mark.slow
 @pytest.mark.usefixtures("slices")
 def test_i4_sees_a_slice_without_masks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(masked_client, "masking", lambda words, masks, binding: ())
+    monkeypatch.setattr(member, "masking", lambda words, masks, binding: ())
     assert "as masked that is not masked" in sentences(trial_of("I4", **SECRET))
 
 
@@ -233,7 +232,7 @@ def test_i15_sees_two_sums_that_differ_by_one_update(privacy: str, monkeypatch: 
     """The leader dies when all have revealed, and the others add the same updates again."""
     ambush = Ambush(0, 0, "Endorse", of_sender=True)
     assert not sentences(trial_of("I6", "I15", privacy=privacy), ambush)
-    monkeypatch.setattr(masked_client, "_MAX_REMEMBERED", 0)
+    monkeypatch.setattr(pledges, "_MAX_REMEMBERED", 0)
     monkeypatch.setattr(Pledges, "is_used", lambda self, model: False)
     monkeypatch.setattr(SumRecord, "use", lambda self, model: True)
     found = sentences(trial_of("I6", "I15", privacy=privacy), ambush)

@@ -150,11 +150,11 @@ def hand_written(page: Path) -> str:
 
 
 REPLACED = {
-    r"coordinators?|leaders?": "server",
+    r"coordinators?": "server, or leader",
     r"first\s+(machine|node|host)|registrars?": "hub",
     r"guests?": "site, or active party",
     r"(?<!state )machines?(?! learning)": "host",
-    r"members?|stations?|players?": "node",
+    r"stations?|players?": "node",
     r"figures": "metrics",
     r"play(s|ed|ing)?": "run",
     r"skewed": "non-IID",

@@ -85,6 +85,7 @@ class GroupCaller(MaskingMember):
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
         self._is_masked = is_masked
         self._call: GroupCall | None = None
+        self._called_at = 0  # the version of the state when the last call began
         self._seen = 0  # the version of the state when the last call ended
         self._given: dict[str, int] = {}  # by kind, the version of the last result that a call has ended with
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
@@ -96,6 +97,7 @@ class GroupCaller(MaskingMember):
     def calling(self, call: GroupCall) -> Iterator[None]:
         """Keep a call open. If it is cancelled, a value that is in a sum already stays there."""
         self._call = call
+        self._called_at = self._commits.state.version
         self.is_absent = False
         self.settle()
         self._node.notify_change()
@@ -114,11 +116,19 @@ class GroupCaller(MaskingMember):
         self.step = call.ended_in.step
 
     def settle(self) -> None:
-        """End the open call, if there is a result for it that the program has not seen."""
+        """End the open call, if there is a result for it that the program has not been given.
+
+        An older one may be from before the program's place in its loop. The call then passes, in the hope that the
+        next result is of its kind; that brings a program with several kinds of calls back into step.
+        """
+        state = self._commits.state
         call = self._open_call
-        if call is None or (result := self._commits.state.results.get(call.kind)) is None:
+        if call is None or (result := state.results.get(call.kind)) is None:
             return
-        if result.version > self._seen or call.operation == "start_from":
+        is_missed = self._given.get(call.kind) != result.version
+        is_recent = result.version > self._seen or result.version == state.version
+        has_passed = state.version > self._called_at
+        if call.operation == "start_from" or (is_missed and (is_recent or has_passed)):
             self._end(call, result)
 
     @property
@@ -207,6 +217,9 @@ class GroupCaller(MaskingMember):
     async def begin(self, request: BeginSum, peer: Peer) -> MemberKeys:
         call = await self._ready_call(peer, request.call)
         if call is None or call.operation == "start_from" or request.version != self._commits.state.version:
+            return MemberKeys(b"", "")
+        if self._pledges.is_used(call.name):  # the leader gives up that sum once it hears of it
+            self._report_again()
             return MemberKeys(b"", "")
         self._leave()
         digest = f"{call.name}/{request.session}"  # it may enter a new session, until one of them is revealed

@@ -241,7 +241,7 @@ class Group:
         steps.holds_back = missing
         await asyncio.sleep(_GATHERING_SECONDS)
         if steps.holds_back is missing:
-            steps.holds_back = str
+            steps.holds_back = None
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)

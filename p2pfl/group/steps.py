@@ -106,7 +106,7 @@ class StepLeader:
         """Stands for this node among the members."""
         self.is_busy = False
         """Whether a step is under way."""
-        self.holds_back: Callable[[], str] = lambda: ""
+        self.holds_back: Callable[[], str] | None = None
         """Says what the next step has to wait for, besides the calls; empty if nothing."""
         self._node = node
         self._commits = commits
@@ -169,7 +169,9 @@ class StepLeader:
         calls = {peer: report for peer, report in reports.items() if report.status.call}
         if not calls:
             return "a member to call the group"
-        return self.holds_back() or await self._serve(calls)
+        if self.holds_back is not None and (awaited := self.holds_back()):
+            return awaited
+        return await self._serve(calls)
 
     def _seat_of(self, member: Peer) -> int:
         """The committed seat. A member that restarts claims none for a moment."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from contextlib import suppress
 
 import numpy as np
 import pytest
 
-from p2pfl import ConfigError, SumLost
+from p2pfl import ConfigError, InvalidTree, SumLost
 from p2pfl.group.commits import Commits
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
@@ -91,6 +92,35 @@ async def test_a_latecomer_falls_into_step_with_a_program_that_has_two_kinds_of_
         await asyncio.sleep(delay)
         hosts.start(3, program, peers=["host0"])
         assert await hosts.outcomes() == [([15.0, 15.0], 4)] * 4
+
+
+async def test_a_latecomer_gets_the_sums_from_before_and_after_the_loop():
+    async def program(group, number):
+        model = await group.start_from(np.zeros(2) if number < 3 else np.full(2, 1e6))
+        examples = await group.sum({"examples": 10})
+        while group.step < 21:
+            await asyncio.sleep(1)
+            model = await group.average(model + 1)
+        return model.tolist(), examples, await group.sum({"sites": 1})
+
+    hosts = Hosts(3)
+    for number in range(3):
+        hosts.start(number, program)
+    await asyncio.sleep(10.5)
+    hosts.start(3, program, peers=["host0"])
+    assert await hosts.outcomes() == [([20.0, 20.0], {"examples": 30}, {"sites": 4})] * 4
+
+
+async def test_a_member_that_has_missed_the_last_two_steps_needs_nobody_for_them():
+    async def program(group, number):
+        await group.start_from(0.0)
+        if number == 3:
+            with pytest.raises(InvalidTree):
+                await group.average(math.nan)
+            await asyncio.sleep(100)
+        return await group.average(1.0), await group.sum(1), group.step
+
+    assert await Hosts(4).run(program) == [(1.0, 3, 2)] * 4
 
 
 async def test_all_resume_from_their_folders(tmp_path):

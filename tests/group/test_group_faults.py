@@ -15,6 +15,7 @@ from p2pfl.group.commits import Commits
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts
+from tests.sweeps import mostly_slow
 
 
 def counting(steps, seen=None):
@@ -245,7 +246,7 @@ async def test_the_values_of_a_member_that_has_not_revealed_are_lost_too(monkeyp
     assert [first for first, _ in await hosts.outcomes()] == ["lost"] * 4
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", mostly_slow(range(8), [1]))
 async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp_path, monkeypatch):
     rng = random.Random(seed)
     results = {}

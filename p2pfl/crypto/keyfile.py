@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import stat
 import tempfile
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pfl.atomic import whole_file
+from p2pfl.atomic import lock_file, whole_file
 from p2pfl.errors import IdentityError
 
-__all__ = ["open_to_lock", "read_secret", "write_secret"]
+__all__ = ["open_to_lock", "read_secret", "try_to_lock", "write_secret"]
 
 MAX_BYTES = 4096
 POSIX = os.name == "posix"  # other systems have no permission bits to check
@@ -60,6 +60,18 @@ def open_to_lock(path: Path) -> BinaryIO:
         return path.open("r+b")
     except OSError:  # a read-only file system, where opening for reading is enough
         return path.open("rb")
+
+
+def try_to_lock(file: Path, held: ExitStack) -> bool:
+    """Lock a file until `held` is closed. Returns False if another process has locked it."""
+    handle = open_to_lock(file)
+    try:
+        lock_file(handle, "exclusive")
+    except BlockingIOError:
+        handle.close()
+        return False
+    held.enter_context(handle)
+    return True
 
 
 def write_secret(path: Path, data: bytes, what: str, *, replace: bool = False) -> None:

@@ -10,13 +10,15 @@ from typing import TYPE_CHECKING
 
 from p2pfl.errors import LinkClosed
 from p2pfl.link.base import Tunnelling
-from p2pfl.node.events import Waiting
+from p2pfl.node.events import Event, Waiting
 
 if TYPE_CHECKING:
     from p2pfl.node.peer import Peer
     from p2pfl.node.services import Services
 
-__all__ = ["Change", "Waits", "missing_seats"]
+__all__ = ["Change", "Patience", "Waits", "missing_seats"]
+
+_MAX_WAITS = 20  # reasons to wait that are remembered
 
 
 class Change:
@@ -122,6 +124,26 @@ class Waits:
                 self._node.emit(Waiting(what, now - since))
         if waits:
             self.watch()
+
+
+class Patience:
+    """Limits the reports about a long wait: each comes after twice the time of the last one."""
+
+    def __init__(self) -> None:
+        self._told: dict[str, float] = {}  # recently reported reasons to wait, each with its duration at that time
+
+    def tells(self, event: Event) -> bool:
+        """Whether to report this event. The caller must then report it."""
+        if not isinstance(event, Waiting):
+            return True
+        told = self._told.get(event.what, 0.0)
+        if told <= event.seconds < 2 * told:
+            return False
+        self._told.pop(event.what, None)
+        self._told[event.what] = event.seconds
+        if len(self._told) > _MAX_WAITS:
+            del self._told[next(iter(self._told))]
+        return True
 
 
 def _some(names: Sequence[str], most: int = 5) -> str:

@@ -12,12 +12,12 @@ from p2pfl.app.client.array_client import ArrayClient, JoinedCourse
 from p2pfl.app.client.flower.client_app import FlowerApp
 from p2pfl.app.host.service.process import HostProgram, Preview, run_program
 from p2pfl.app.host.service.process_options import SiteOptions
-from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat
 from p2pfl.app.terminal.parser import last_value, parse
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
+from p2pfl.privacy.policy_reader import read_policy
 
 __all__ = ["ClientOptions", "client_command"]
 

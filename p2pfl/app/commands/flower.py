@@ -11,12 +11,10 @@ from p2pfl.app.client.flower.course import AppCourse
 from p2pfl.app.client.flower.hosts import AppHub, AppSite, Quorum
 from p2pfl.app.client.flower.project import FlowerProject, read_settings
 from p2pfl.app.client.flower.simulation import simulate_app
-from p2pfl.app.host.service.invitation import is_invitation
 from p2pfl.app.host.service.network_access import hub_key, hub_options, invited, leading_words
 from p2pfl.app.host.service.process import HostProgram, Preview, run_program
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
@@ -24,6 +22,8 @@ from p2pfl.app.terminal.options import Flat
 from p2pfl.app.terminal.parser import last_value, parse, wants_help
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
+from p2pfl.node.access.invitation import is_invitation
+from p2pfl.privacy.policy_reader import read_policy
 
 __all__ = ["FlowerHostOptions", "FlowerJoinOptions", "FlowerSimulateOptions", "flower_command"]
 

@@ -22,7 +22,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM,
 from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.exposure import method_exposure
-from p2pfl.app.site.policy_file import POLICY, policy_template
+from p2pfl.app.site.policy_file import policy_template
 from p2pfl.app.site.rules import drowning
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.help import HelpPage
@@ -32,6 +32,7 @@ from p2pfl.data.specs import DataSpec, is_table, names_function
 from p2pfl.data.tables.decision import Decision
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.privacy.policy import MIN_ROWS
+from p2pfl.privacy.policy_reader import POLICY
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.secure_settings import CONSISTENT
 from p2pfl.sums.protocols.exact import MIN_MASKED

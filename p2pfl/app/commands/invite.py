@@ -11,8 +11,6 @@ from datetime import date, datetime
 from pathlib import Path
 
 from p2pfl.app.host.service.access_files import ACCESS, AccessFiles
-from p2pfl.app.host.service.invitation import HandshakeKeys, Invitation
-from p2pfl.app.host.service.link_options import network_secret
 from p2pfl.app.host.service.network_access import (
     HUB_IDENTITY,
     HUB_PORT,
@@ -28,6 +26,7 @@ from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
 from p2pfl.link.address import Address, parse_address
 from p2pfl.link.tcp.interfaces import own_host
+from p2pfl.node.access.invitation import HandshakeKeys, Invitation, network_secret
 from p2pfl.node.access.statements import Removal
 
 __all__ = ["invite_command", "list_sites", "remove_command"]

@@ -39,9 +39,12 @@ def key_command(arguments: list[str]) -> int:
     """Run `p2pfl key`. Returns the exit code; raises UserError."""
     options = parse(KeyOptions, arguments, "p2pfl key")
     if options.for_relay:
-        from p2pfl.app.host.service.invitation import RELAY_KEY, relay_key  # noqa: PLC0415 - loads the node
-        from p2pfl.app.host.service.link_options import network_secret  # noqa: PLC0415 - loads the node
         from p2pfl.app.host.service.network_access import hub_key  # noqa: PLC0415 - loads the node
+        from p2pfl.node.access.invitation import (  # noqa: PLC0415 - loads the node
+            RELAY_KEY,
+            network_secret,
+            relay_key,
+        )
 
         key = network_secret(options.file)[0] or hub_key()
         sys.stdout.write(f"{RELAY_KEY}{relay_key(key).secret.hex()}\n")

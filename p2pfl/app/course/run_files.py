@@ -8,6 +8,7 @@ import msgspec
 
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, JournalError
+from p2pfl.journal.sent import SENT
 from p2pfl.learn.training.per_seat import HostTrain
 
 __all__ = [
@@ -17,7 +18,7 @@ __all__ = [
 
 CHECKPOINT, MODEL, REPORT = "checkpoint.safetensors", "model.safetensors", "report.json"
 SEATS, SEAL = "seats.safetensors", "course.seal"
-STATUS, SENT = "status.json", "sent.jsonl"
+STATUS = "status.json"
 EXPORT, HOSTS = "export", "hosts.json"
 MARKS = ("run.json", "run-copy.json")
 

@@ -17,7 +17,6 @@ from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.inference.joint_model import JointModel, open_parts
 from p2pfl.app.inference.predictions import PredictedRows, predictions
 from p2pfl.app.runs.run_folder import RunMark, read_mark
-from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.rules import SiteFacts, breaches, refuse
 from p2pfl.app.site.terms import Terms
 from p2pfl.data.arrays.arrays import class_name
@@ -25,6 +24,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.node.access.guard import AccessGuard
+from p2pfl.privacy.policy_reader import read_policy
 from p2pfl.rounds.vertical.column_noise import noisy_columns
 from p2pfl.rounds.vertical.comparison import Integers
 from p2pfl.rounds.vertical.prediction import (

@@ -11,7 +11,6 @@ from p2pfl.app.course.compute_options import ComputeOptions
 from p2pfl.app.course.config import Config, written_tables
 from p2pfl.app.course.options import parse_course
 from p2pfl.app.host.service.process_options import SiteOptions
-from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat, Hidden, Repeated
@@ -20,6 +19,7 @@ from p2pfl.bounds import bounded, check_bounds
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.training.per_seat import OF_HOSTS, check_host_train
+from p2pfl.privacy.policy_reader import read_policy
 
 __all__ = ["NODE", "Hosting", "HubTuning", "Joining", "LocalData", "NodeOptions", "Preset", "host_command"]
 

@@ -11,14 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl.app.host.service.invitation import RELAY_KEY
 from p2pfl.app.host.service.network_access import HUB_PORT
-from p2pfl.app.host.service.rendezvous import CONTACTS, Contacts, FindContacts, relay_transport
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError
+from p2pfl.node.access.contacts import CONTACTS, Contacts, FindContacts, relay_transport
+from p2pfl.node.access.invitation import RELAY_KEY
 from p2pfl.node.events import PeerJoined
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

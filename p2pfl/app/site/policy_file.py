@@ -1,25 +1,15 @@
-"""Reads policy.toml, and writes one with all rules explained."""
+"""Writes a policy.toml with all rules explained."""
 
 from __future__ import annotations
 
 import dataclasses
 import textwrap
-import tomllib
-from pathlib import Path
-from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-import msgspec
+from p2pfl.app.terminal.options import docstrings
+from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.policy_reader import example_rule
 
-from p2pfl.app.terminal.options import alternatives, docstrings
-from p2pfl.errors import ConfigError, require, unknown
-from p2pfl.privacy.policy import MIN_ROWS, Policy
-from p2pfl.text import decode_text
-from p2pfl.topology.file import toml_value
-
-__all__ = ["POLICY", "policy_of", "policy_template", "read_policy"]
-
-POLICY = Path("policy.toml")
-"""The policy of the working folder. It counts unless --policy names another file."""
+__all__ = ["policy_template"]
 
 _HEAD = """\
 # The rules of this site. A node refuses every course that breaks one, before it takes part.
@@ -34,54 +24,5 @@ def policy_template() -> str:
         meaning = textwrap.fill(
             meanings[rule.name], 120, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False
         )
-        paragraphs.append(f"{meaning}\n{'' if rule.metadata.get('usual') else '# '}{_example(rule.name)}\n")
+        paragraphs.append(f"{meaning}\n{'' if rule.metadata.get('usual') else '# '}{example_rule(rule.name)}\n")
     return "\n".join(paragraphs)
-
-
-def read_policy(named: str | Path | None = None) -> dict[str, Any]:
-    """The rules in a policy file, by the names of Policy's fields, and its path as `policy`.
-
-    Without a name, this reads policy.toml if it exists. Raises ConfigError: a rule that is not understood is never
-    ignored.
-    """
-    path = Path(named).expanduser() if named else POLICY
-    if not named and not (path.exists() or path.is_symlink()):
-        return {}
-    try:
-        given = tomllib.loads(decode_text(path.read_bytes()))
-    except OSError as error:
-        fix = "correct --policy, or write one with p2pfl init --policy"
-        raise ConfigError(f"the policy {path} cannot be read ({error.strerror}); {fix}") from error
-    except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise ConfigError(f"the policy {path} is not TOML in UTF-8 ({error}); correct it") from error
-    try:
-        policy = policy_of(given)
-    except ConfigError as error:
-        raise ConfigError(f"{path}: {error}") from error
-    return {"policy": path, **dataclasses.asdict(policy)}
-
-
-def policy_of(given: dict[str, Any]) -> Policy:
-    """The policy in a table. A key may be spelt like its option, and a list may be a single text."""
-    kinds, rules = get_type_hints(Policy), {}
-    for key, value in given.items():
-        name = key.lower().replace("-", "_")
-        require(not isinstance(value, dict), f"[{key}] is a table, but a policy has none; remove that line")
-        if name not in kinds:
-            raise unknown("the rule", key, kinds)
-        require(name not in rules, f"{name} is given twice; remove one")
-        listed = get_origin(kinds[name]) is tuple
-        require(value != [] or name != "columns", "columns is empty; list the columns, or remove the rule")
-        try:
-            rules[name] = msgspec.convert([value] if listed and isinstance(value, str) else value, kinds[name])
-        except msgspec.ValidationError as error:
-            literals = (kind for kind in alternatives(kinds[name]) if get_origin(kind) is Literal)
-            choices = get_args(next(literals, None))
-            example = f"{name} = {' or '.join(map(toml_value, choices))}" if choices else _example(name)
-            raise ConfigError(f"{key} is {value!r}; write it as in {example}") from error
-    return Policy(**{"min_rows": MIN_ROWS, **rules})
-
-
-def _example(name: str) -> str:
-    """A line of policy.toml with this rule."""
-    return f"{name} = {toml_value(Policy.__dataclass_fields__[name].metadata['example'])}"

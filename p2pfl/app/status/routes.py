@@ -15,8 +15,9 @@ import msgspec
 from aiohttp import HttpVersion11, hdrs, web
 
 from p2pfl.app.status.page import page_html, page_policy
-from p2pfl.app.status.status import NodeStatus, SentItem
+from p2pfl.app.status.status import NodeStatus
 from p2pfl.errors import UserError
+from p2pfl.journal.sent import SentItem
 from p2pfl.link.address import Address
 from p2pfl.link.tcp.local_users import is_own_user, tells_users
 from p2pfl.link.web.pages import PageRoute, is_loopback, peer_host, refusal

@@ -20,11 +20,12 @@ from typing import Literal
 from msgspec import Struct, field
 
 from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint
+from p2pfl.journal.sent import SentItem
 from p2pfl.learn.columns.drawings import DrawnResult
 
 __all__ = [
     "BudgetStatus", "ChangeKind", "CurvePoint", "MachineStatus", "MemberChange", "MemberState", "MemberStatus",
-    "NodeStatus", "Phrase", "PrivacyStatus", "RunState", "SentItem", "TroubleRow", "Turnover",
+    "NodeStatus", "Phrase", "PrivacyStatus", "RunState", "TroubleRow", "Turnover",
 ]  # fmt: skip
 
 
@@ -124,22 +125,6 @@ class CurvePoint(Struct, frozen=True):
     low: float | None = None
     """The value for the worst served tenth of the clients."""
     high: float | None = None
-
-
-class SentItem(Struct, kw_only=True):
-    """Something that left this host: the messages of one kind in one round."""
-
-    time: float
-    round: int
-    what: str
-    """For example "model update, masked"."""
-    to: list[str]
-    """The names of the recipients. `PrivacyStatus.sent` has only the first few of them."""
-    recipients: int = 1
-    bytes: int
-    """For all recipients together."""
-    epsilon: float | None = None
-    """The privacy budget that was spent after it."""
 
 
 class BudgetStatus(Struct, frozen=True, kw_only=True):

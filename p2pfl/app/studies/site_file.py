@@ -12,13 +12,13 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.site.policy_file import policy_of, read_policy
 from p2pfl.app.studies.training.process_group import TrainingLimits
 from p2pfl.atomic import whole_file
 from p2pfl.data.specs import OwnExport, is_table
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.privacy.host_ledgers import USUAL_DATA
 from p2pfl.privacy.policy import MIN_ROWS, Policy
+from p2pfl.privacy.policy_reader import policy_of, read_policy
 from p2pfl.text import decode_text
 from p2pfl.topology.file import toml_value
 

@@ -12,10 +12,10 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from p2pfl.app.course.run_files import SENT
-from p2pfl.app.status.status import SentItem
 from p2pfl.app.studies.jobs import FINAL, JobState, SignedText, SiteDecision, StudyJob
 from p2pfl.atomic import sync, whole_file
 from p2pfl.errors import JournalError, require
+from p2pfl.journal.sent import SentItem
 
 __all__ = ["FORMAT", "JobRecord", "JobStore", "StoredJob", "load", "save"]
 

@@ -13,7 +13,6 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import with_settings
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.rules import SiteFacts
-from p2pfl.app.status.sent import kind_of
 from p2pfl.app.studies.review import OpenRefusal
 from p2pfl.app.studies.runner import LocalJob
 from p2pfl.app.studies.served_data import ServedData
@@ -22,6 +21,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.errors import AggregationAborted, CourseError, PolicyError, PrivacySpent
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
+from p2pfl.journal.sent import kind_of
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.sums.engine import TableNode
 from p2pfl.sums.exact.adder import SumAdder

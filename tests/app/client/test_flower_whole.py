@@ -20,7 +20,6 @@ from p2pfl.app.client.flower.project import FlowerProject, arguments_of
 from p2pfl.app.client.flower.roles import AppClient, AppServer, Deliver, Delivered, Handled, as_bytes, as_tensors
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_offer
-from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.status.stored import saved_status
 from p2pfl.compute.daemons import Daemons
@@ -30,6 +29,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import rows_of
 from p2pfl.learn.seeded import reseed
 from p2pfl.link.memory import MemoryNetwork
+from p2pfl.node.access.invitation import Invitation
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.sim.register import Register

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accept, address_for_others, hub_key
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import appoint_managers
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, NotAdmitted
+from p2pfl.node.access.invitation import Invitation
 from tests.node import kit
 
 until = partial(kit.until, seconds=30)

@@ -10,10 +10,10 @@ import pytest
 
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.dry_run import review_course
-from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import PolicyError
 from p2pfl.node.node import Node
 from p2pfl.privacy.host_ledgers import HostLedgers
+from p2pfl.privacy.policy_reader import read_policy
 from tests.app.host.joining.test_policy_check import Heard
 from tests.app.host.kit import Sites, course, patients
 from tests.app.traps import Trap

@@ -19,15 +19,15 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, FetchCourse, fetch_offer
 from p2pfl.app.host.relay_command import RelayNode, RelayOptions
-from p2pfl.app.host.service.invitation import RELAY_KEY, HandshakeKeys, Invitation, relay_key
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accept, hub_key, offer
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
-from p2pfl.app.host.service.rendezvous import relay_transport
 from p2pfl.app.host.service.site_access import appoint_managers
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, HandshakeFailed, NotAdmitted, PeerUnreachable, RemoteError
 from p2pfl.link.ways import way
+from p2pfl.node.access.contacts import relay_transport
+from p2pfl.node.access.invitation import RELAY_KEY, HandshakeKeys, Invitation, relay_key
 from p2pfl.node.node import Node
 from p2pfl.node.records import Member, Roster
 from p2pfl.wire.codec import Body, Incoming
@@ -39,7 +39,7 @@ RUN = "abc-1"
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("p2pfl.app.host.service.rendezvous._PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr("p2pfl.node.access.contacts._PAUSE_SECONDS", 0.05)
 
 
 class Tags(set[str]):

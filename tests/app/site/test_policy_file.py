@@ -10,9 +10,10 @@ import pytest
 
 from p2pfl.app.client.keyword_options import process_options
 from p2pfl.app.host.options import host_command
-from p2pfl.app.site.policy_file import POLICY, policy_template, read_policy
+from p2pfl.app.site.policy_file import policy_template
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.policy_reader import POLICY, read_policy
 
 ALL = re.sub(r"^# (?=\w+ = )", "", policy_template(), flags=re.MULTILINE)
 

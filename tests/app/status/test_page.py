@@ -26,11 +26,11 @@ from p2pfl.app.status.status import (
     NodeStatus,
     Phrase,
     PrivacyStatus,
-    SentItem,
     TroubleRow,
     Turnover,
 )
 from p2pfl.app.status.stored_runs import runs_answer
+from p2pfl.journal.sent import SentItem
 from p2pfl.learn.columns.drawings import drawn
 from p2pfl.learn.columns.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves, TextTable
 from tests.app.status.browser import Browser, serving

@@ -21,7 +21,6 @@ from typing import Any, Self
 import numpy as np
 import polars as pl
 
-from p2pfl.app.host.service.invitation import Personal, admission_of, shared_key
 from p2pfl.app.studies.control import SiteClient
 from p2pfl.app.studies.jobs import JobView
 from p2pfl.app.studies.service import SiteService
@@ -32,6 +31,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.access_list import AccessList, Entry
 from p2pfl.node.access.guard import SHOWN, AccessGuard
+from p2pfl.node.access.invitation import Personal, admission_of, shared_key
 from p2pfl.node.access.statements import Voucher
 from p2pfl.node.node import Node
 from tests.end_to_end.process import free_port

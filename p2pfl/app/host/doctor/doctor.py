@@ -13,7 +13,7 @@ from p2pfl.app.host.doctor.examination import Examination, Hearsay, Place, Thoro
 from p2pfl.app.host.doctor.finding import Finding
 from p2pfl.app.host.doctor.reach import Knock, knock
 from p2pfl.app.host.service.folder_identities import key_files
-from p2pfl.app.host.service.link_options import IdentityOptions, make_transport, network_secret, own_identity
+from p2pfl.app.host.service.link_options import IdentityOptions, make_transport, own_identity
 from p2pfl.app.host.service.network_access import accept, accepted_last, as_arguments
 from p2pfl.app.host.service.version_info import own_software
 from p2pfl.app.terminal.console import Display, table
@@ -26,6 +26,7 @@ from p2pfl.errors import IdentityError, require
 from p2pfl.link.address import parse_address
 from p2pfl.link.trust import Tofu
 from p2pfl.link.web.proxy import proxy_for
+from p2pfl.node.access.invitation import network_secret
 from p2pfl.node.membership import Member
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings

@@ -10,22 +10,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.app.host.service.folder_identities import KeyOwner, key_files
-from p2pfl.app.host.service.invitation import Invitation, admission_of, is_invitation
-from p2pfl.atomic import lock_file
-from p2pfl.crypto.identity import Identity, NetworkKey
-from p2pfl.crypto.keyfile import open_to_lock, read_secret
+from p2pfl.crypto.identity import Identity
+from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import IdentityError
 from p2pfl.link.address import parse_address
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.trust import HubTrust, parse_trust
 from p2pfl.link.web.tls import TlsSettings
 from p2pfl.node.access.guard import SHOWN
-from p2pfl.text import decode_text
+from p2pfl.node.access.invitation import admission_of, network_secret
 
 if TYPE_CHECKING:
     from p2pfl.link.web.websocket import WebSocketTransport
 
-__all__ = ["IdentityOptions", "TransportType", "make_transport", "network_secret", "own_identity"]
+__all__ = ["IdentityOptions", "TransportType", "make_transport", "own_identity"]
 
 TransportType = Callable[..., "WebSocketTransport"] | None
 
@@ -107,25 +105,13 @@ def own_identity(path: Path | None, owner: KeyOwner | None = None) -> tuple[Iden
     held = ExitStack()
     for file in [path] if path else owner.candidates() if owner else key_files():
         identity = Identity.load_or_create(file)
-        if _holds(file, held):
+        if try_to_lock(file, held):
             break
     else:
         raise IdentityError(f"--identity: {path} is in use by a running node; give this node another file")
     if owner is not None and path is None:
         owner.keep(file)
     return identity, held
-
-
-def _holds(file: Path, held: ExitStack) -> bool:
-    """Try to lock a file. Returns False if another process has locked it."""
-    handle = open_to_lock(file)
-    try:
-        lock_file(handle, "exclusive")
-    except BlockingIOError:
-        handle.close()
-        return False
-    held.enter_context(handle)
-    return True
 
 
 def make_transport(
@@ -165,12 +151,3 @@ def make_transport(
         limits=LinkLimits(padding=4096 if options.pad else 0),
     )
     return transport, held
-
-
-def network_secret(file: Path | None) -> tuple[NetworkKey | None, Invitation | None]:
-    """The key in the file of --network-key, and the invitation if the file has one. Raises UserError."""
-    if file is None:
-        return None, None
-    text = decode_text(read_secret(file, "network key"), "replace")
-    invitation = Invitation.parse(text) if is_invitation(text) else None
-    return (NetworkKey.parse(text) if invitation is None else invitation.key), invitation

@@ -13,17 +13,16 @@ import orjson
 
 from p2pfl.app.status.progress import CourseProgress
 from p2pfl.errors import P2pflError
-from p2pfl.node.events import Event, Observer, Waiting
+from p2pfl.node.events import Event, Observer
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
+from p2pfl.node.waiting import Patience
 from p2pfl.text import one_line, printable
 
-__all__ = ["JsonLines", "LogOptions", "NodeLog", "Patience", "StderrLog", "TextLines"]
+__all__ = ["JsonLines", "LogOptions", "NodeLog", "StderrLog", "TextLines"]
 
 Fields = Callable[[], Mapping[str, object]]
 Level = Literal["auto", "debug", "info", "warning", "error"]
-
-_MAX_WAITS = 20  # reasons to wait that are remembered
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,26 +142,6 @@ class NodeLog(Observer):
             self._log.log(
                 event.level, "%s", with_name(event, self._node.members), extra={"event": type(event).__name__}
             )
-
-
-class Patience:
-    """Limits the reports about a long wait: each comes after twice the time of the last one."""
-
-    def __init__(self) -> None:
-        self._told: dict[str, float] = {}  # recently reported reasons to wait, each with its duration at that time
-
-    def tells(self, event: Event) -> bool:
-        """Whether to report this event. The caller must then report it."""
-        if not isinstance(event, Waiting):
-            return True
-        told = self._told.get(event.what, 0.0)
-        if told <= event.seconds < 2 * told:
-            return False
-        self._told.pop(event.what, None)
-        self._told[event.what] = event.seconds
-        if len(self._told) > _MAX_WAITS:
-            del self._told[next(iter(self._told))]
-        return True
 
 
 def _sound(text: str) -> str:

@@ -8,7 +8,6 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
-from p2pfl.app.host.service.logs import Patience
 from p2pfl.app.host.service.site_access import OUTDATED
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews
@@ -22,6 +21,7 @@ from p2pfl.node.introductions import PeerRouted
 from p2pfl.node.naming import called, with_name, without_ids
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
+from p2pfl.node.waiting import Patience
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.durable import RoundCommitted

@@ -21,7 +21,7 @@ from p2pfl.app.host.service.folder_identities import KeyOwner
 from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.isolation_timeout import isolated
 from p2pfl.app.host.service.link_options import TransportType, make_transport
-from p2pfl.app.host.service.logs import Patience, StderrLog
+from p2pfl.app.host.service.logs import StderrLog
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.host.service.rendezvous import Rendezvous
@@ -42,6 +42,7 @@ from p2pfl.node.events import Listening, RoundEnded, RoundStarted
 from p2pfl.node.naming import peer_name
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
+from p2pfl.node.waiting import Patience
 
 __all__ = ["HostProgram", "NodeProcess", "Preview", "loop_factory", "run_program"]
 

@@ -2,116 +2,54 @@
 
 from __future__ import annotations
 
-import asyncio
-import random
-from collections.abc import Callable, Iterable
-from contextlib import AsyncExitStack, aclosing, suppress
+from collections.abc import Callable
+from contextlib import aclosing
+from functools import partial
 from typing import TYPE_CHECKING
 
-from p2pfl.app.host.service.invitation import relay_key
-from p2pfl.app.host.service.link_options import network_secret
 from p2pfl.app.host.service.process_options import ProcessOptions
-from p2pfl.crypto.identity import Identity, NetworkKey, is_peer_id
-from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.errors import ConfigError, LinkError, RemoteError, UserError, needs_package
+from p2pfl.crypto.identity import NetworkKey
+from p2pfl.errors import ConfigError, UserError, needs_package
 from p2pfl.link.address import parse_address
-from p2pfl.link.base import LinkLimits
-from p2pfl.link.trust import NetworkKeyTrust
-from p2pfl.link.tunnel import MAX_CARRIED
-from p2pfl.link.ways import through, way
-from p2pfl.link.web.tls import TlsSettings
-from p2pfl.link.web.websocket import WebSocketTransport
-from p2pfl.node.dialing import Dialler
-from p2pfl.node.events import PeerUnreached
+from p2pfl.node.access.contacts import ContactFinder
+from p2pfl.node.access.invitation import network_secret
 from p2pfl.node.node import Node
-from p2pfl.wire.message import Message, Request
-from p2pfl.wire.reveals import Reveals
 
 if TYPE_CHECKING:
     from p2pfl.app.host.service.discovery import Discovery
 
-__all__ = ["CONTACTS", "Contacts", "FindContacts", "Rendezvous", "relay_transport"]
-
-CONTACTS = 3  # members that a node dials at once, so that nodes which start together form one group
-_PAUSE_SECONDS = 2.0
-
-
-class Contacts(Message, tag="relay/contacts", reveals=Reveals.NOTHING):
-    """The ids of some other nodes that are linked to a relay."""
-
-    ids: list[str]
-
-
-class FindContacts(Request[Contacts], tag="relay/find", reveals=Reveals.NOTHING):
-    """Ask a dedicated relay for the node `wanted`, or for a few others if that is not there."""
-
-    wanted: str
-
-
-def relay_transport(identity: Identity, key: NetworkKey, tls: TlsSettings | None = None) -> WebSocketTransport:
-    """The transport of either end of a dedicated relay's links. Its handshakes show nothing but the identity."""
-    limits = LinkLimits(max_message=MAX_CARRIED)
-    return WebSocketTransport(identity, trust=NetworkKeyTrust(), network_key=key, tls=tls, limits=limits)
+__all__ = ["Rendezvous"]
 
 
 class Rendezvous:
     """Finds the peers of a node that has --relay, --discover, or an invitation with relays."""
 
     def __init__(self, node: Node, options: ProcessOptions) -> None:
-        (key, invitation), signer = network_secret(options.network_key), node.transport.signer
-        assert key is not None and isinstance(signer, IdentitySigner), "ProcessOptions requires a key"
-        node.relay.doors = dict.fromkeys(options.relays, relay_transport(signer.identity, relay_key(key), options.tls))
-        node.dispatch.is_confined = lambda peer_id: peer_id in node.relay.outsiders
+        key, invitation = network_secret(options.network_key)
+        assert key is not None, "ProcessOptions requires a key"
         self._node, self._options, self._key = node, options, key
-        self._inviter = invitation.hub if invitation else ""
-        self._met: dict[str, str] = {}  # the id that has answered at each address
+        self._finder = ContactFinder(node, key, options.relays, invitation.hub if invitation else "", options.tls)
 
     async def watch(self, run: Callable[[], str]) -> UserError:
         """Stay linked to the relays, and dial other nodes while none of this one's `run` is linked.
 
         Returns only if --discover cannot work; see `interrupted_by`.
         """
-        node, options = self._node, self._options
-        async with AsyncExitStack() as held:
-            try:
-                lan = await held.enter_async_context(aclosing(_discovery(self._key))) if options.discover else None
-            except UserError as error:
-                return error
-            held.callback((dialler := Dialler(node)).cancel)  # an overlay pauses the node's own
-            for address in node.relay.doors:
-                dialler.want_address(address)
-            while True:
-                if lan is not None and node.given_addresses:
-                    given = (*options.listen, *node.given_addresses)
-                    await lan.announce(next(port for each in given if (port := parse_address(each).port)))
-                records = filter(None, (node.members.get(peer.id) for peer in node.peers))
-                if not any(run() == each.run != "" for each in records):
-                    near = list(lan.found.values()) if lan else []
-                    async with asyncio.TaskGroup() as group:
-                        for address in (*random.sample(near, min(len(near), CONTACTS)), *await self._contacts()):
-                            group.create_task(self._dial(address))
-                await asyncio.sleep(_PAUSE_SECONDS)
-
-    async def _contacts(self) -> Iterable[str]:
-        """One relayed address for each node that the relays name."""
-        found, relays = dict[str, str](), self._node.relay.dedicated
-        for relay in random.sample(relays, len(relays)):  # the last one counts, and it may be full
-            with suppress(LinkError, RemoteError, TimeoutError):  # the next turn asks again
-                async with asyncio.timeout(self._node.settings.tunnel_seconds):
-                    ids = (await relay.ask(FindContacts(self._inviter))).ids[:CONTACTS]
-                found |= {each: way(relay.id, each) for each in ids if is_peer_id(each)}
-        return found.values()
-
-    async def _dial(self, address: str) -> None:
-        """Dial once, unless the node there is linked or removed."""
-        node, there = self._node, ends[1] if (ends := through(address)) else self._met.get(address, "")
-        if any(peer.id == there for peer in node.peers) or (node.guard is not None and node.guard.bars(there)):
-            return
+        if not self._options.discover:
+            return await self._finder.watch(run)
         try:
-            node.accept(link := await node.relay.dial(address, heard=True))
-            self._met[address] = link.remote
-        except LinkError as error:
-            node.emit(PeerUnreached(address, str(error), _PAUSE_SECONDS))
+            lan = _discovery(self._key)
+        except UserError as error:
+            return error
+        async with aclosing(lan):
+            return await self._finder.watch(run, partial(self._nearby, lan))
+
+    async def _nearby(self, lan: Discovery) -> list[str]:
+        """Announce this node on the LAN, and give the addresses of the others there."""
+        if self._node.given_addresses:
+            given = (*self._options.listen, *self._node.given_addresses)
+            await lan.announce(next(port for each in given if (port := parse_address(each).port)))
+        return list(lan.found.values())
 
 
 def _discovery(key: NetworkKey) -> Discovery:

@@ -15,8 +15,7 @@ import msgspec
 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.service.access_files import ACCESS, AccessFiles, NodeCard
-from p2pfl.app.host.service.invitation import shared_key
-from p2pfl.app.host.service.link_options import IdentityOptions, network_secret
+from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.crypto.identity import peer_id_of
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, CourseError, NotAdmitted, UntrustedPeer
@@ -25,6 +24,7 @@ from p2pfl.link.successors import Successors
 from p2pfl.link.trust import AllowList
 from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
+from p2pfl.node.access.invitation import network_secret, shared_key
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.secure_settings import HOOD, PRIVACY

@@ -18,7 +18,6 @@ from aiohttp import web
 
 from p2pfl.app.course.config import course_hash, load_config, with_topology
 from p2pfl.app.host.doctor.doctor import DoctorOptions, check_links, doctor_command
-from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.app.host.service.network_access import accept
 from p2pfl.app.host.service.version_info import own_software
@@ -30,6 +29,7 @@ from p2pfl.link.encrypted.handshake import Versions
 from p2pfl.link.trust import AllowList, Open
 from p2pfl.link.web.tls import TlsSettings
 from p2pfl.link.web.websocket import WebSocketTransport
+from p2pfl.node.access.invitation import Invitation
 from p2pfl.node.diagnostics.probe import Probed, Software
 from p2pfl.node.node import Node
 from tests.link import certificates

@@ -14,10 +14,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.app.host.service.logs import JsonLines, LogOptions, NodeLog, Patience, StderrLog
+from p2pfl.app.host.service.logs import JsonLines, LogOptions, NodeLog, StderrLog
 from p2pfl.errors import CourseError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerMisbehaved, RoundStarted, UpdateMissing, Waiting
+from p2pfl.node.waiting import Patience
 from tests.node.kit import make
 
 log = logging.getLogger("p2pfl.tests")

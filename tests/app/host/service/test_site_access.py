@@ -14,7 +14,6 @@ import pytest
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_offer, store_course
 from p2pfl.app.host.joining.resume import begin, begun
-from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accept, hub_key
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
@@ -24,6 +23,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyfile import write_secret
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import CourseError, NotAdmitted
+from p2pfl.node.access.invitation import Invitation
 from tests.app.commands.test_remove import invite
 from tests.node.kit import until
 from tests.releases.kit import in_folder

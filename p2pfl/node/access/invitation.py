@@ -20,18 +20,21 @@ import binascii
 import hashlib
 import re
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 import msgspec
 
 from p2pfl.crypto.identity import PUBLIC_KEY_BYTES, Identity, NetworkKey, is_peer_id, peer_id_of
+from p2pfl.crypto.keyfile import read_secret
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, IdentityError, ImpossibleValue, require
 from p2pfl.link.address import parse_address
 from p2pfl.node.access.statements import Admission, Voucher
+from p2pfl.text import decode_text
 
 __all__ = [
     "MAX_NAME_BYTES", "RELAY_KEY", "HandshakeKeys", "Invitation", "Personal", "admission_of", "is_invitation",
-    "relay_key", "shared_key",
+    "network_secret", "relay_key", "shared_key",
 ]  # fmt: skip
 
 MAX_NAME_BYTES = 50  # a node shows its invitation in handshakes, which have little room
@@ -179,6 +182,15 @@ def is_invitation(text: str) -> bool:
     (False, True)
     """
     return _START.search(_bare(text)) is not None
+
+
+def network_secret(file: Path | None) -> tuple[NetworkKey | None, Invitation | None]:
+    """The key in the file of --network-key, and the invitation if the file has one. Raises UserError."""
+    if file is None:
+        return None, None
+    text = decode_text(read_secret(file, "network key"), "replace")
+    invitation = Invitation.parse(text) if is_invitation(text) else None
+    return (NetworkKey.parse(text) if invitation is None else invitation.key), invitation
 
 
 def _bare(text: str) -> str:

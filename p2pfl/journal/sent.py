@@ -1,0 +1,122 @@
+"""Records what leaves this host, in sent.jsonl."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from p2pfl.errors import ConfigError
+from p2pfl.journal.json_lines import Lines
+from p2pfl.journal.owned import make_owned_folder
+from p2pfl.wire.packet import Body
+from p2pfl.wire.reveals import Reveals
+
+__all__ = ["MAX_RECIPIENTS", "SENT", "SentItem", "SentLog", "kind_of", "merge_sent"]
+
+SENT = "sent.jsonl"
+MAX_RECIPIENTS = 10_000
+
+
+class SentItem(msgspec.Struct, kw_only=True):
+    """Something that left this host: the messages of one kind in one round."""
+
+    time: float
+    round: int
+    what: str
+    """For example "model update, masked"."""
+    to: list[str]
+    """The names of the recipients. `PrivacyStatus.sent` has only the first few of them."""
+    recipients: int = 1
+    bytes: int
+    """For all recipients together."""
+    epsilon: float | None = None
+    """The privacy budget that was spent after it."""
+
+
+def kind_of(body: Body) -> str:
+    """What a message reveals, in words. Empty for one that tells nothing of data."""
+    if body.reveals is None:
+        return f"message {body.tag}"
+    empty = body.reveals in (Reveals.MIXED_MODEL, Reveals.UPDATE) and not body.buffers
+    return "" if empty or body.reveals in (Reveals.NOTHING, Reveals.NODE) else body.reveals.value
+
+
+def merge_sent(items: dict[tuple[int, str], SentItem], line: SentItem) -> None:
+    """Add a line to the item of its round and kind."""
+    if (item := items.setdefault((line.round, line.what), line)) is not line:
+        item.recipients += line.recipients
+        item.bytes += line.bytes
+        item.to += line.to[: MAX_RECIPIENTS - len(item.to)]
+
+
+class SentLog:
+    """Writes a line for each message that tells something of data, before a node gives it to a link."""
+
+    def __init__(self, *, simulated: bool = False) -> None:
+        """`simulated`: nothing leaves, so one line for all recipients is enough, after their messages."""
+        self._simulated = simulated
+        self._digests: dict[str, bytes] = {}  # by recipient: the last ones
+        self._pending: dict[tuple[int, str], SentItem] = {}
+        self._file: Lines | None = None
+
+    @contextmanager
+    def written_to(self, folder: Path) -> Iterator[None]:
+        """Add lines to sent.jsonl of this folder during the block, for messages outside a run. Raises ConfigError."""
+        try:
+            make_owned_folder(folder)
+            file = Lines(folder / SENT, "a")
+        except OSError as error:
+            raise ConfigError(f"{folder / SENT} cannot be written ({error.strerror}); use a folder of yours") from error
+        before, self._file = self._file, file
+        try:
+            yield
+        finally:
+            self.flush()
+            self._file = before
+            file.close()
+
+    def add(self, round: int, body: Body, to: Callable[[], str], epsilon: Callable[[], float | None]) -> None:
+        """Record a message before it leaves. Equal messages in one turn of the event loop become one item."""
+        if not (what := kind_of(body)):
+            return
+        name, first = to(), next(iter(self._pending.values()), None)
+        if body.reveals is Reveals.DIGESTS:  # heartbeats repeat them
+            if self._digests.get(name) == body.json:
+                return
+            self._digests[name] = body.json
+        if first is None:
+            asyncio.get_running_loop().call_soon(self.flush)
+        known = self._pending.get((round, what))
+        line = SentItem(
+            time=time.time() if first is None else first.time,
+            round=round,
+            what=what,
+            to=[name],
+            bytes=body.bulk + len(body.json),
+            epsilon=epsilon() if known is None else known.epsilon,
+        )
+        if not self._simulated:
+            self._write([line])
+        merge_sent(self._pending, line)
+
+    def flush(self) -> None:
+        """Count the new items."""
+        if self._file is not None:
+            if self._simulated:
+                self._write(self._pending.values())
+            for item in self._pending.values():
+                self._count(item)
+            self._pending.clear()
+
+    def _write(self, items: Iterable[SentItem]) -> None:
+        if self._file is not None and not self._file.closed:
+            for item in items:
+                self._file.add(msgspec.json.encode(item).decode())
+
+    def _count(self, item: SentItem) -> None:
+        """Gets each complete item, for a subclass that keeps totals."""

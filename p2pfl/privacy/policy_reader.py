@@ -1,0 +1,69 @@
+"""Reads policy.toml."""
+
+from __future__ import annotations
+
+import dataclasses
+import tomllib
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from p2pfl.errors import ConfigError, require, unknown
+from p2pfl.privacy.policy import MIN_ROWS, Policy
+from p2pfl.text import decode_text
+from p2pfl.topology.file import toml_value
+
+__all__ = ["POLICY", "example_rule", "policy_of", "read_policy"]
+
+POLICY = Path("policy.toml")
+"""The policy of the working folder. It counts unless --policy names another file."""
+
+
+def read_policy(named: str | Path | None = None) -> dict[str, Any]:
+    """The rules in a policy file, by the names of Policy's fields, and its path as `policy`.
+
+    Without a name, this reads policy.toml if it exists. Raises ConfigError: a rule that is not understood is never
+    ignored.
+    """
+    path = Path(named).expanduser() if named else POLICY
+    if not named and not (path.exists() or path.is_symlink()):
+        return {}
+    try:
+        given = tomllib.loads(decode_text(path.read_bytes()))
+    except OSError as error:
+        fix = "correct its path, or write one with p2pfl init --policy"
+        raise ConfigError(f"the policy {path} cannot be read ({error.strerror}); {fix}") from error
+    except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        raise ConfigError(f"the policy {path} is not TOML in UTF-8 ({error}); correct it") from error
+    try:
+        policy = policy_of(given)
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error}") from error
+    return {"policy": path, **dataclasses.asdict(policy)}
+
+
+def policy_of(given: dict[str, Any]) -> Policy:
+    """The policy in a table. A key may be spelt like its option, and a list may be a single text."""
+    kinds, rules = get_type_hints(Policy), {}
+    for key, value in given.items():
+        name = key.lower().replace("-", "_")
+        require(not isinstance(value, dict), f"[{key}] is a table, but a policy has none; remove that line")
+        if name not in kinds:
+            raise unknown("the rule", key, kinds)
+        require(name not in rules, f"{name} is given twice; remove one")
+        listed = get_origin(kinds[name]) is tuple
+        require(value != [] or name != "columns", "columns is empty; list the columns, or remove the rule")
+        try:
+            rules[name] = msgspec.convert([value] if listed and isinstance(value, str) else value, kinds[name])
+        except msgspec.ValidationError as error:
+            literals = (kind for kind in (kinds[name], *get_args(kinds[name])) if get_origin(kind) is Literal)
+            choices = get_args(next(literals, None))
+            example = f"{name} = {' or '.join(map(toml_value, choices))}" if choices else example_rule(name)
+            raise ConfigError(f"{key} is {value!r}; write it as in {example}") from error
+    return Policy(**{"min_rows": MIN_ROWS, **rules})
+
+
+def example_rule(name: str) -> str:
+    """A line of policy.toml with this rule."""
+    return f"{name} = {toml_value(Policy.__dataclass_fields__[name].metadata['example'])}"

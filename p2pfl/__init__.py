@@ -69,6 +69,8 @@ if TYPE_CHECKING:
     from p2pfl.node.peer import Peer
     from p2pfl.node.replies import Replies
     from p2pfl.node.settings import NodeSettings
+    from p2pfl.privacy.policy import Policy
+    from p2pfl.sim.loop import run_virtual
     from p2pfl.topology.graph import Topology
     from p2pfl.wire.message import Message, Request, Stream, Vocabulary
     from p2pfl.wire.reveals import Reveals
@@ -81,11 +83,11 @@ __all__ = [
     "HandshakeFailed", "Identity", "IdentityError", "InvalidTree", "LinkClosed", "LinkError", "Listening",
     "MemoryNetwork", "Message", "MessageError", "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey",
     "Node", "NodeSettings", "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused",
-    "PeerUnreachable", "PeerUnreached", "PolicyError", "RemoteError", "RemoteProtocolError", "Replies", "Request",
-    "Reveals", "RoundEnded", "RoundStarted", "Setup", "Stream", "Study", "SumLost", "Sweep", "TensorSpec", "Tensors",
-    "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing",
-    "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "from_mapping", "join", "load_config", "load_run",
-    "mount", "prepare", "simulate", "study", "sweep",
+    "PeerUnreachable", "PeerUnreached", "Policy", "PolicyError", "RemoteError", "RemoteProtocolError", "Replies",
+    "Request", "Reveals", "RoundEnded", "RoundStarted", "Setup", "Stream", "Study", "SumLost", "Sweep", "TensorSpec",
+    "Tensors", "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest", "UntrustedPeer",
+    "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "from_mapping", "join", "load_config",
+    "load_run", "mount", "prepare", "run_virtual", "simulate", "study", "sweep",
 ]  # fmt: skip
 
 _HOMES = {
@@ -116,6 +118,8 @@ _HOMES = {
     "node.peer": "Peer",
     "node.replies": "Replies",
     "node.settings": "NodeSettings",
+    "privacy.policy": "Policy",
+    "sim.loop": "run_virtual",
     "topology.graph": "Topology",
     "wire.message": "Message Request Stream Vocabulary",
     "wire.reveals": "Reveals",

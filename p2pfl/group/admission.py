@@ -115,7 +115,15 @@ class Doorkeeper:
         with self._node.waiting("the leader of the group to admit this node"):
             while clock() < (end := self._leader_seen + _ELECTION_SECONDS):
                 await change_by(self._node, self._node.changes, end)
-        await founding.win()
+        await founding.win(unlisted=self._why_unlisted())
+
+    def _why_unlisted(self) -> str:
+        if not self._hosts.addresses:
+            return "a member of the group at the relays"
+        listed = f"a group at {', '.join(self._hosts.addresses)} to admit this node"
+        if not self._node.addresses:
+            return f"{listed}; if it is one of these hosts, pass listen with its port"
+        return f"{listed}, which has answered at none of these addresses"
 
     def _knows_all_hosts(self) -> bool:
         return 1 + sum(self._node.members.get(peer.id) is not None for peer in self._hosts.linked) >= self._hosts.size

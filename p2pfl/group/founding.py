@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import secrets
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 
 import msgspec
@@ -96,18 +96,21 @@ class Founding:
         """Whether this node has left the vote."""
         return self._shown.phase == "retired"
 
-    async def win(self) -> None:
+    async def win(self, unlisted: str = "") -> None:
         """Vote until this node is the founder. That never happens if another host is, or if this one is not listed.
+
+        `unlisted`: what the node reports that it waits for, until it has found itself in the list.
 
         Raises ConfigError if too many hosts have other settings, and JournalError if the vote cannot be stored.
         """
         node = self._node
         began = asyncio.get_running_loop().time()
         node.dialler.hurry()  # the node may have opened its port after it had dialled itself
-        while self.hosts.position is None:
-            looked = node.changes
-            self._tell_hosts()
-            await node.change(looked)
+        with node.waiting(unlisted) if unlisted else nullcontext():
+            while self.hosts.position is None:
+                looked = node.changes
+                self._tell_hosts()
+                await node.change(looked)
         with node.waiting("the listed hosts") as reword:
             while True:
                 looked = node.changes

@@ -22,7 +22,7 @@ from p2pfl.group.site import GroupOptions, GroupSite, open_site
 from p2pfl.group.step_messages import Operation
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
-from p2pfl.node.node import Node
+from p2pfl.node.node import Node, address_tuple
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.trees.encoding import TreeAddend, check_values
 from p2pfl.sums.trees.flat import FlatTree
@@ -52,32 +52,42 @@ class Group:
     usable. A call copies its tree when it begins, so it may run as a task beside the training.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - options, each given by its name
         self,
         node: Node | None = None,
         *,
-        peers: str | Sequence[str],
+        peers: str | Sequence[str] = (),
         listen: str | Sequence[str] = (),
         network_key: str | Path | None = None,
+        relays: str | Sequence[str] = (),
         folder: str | Path | None = None,
         masked: bool = True,
-        policy: Policy | None = None,
+        policy: Policy | str | Path | None = None,
     ) -> None:
         """`peers`: the addresses of all hosts, with this one's. A majority of them founds the group. A later member
-        needs only one address.
+        needs only one address, or an invitation.
 
-        `listen`: this host's address or port. `network_key`: the file that `p2pfl key` has made; without it, only
-        nodes on this host are trusted. `node`: a node of your own in place of these two, which is entered already.
+        `listen`: this host's address, or a port such as ":7700". That is opened on all interfaces, unless all of
+        `peers` are on this host. `network_key`: the file that `p2pfl key` has made, or an invitation as a file or a
+        text; without it, only nodes on this host are trusted. `relays`: the addresses of `p2pfl relay`. `node`: a
+        running node of your own in place of these three.
 
-        `folder`: keeps this member's identity, its votes and the latest results. Without it, a restarted process is a
-        new member. `masked`: False lets the leader see every value, and needs no three members. `policy`: this site's
-        rules for sums.
+        `folder`: keeps this member's identity, its votes, the latest results and sent.jsonl. Without it, a restarted
+        process is a new member. `masked`: False lets the leader see every value, and needs no three members. `policy`:
+        this site's rules, or their file; by default policy.toml, if the working folder has one.
 
         Nothing is opened before the context is entered. Entering waits until this node is a member.
         """
-        listed = (peers,) if isinstance(peers, str) else tuple(peers)
-        require(bool(listed), "peers is empty; list the addresses of all hosts")
-        self._options = GroupOptions(node, listed, listen, network_key, folder, masked, policy)
+        self._options = GroupOptions(
+            node=node,
+            peers=address_tuple("peers", peers),
+            listen=address_tuple("listen", listen),
+            network_key=network_key,
+            relays=address_tuple("relays", relays),
+            folder=folder,
+            masked=masked,
+            policy=policy,
+        )
         self._stack = AsyncExitStack()
         self._tasks: list[asyncio.Task[None]] = []
         self._is_entered = False
@@ -184,6 +194,14 @@ class Group:
         """A new copy of the result of this member's last call; None before the first."""
         return None if self._latest is None else self._latest[0].rebuilt(self._latest[1].content)
 
+    def invitation(self) -> str:
+        """A line with which another host joins, as its `network_key`. It holds the key, so send it in a safe way."""
+        self._check_open()
+        if (network := self._site.network) is None:
+            raise UserError("a group on a node of your own does not know its key; give the others its address")
+        position = self._hosts.position
+        return network.invitation_to(self.node.id, None if position is None else self._hosts.addresses[position])
+
     # -- life --------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
@@ -203,19 +221,19 @@ class Group:
     async def _become_member(self, site: GroupSite) -> None:
         node = site.node
         is_masked = self._options.masked
-        require(node.seat is None, "node has a seat in a course or in another group; give this group a node of its own")
         if is_masked and len(site.hosts) == _FEWEST_MASKED - 1:
             raise ConfigError(
                 "peers has two hosts, and each could subtract its own value from a masked sum; list a third one, or "
                 "pass masked=False. A later member can list one host"
             )
-        hosts = HostList(node, site.hosts)
+        self._hosts = hosts = HostList(node, site.hosts)
         doorkeeper = Doorkeeper(hosts, site.disk, is_masked=is_masked)
         node.add(doorkeeper)
         run, seat = await doorkeeper.take_seat()
         journal = None if site.disk is None else Journal(site.disk, run)
         self._commits = commits = Commits(run, seat, journal)
         self._caller = caller = GroupCaller(node, commits, journal, site.minimums, is_masked=is_masked)
+        site.step = lambda: commits.state.step + 1
         node.add(commits, commits.consensus, commits.replica, commits.slicer, caller, caller.steps)
         await node.members.announce(seat=seat, run=run)
         self._stack.push_async_callback(self._stop)

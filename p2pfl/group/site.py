@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from p2pfl.errors import ConfigError, require
+from p2pfl.crypto.identity import Identity
+from p2pfl.crypto.keyfile import try_to_lock
+from p2pfl.errors import ConfigError, UserError, require
+from p2pfl.group.own_node import GroupNetwork
+from p2pfl.group.site_rules import RowsUncounted, checked_policy
 from p2pfl.journal.disk import Disk, Folder
-from p2pfl.journal.owned import make_owned_folder
+from p2pfl.journal.owned import create_owned, make_owned_folder
+from p2pfl.journal.sent import SENT, SentLog
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.sum_record import SumRecord
+from p2pfl.wire.codec import Body, Incoming
 
 __all__ = ["GroupOptions", "GroupSite", "open_site"]
+
+_LOCK = "group.lock"  # it also marks the folder as that of a group
+_IDENTITY = "identity.key"
+_SUMS = "group.sums"
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,14 +34,15 @@ class GroupOptions:
 
     node: Node | None
     peers: tuple[str, ...]
-    listen: str | Sequence[str]
+    listen: tuple[str, ...]
     network_key: str | Path | None
+    relays: tuple[str, ...]
     folder: str | Path | None
     masked: bool
-    policy: Policy | None
+    policy: Policy | str | Path | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class GroupSite:
     """A node that is entered, and dials the listed hosts."""
 
@@ -38,37 +50,112 @@ class GroupSite:
     hosts: tuple[str, ...]
     disk: Disk | None
     minimums: SiteMinimums
+    network: GroupNetwork | None
+    """None for a node of the user's own."""
+    step: Callable[[], int] = int
+    """The number of the step that is under way, for sent.jsonl; 0 until this node is a member."""
 
 
 @asynccontextmanager
 async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
     """Raises UserError and ListenFailed."""
-    folder = None if options.folder is None else Path(options.folder)
-    if folder is not None:
+    policy = checked_policy(options.policy, is_masked=options.masked, has_folder=options.folder is not None)
+    network = _network_of(options)
+    folder = _path(options.folder)
+    async with AsyncExitStack() as held:
+        minimums = policy.floors
+        if folder is not None:
+            held.enter_context(_taken(folder))
+            if policy.sessions_per_hour:
+                minimums = replace(minimums, record=SumRecord(folder / _SUMS))
+        if network is None:
+            node = _usable(options.node)
+            hosts = options.peers
+            for address in hosts:
+                node.dialler.want_address(address)
+        else:
+            identity = Identity.generate() if folder is None else held.enter_context(_identity_in(folder))
+            node = await held.enter_async_context(network.node(identity, folder))
+            hosts = network.hosts
+        site = GroupSite(node, hosts, None if folder is None else Folder(folder), minimums, network)
+        if folder is not None:
+            held.enter_context(_SentTap(site).writing_to(folder))
+        if policy.min_rows is not None and policy.min_rows > 1:
+            node.emit(RowsUncounted(policy.min_rows))
+        yield site
+
+
+def _path(folder: str | Path | None) -> Path | None:
+    return None if folder is None else Path(folder).expanduser()
+
+
+def _network_of(options: GroupOptions) -> GroupNetwork | None:
+    if options.node is None:
+        return GroupNetwork.of(options.peers, options.listen, options.network_key, options.relays)
+    has_links = bool(options.listen or options.network_key or options.relays)
+    require(not has_links, "listen, network_key and relays are for a group without a node of yours; leave them out")
+    require(bool(options.peers), "peers is empty; list the addresses of all hosts")
+    return None
+
+
+def _usable(node: Node | None) -> Node:
+    if not isinstance(node, Node):
+        raise ConfigError(f"node is {node!r:.100}, and not a Node; give addresses by name, as in Group(peers=HOSTS)")
+    if not node.is_running:
+        raise UserError("node is not running; enter it first, as in `async with node, Group(node, peers=HOSTS)`")
+    node.home.check()
+    is_free = node.seat is None and node.dispatch.tap is None
+    require(is_free, "node is part of a course or of another group; give this group a node of its own")
+    return node
+
+
+@contextmanager
+def _taken(folder: Path) -> Iterator[None]:
+    """Create and lock the folder. Other files may lie there, unless the group would replace or delete them."""
+    with ExitStack() as held:
         try:
             make_owned_folder(folder)
+            names = sorted(path.name for path in folder.iterdir())
+            foreign = [name for name in names if name.startswith("kept-") or name in (SENT, _SUMS)]
+            if foreign and _LOCK not in names:
+                raise ConfigError(f"folder: {folder} has {foreign[0]}, which no group has written; name another folder")
+            create_owned(folder / _LOCK)
+            is_free = try_to_lock(folder / _LOCK, held)
         except OSError as error:
-            raise ConfigError(f"folder: {folder} cannot be written ({error}); name another one") from error
-    disk = None if folder is None else Folder(folder)
-    minimums = (options.policy or Policy()).floors
-    if (node := options.node) is not None:
-        require(
-            not (options.listen or options.network_key), "listen and network_key belong to the node; leave them out"
-        )
-        for address in options.peers:
-            node.dialler.want_address(address)
-        yield GroupSite(node, options.peers, disk, minimums)
-        return
-    async with _own_node(options, folder) as node:
-        yield GroupSite(node, options.peers, disk, minimums)
+            raise ConfigError(f"folder: {folder} cannot be written ({error.strerror}); name another one") from error
+        require(is_free, f"folder: {folder} is in use by a running member; give each member a folder of its own")
+        yield
 
 
-def _own_node(options: GroupOptions, folder: Path | None) -> Node:
-    from p2pfl.crypto.identity import Identity, NetworkKey  # noqa: PLC0415
-    from p2pfl.link.trust import NetworkKeyTrust, Open  # noqa: PLC0415
-    from p2pfl.link.web.websocket import WebSocketTransport  # noqa: PLC0415 - loads aiohttp
+@contextmanager
+def _identity_in(folder: Path) -> Iterator[Identity]:
+    """The identity is locked as every node locks its own, since two nodes with one would end each other's links."""
+    path = folder / _IDENTITY
+    identity = Identity.load_or_create(path)
+    with ExitStack() as held:
+        require(try_to_lock(path, held), f"folder: {path} is in use by a running node; name another folder")
+        yield identity
 
-    identity = Identity.generate() if folder is None else Identity.load_or_create(folder / "identity.key")
-    key = None if options.network_key is None else NetworkKey.load(Path(options.network_key))
-    transport = WebSocketTransport(identity, trust=Open() if key is None else NetworkKeyTrust(), network_key=key)
-    return Node(transport=transport, listen=options.listen, peers=options.peers)
+
+class _SentTap:
+    """Sees the messages of a site's node, and records those that leave; see MessageTap."""
+
+    def __init__(self, site: GroupSite) -> None:
+        self._site = site
+        self._log = SentLog()
+
+    @contextmanager
+    def writing_to(self, folder: Path) -> Iterator[None]:
+        dispatch = self._site.node.dispatch
+        with self._log.written_to(folder):
+            dispatch.tap = self
+            try:
+                yield
+            finally:
+                dispatch.tap = None
+
+    def sending(self, peer: str, body: Body) -> None:
+        self._log.add(self._site.step(), body, lambda: self._site.node.peer(peer).name, lambda: None)
+
+    def received(self, peer: str, content: Incoming) -> None:
+        pass

@@ -86,9 +86,12 @@ class MemoryNetwork:
         self._dials = 0
 
     def transport(
-        self, peer_id: str, caps: dict[str, object] | None = None, signer: Signer | None = None
+        self, peer_id: str | None = None, caps: dict[str, object] | None = None, signer: Signer | None = None
     ) -> MemoryTransport:
-        """Connect one node to this network."""
+        """Connect one node to this network. Without `peer_id` it gets a new identity, which masked sums need."""
+        if peer_id is None:
+            signer = signer or _new_signer()
+            peer_id = signer.peer_id
         return MemoryTransport(self, peer_id, caps, signer)
 
     def connect(self, dialler: MemoryTransport, door: MemoryListener) -> tuple[MemoryLink, MemoryLink]:
@@ -587,3 +590,10 @@ class Agenda:
 
     def __repr__(self) -> str:
         return f"<Agenda of {sum(map(len, self._due.values()))}>"
+
+
+def _new_signer() -> Signer:
+    from p2pfl.crypto.identity import Identity  # noqa: PLC0415 - loads nacl, which most simulations do not need
+    from p2pfl.crypto.signing import IdentitySigner  # noqa: PLC0415 - as above
+
+    return IdentitySigner(Identity.generate())

@@ -46,7 +46,7 @@ from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request, Statement, statement
 from p2pfl.wire.tensor import Schema, TensorSpec, schema_bytes
 
-__all__ = ["Node", "Runs"]
+__all__ = ["Node", "Runs", "address_tuple"]
 
 log = logging.getLogger("p2pfl.link")
 ReplyT = TypeVar("ReplyT", bound=Message)
@@ -111,9 +111,9 @@ class Node:
             self.dispatch.private = ()
         self.members = members or Membership(Member(self.id, name, (), seat))
         self._roles: list[object] = []
-        self._listen = _addresses("listen", listen)
-        self._dial = _addresses("peers", peers)
-        self._advertise = _addresses("advertise", advertise)
+        self._listen = address_tuple("listen", listen)
+        self._dial = address_tuple("peers", peers)
+        self._advertise = address_tuple("advertise", advertise)
         self._check_addresses()
         self._listeners: list[Listener] = []
         self._peers = Peers(self, lambda peer_id: Peer(self, peer_id))
@@ -166,6 +166,11 @@ class Node:
         """
         self.dispatch.add(roles)
         self._roles.extend(roles)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the node has been entered, and has not begun to stop."""
+        return self._open
 
     @property
     def roles(self) -> tuple[object, ...]:
@@ -555,7 +560,7 @@ class Node:
         return f"<Node {self.name}{seat}{where}, {len(self.peers)} peers>"
 
 
-def _addresses(argument: str, given: object) -> tuple[str, ...]:
+def address_tuple(argument: str, given: object) -> tuple[str, ...]:
     """Convert one address or several to a tuple. Raises ConfigError for anything else, such as a port or a node."""
     if given == ():
         return ()

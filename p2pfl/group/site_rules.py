@@ -1,0 +1,58 @@
+"""A site's policy in a group. Each rule binds, or is refused; only `min_rows` is left to the program, with a warning.
+
+The rules about sums bind through `Policy.floors`. The others that are not named here only allow something that a group
+never does, such as running a peer's code or choosing seeds.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfl.errors import ConfigError, PolicyError
+from p2pfl.node.events import Trouble
+from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.policy_reader import read_policy
+
+__all__ = ["RowsUncounted", "checked_policy"]
+
+
+@dataclass(frozen=True, slots=True)
+class RowsUncounted(Trouble):
+    """The policy has `min_rows`, as every policy file does."""
+
+    min_rows: int
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the policy has min_rows = {self.min_rows}, but a group never sees the rows behind a value; "
+            "check that in your program, and set min_rows = 1 to end this warning"
+        )
+
+
+def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_folder: bool) -> Policy:
+    """The policy that is given, or else that of the working folder.
+
+    Raises ConfigError if it cannot be read, and PolicyError if the group cannot keep it.
+    """
+    policy = given if isinstance(given, Policy) else _read(given)
+    if noise_rules := ['require = "noise"'] if policy.require == "noise" else policy.epsilon_rules:
+        raise PolicyError(f"the policy has {noise_rules[0]}, but a group adds no noise; run a course with [privacy]")
+    if table_rule := "columns" if policy.columns else "person" if policy.person else "":
+        raise PolicyError(
+            f"the policy has {table_rule}, but a group never sees your table; keep that rule in your program, and "
+            "pass a policy without it"
+        )
+    if policy.sum_rules and not is_masked:
+        raise PolicyError(f"the policy has {policy.sum_rules[0]}, which needs masked sums; remove masked=False")
+    if policy.sessions_per_hour and not has_folder:
+        raise PolicyError("the policy has sessions_per_hour, whose count must survive a restart; pass a folder")
+    return policy
+
+
+def _read(path: object) -> Policy:
+    if not (path is None or isinstance(path, str | Path)):
+        raise ConfigError(f"policy is {path!r:.100}; pass a p2pfl.Policy, or the path of a policy.toml")
+    rules = read_policy(path)
+    rules.pop("policy", None)  # the path
+    return Policy(**rules)

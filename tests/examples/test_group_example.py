@@ -1,0 +1,187 @@
+"""examples/group.py: as processes of which one dies, as tasks on virtual time, and in a web application."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import runpy
+import signal
+import sys
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+import p2pfl
+from tests.end_to_end.process import free_port
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "group.py"
+LINE = pytest.approx([1, -2, 3], abs=0.05)
+fit = runpy.run_path(str(EXAMPLE))["fit"]
+
+WITHOUT_TORCH = "import sys; sys.modules['torch'] = None\n"
+AS_IT_IS = f"import runpy; runpy.run_path({str(EXAMPLE)!r}, run_name='__main__')"
+JOURNEY = f"""
+import asyncio, json, runpy, p2pfl
+fit = runpy.run_path({str(EXAMPLE)!r})["fit"]
+
+async def main(number, hosts):
+    async with p2pfl.Group(peers=hosts, listen=hosts[number], folder=f"state-{{number}}") as group:
+        await fit(group, number, 5)
+        if group.step == 5:
+            print(json.dumps(group.is_leader), flush=True)
+            await asyncio.sleep(1000 * group.is_leader)  # until it is killed
+            await fit(group, number, 25)
+            print(len(group.contributors), flush=True)
+        while len(group.contributors) < 5:
+            await asyncio.sleep(0.2)
+            await fit(group, number, group.step + 1)
+        print(json.dumps([group.step, group.latest.tolist()]), flush=True)
+
+asyncio.run(main(int(sys.argv[1]), sys.argv[2:]))
+"""
+LARGE = """
+import asyncio, hashlib, json, numpy as np, p2pfl
+
+async def main(number, hosts):
+    async with p2pfl.Group(peers=hosts[:3], listen=hosts[number], folder=f"state-{number}", masked=MASKED) as group:
+        tree = await group.start_from({"w": np.arange(ENTRIES, dtype=np.float32) % 7})
+        if number < 3:
+            tree = await group.average({"w": tree["w"] + number})
+            print(group.step, flush=True)
+            while len(group.members) < 4:
+                await asyncio.sleep(0.1)
+        while len(group.contributors) < 4:
+            tree = await group.average({"w": tree["w"] + 1})
+        error = np.abs(tree["w"] - np.arange(ENTRIES) % 7 - group.step).max()
+        print(json.dumps([hashlib.sha256(tree["w"]).hexdigest(), float(error)]), flush=True)
+
+asyncio.run(main(int(sys.argv[1]), sys.argv[2:]))
+"""
+
+
+@asynccontextmanager
+async def processes(program, count, folder, seconds=120):
+    """Gives a function that starts the host with a number, where torch cannot be imported."""
+    hosts = [f"127.0.0.1:{free_port()}" for _ in range(count)]
+    started = []
+
+    async def start(number):
+        command = sys.executable, "-c", WITHOUT_TORCH + program, str(number), *hosts
+        pipe = asyncio.subprocess.PIPE
+        started.append(await asyncio.create_subprocess_exec(*command, cwd=folder, stdout=pipe, stderr=pipe))
+        return started[-1]
+
+    try:
+        async with asyncio.timeout(seconds):
+            yield start
+    finally:
+        for process in started:
+            with suppress(ProcessLookupError):
+                process.kill()
+            await process.communicate()
+
+
+async def said(process):
+    line = await process.stdout.readline()
+    assert line, (await process.stderr.read()).decode()
+    return json.loads(line)
+
+
+async def last_words(hosts):
+    """What all hosts print last. It must be the same, and none may have warned of more than a wait."""
+    (first, *others) = [await said(host) for host in hosts]
+    assert others == [first] * len(others)
+    for host in hosts:
+        _, errors = await host.communicate()
+        assert host.returncode == 0, errors.decode()
+        assert all(line.startswith(("waiting for", "no link to")) for line in errors.decode().splitlines()), errors
+    return first
+
+
+def test_the_example_is_short():
+    assert len(EXAMPLE.read_text("utf-8").splitlines()) <= 30
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+async def test_five_processes_run_the_example_without_torch(tmp_path):
+    async with processes(AS_IT_IS, 5, tmp_path) as start:
+        assert await last_words([await start(number) for number in range(5)]) == LINE
+
+
+@pytest.mark.sockets
+async def test_the_leader_is_killed_and_taken_back(tmp_path):
+    async with processes(JOURNEY, 5, tmp_path) as start:
+        hosts = [await start(number) for number in range(5)]
+        (number,) = [number for number, host in enumerate(hosts) if await said(host)]
+        hosts.pop(number).kill()
+        assert [await said(host) for host in hosts] == [4] * 4
+        step, line = await last_words([*hosts, await start(number)])
+    assert step > 25 and line == LINE
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+async def test_ctrl_c_ends_a_member_that_waits(tmp_path):
+    async with processes(JOURNEY, 5, tmp_path) as start:
+        hosts = [await start(number) for number in range(5)]
+        follower, *_ = [host for host in hosts if not await said(host)]
+        follower.send_signal(signal.SIGINT)
+        _, errors = await follower.communicate()
+    assert errors.decode().splitlines()[-1] == "KeyboardInterrupt"
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+@pytest.mark.parametrize("masked", [True, False])
+async def test_a_large_tree_reaches_a_latecomer(masked, tmp_path, entries=2_000_000):
+    async with processes(f"MASKED = {masked}; ENTRIES = {entries}\n{LARGE}", 4, tmp_path, 240) as start:
+        hosts = [await start(number) for number in range(3)]
+        assert [await said(host) for host in hosts] == [1] * 3
+        _, error = await last_words([*hosts, await start(3)])
+    assert error < 1e-5
+
+
+async def test_five_tasks_run_on_virtual_time():
+    network = p2pfl.MemoryNetwork()
+    hosts = list("abcde")
+
+    async def host(number):
+        node = p2pfl.Node(transport=network.transport(), listen=hosts[number])
+        async with node, p2pfl.Group(node, peers=hosts) as group:
+            return (await fit(group, number)).tolist()
+
+    first, *others = await asyncio.gather(*map(host, range(5)))
+    assert first == LINE and others == [first] * 4
+
+
+@pytest.mark.sockets
+async def test_a_member_shares_the_port_of_a_web_application():
+    ports = [free_port() for _ in range(3)]
+    hosts = [f"127.0.0.1:{port}" for port in ports]
+    node = p2pfl.Node()
+
+    async def hello(request):
+        return web.Response(text="hello")
+
+    async def host(number, *own, **options):
+        async with p2pfl.Group(*own, peers=hosts, **options) as group:
+            await fit(group, number, 10)
+            async with session.get(f"http://{hosts[0]}/hello") as response:
+                assert await response.text() == "hello"
+            return (await fit(group, number)).tolist()
+
+    app = p2pfl.mount(web.Application(), node)
+    app.router.add_get("/hello", hello)
+    async with asyncio.timeout(60), AsyncExitStack() as held:
+        await (runner := web.AppRunner(app)).setup()
+        held.push_async_callback(runner.cleanup)
+        await web.TCPSite(runner, "127.0.0.1", ports[0]).start()
+        session = await held.enter_async_context(aiohttp.ClientSession())
+        first, *others = await asyncio.gather(host(0, node), host(1, listen=hosts[1]), host(2, listen=hosts[2]))
+        async with session.get(f"http://{hosts[0]}/hello") as response:
+            assert response.status == 200
+    assert first == LINE and others == [first] * 2

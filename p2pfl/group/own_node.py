@@ -66,13 +66,13 @@ class GroupNetwork:
     async def node(self, identity: Identity, folder: Path | None) -> AsyncIterator[Node]:
         """Run a node that dials the hosts and the relays. Raises ListenFailed."""
         from p2pfl.link.web.websocket import WebSocketTransport  # noqa: PLC0415 - loads aiohttp
-        from p2pfl.node.access.contacts import ContactFinder  # noqa: PLC0415 - as above
+        from p2pfl.node.access.contacts import ContactFinder, RelayedNode  # noqa: PLC0415 - as above
 
         invitation = self.invitation
         transport = WebSocketTransport(
             identity, trust=self._trust(folder), network_key=self.key, network_name=self._name
         )
-        node = Node(transport=transport, listen=self.listen, peers=self.hosts, settings=_SETTINGS)
+        node = RelayedNode(transport=transport, listen=self.listen, peers=self.hosts, settings=_SETTINGS)
         node.dispatch.expecting = True  # the roles of a member follow once it has a seat
         node.observe(QuietLog(node, (*self.hosts, *self.relays)))
         async with node:

@@ -16,6 +16,7 @@ from aiohttp import web
 
 import p2pfl
 from tests.end_to_end.process import free_port
+from tests.group.members import all_of
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "group.py"
 LINE = pytest.approx([1, -2, 3], abs=0.05)
@@ -63,7 +64,7 @@ asyncio.run(main(int(sys.argv[1]), sys.argv[2:]))
 
 
 @asynccontextmanager
-async def processes(program, count, folder, seconds=120):
+async def processes(program, count, folder, seconds=90):
     """Gives a function that starts the host with a number, where torch cannot be imported."""
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(count)]
     started = []
@@ -154,7 +155,7 @@ async def test_five_tasks_run_on_virtual_time():
         async with node, p2pfl.Group(node, peers=hosts) as group:
             return (await fit(group, number)).tolist()
 
-    first, *others = await asyncio.gather(*map(host, range(5)))
+    first, *others = await all_of(*map(host, range(5)))
     assert first == LINE and others == [first] * 4
 
 
@@ -181,7 +182,7 @@ async def test_a_member_shares_the_port_of_a_web_application():
         held.push_async_callback(runner.cleanup)
         await web.TCPSite(runner, "127.0.0.1", ports[0]).start()
         session = await held.enter_async_context(aiohttp.ClientSession())
-        first, *others = await asyncio.gather(host(0, node), host(1, listen=hosts[1]), host(2, listen=hosts[2]))
+        first, *others = await all_of(host(0, node), host(1, listen=hosts[1]), host(2, listen=hosts[2]))
         async with session.get(f"http://{hosts[0]}/hello") as response:
             assert response.status == 200
     assert first == LINE and others == [first] * 2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,13 @@ from p2pfl.crypto.signing import IdentitySigner
 from tests.node.kit import Log
 
 Program = Callable[[Group, int], Awaitable[Any]]
+
+
+async def all_of(*works: Coroutine[Any, Any, Any]) -> list[Any]:
+    """Run programs side by side, and return their results."""
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        tasks = [group.create_task(work) for work in works]
+    return [task.result() for task in tasks]
 
 
 class Hosts:

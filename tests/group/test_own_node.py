@@ -18,6 +18,7 @@ from p2pfl.node.access import contacts
 from p2pfl.node.access.invitation import RELAY_KEY, Invitation, Personal, relay_key
 from p2pfl.node.access.statements import Voucher
 from tests.end_to_end.process import free_port
+from tests.group.members import all_of
 
 pytestmark = pytest.mark.sockets
 
@@ -44,12 +45,6 @@ def addresses(count):
 async def add_one(**options):
     async with Group(**options) as group:
         return await group.sum(1)
-
-
-async def all_of(*works):
-    async with asyncio.timeout(40), asyncio.TaskGroup() as group:
-        tasks = [group.create_task(work) for work in works]
-    return [task.result() for task in tasks]
 
 
 def warnings(caplog):

@@ -21,10 +21,11 @@ from p2pfl.node.access.invitation import relay_key
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import PeerUnreached
 from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["CONTACTS", "ContactFinder", "Contacts", "FindContacts", "relay_transport"]
+__all__ = ["CONTACTS", "ContactFinder", "Contacts", "FindContacts", "RelayedNode", "relay_transport"]
 
 CONTACTS = 3  # members that a node dials at once, so that nodes which start together form one group
 _PAUSE_SECONDS = 2.0
@@ -46,6 +47,24 @@ def relay_transport(identity: Identity, key: NetworkKey, tls: TlsSettings | None
     """The transport of either end of a dedicated relay's links. Its handshakes show nothing but the identity."""
     limits = LinkLimits(max_message=MAX_CARRIED)
     return WebSocketTransport(identity, trust=NetworkKeyTrust(), network_key=key, tls=tls, limits=limits)
+
+
+class RelayedNode(Node):
+    """A node whose roles never see a dedicated relay among its peers."""
+
+    @property
+    def peers(self) -> list[Peer]:
+        """See Node."""
+        return [peer for peer in super().peers if peer.id not in self.relay.outsiders]
+
+    def linked_to(self, peer: Peer, *, again: bool) -> None:
+        """See Node."""
+        if peer.id not in self.relay.outsiders:
+            super().linked_to(peer, again=again)
+
+    def lost(self, peer: Peer, reason: str) -> None:
+        """See Node."""
+        (self.relay.lost if peer.id in self.relay.outsiders else super().lost)(peer, reason)
 
 
 class ContactFinder:

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from p2pfl.errors import IdentityError, P2pflError
 from p2pfl.link.base import Link
 from p2pfl.link.tcp.endpoints import endpoints_of
+from p2pfl.node.access.contacts import RelayedNode
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
@@ -72,22 +73,8 @@ class IdentityShared(Trouble):
         )
 
 
-class HostNode(Node):
-    """A node that notices when two processes link to it with one identity. Its roles never see a dedicated relay."""
-
-    @property
-    def peers(self) -> list[Peer]:
-        """See Node."""
-        return [peer for peer in super().peers if peer.id not in self.relay.outsiders]
-
-    def linked_to(self, peer: Peer, *, again: bool) -> None:
-        """See Node."""
-        if peer.id not in self.relay.outsiders:
-            super().linked_to(peer, again=again)
-
-    def lost(self, peer: Peer, reason: str) -> None:
-        """See Node."""
-        (self.relay.lost if peer.id in self.relay.outsiders else super().lost)(peer, reason)
+class HostNode(RelayedNode):
+    """A node that notices when two processes link to it with one identity."""
 
     def accept(self, link: Link) -> None:
         """Accept a link. If the peer is linked as another process, ask whether that one still runs."""

@@ -20,6 +20,7 @@ nav:
       - Ask a study's questions: tutorials/studies.md
       - Train with a server: tutorials/quickstart.md
   - How-to:
+      - Average tensors among peers: how-to/group.md
       - Data and formulas: how-to/data.md
       - Statistics, trees and regression: how-to/tables.md
       - Models: how-to/models.md

@@ -59,7 +59,8 @@ HERE = [name for name in TELLING if name not in (*ALONE, "gossip_privacy.py", "p
 
 
 def test_each_example_has_its_telling_line() -> None:
-    assert sorted(TELLING) == sorted(path.name for path in EXAMPLES.glob("*.py"))
+    """group.py needs five processes; see test_group_example.py."""
+    assert sorted([*TELLING, "group.py"]) == sorted(path.name for path in EXAMPLES.glob("*.py"))
 
 
 @pytest.mark.parametrize("name", TELLING)

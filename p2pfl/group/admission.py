@@ -20,7 +20,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["Admit", "Admitted", "Doorkeeper", "GroupSeat"]
+__all__ = ["Admit", "Admitted", "Admitter", "GroupSeat"]
 
 _SEAT = "seat"  # in the journal
 _RETRY_SECONDS = 0.5
@@ -50,7 +50,7 @@ class Admit(Request[Admitted], tag="group/admit", reveals=Reveals.NODE):
     masked: bool
 
 
-class Doorkeeper:
+class Admitter:
     """The role that finds this node's seat, and then admits others."""
 
     def __init__(self, hosts: HostList, disk: Disk | None, *, is_masked: bool) -> None:

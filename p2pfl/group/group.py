@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from p2pfl.errors import ConfigError, InvalidTree, P2pflError, UserError, require
-from p2pfl.group.admission import Doorkeeper
+from p2pfl.group.admission import Admitter
 from p2pfl.group.call import GroupCall
 from p2pfl.group.caller import GroupCaller
 from p2pfl.group.commits import Commits
@@ -227,9 +227,9 @@ class Group:
                 "pass masked=False. A later member can list one host"
             )
         self._hosts = hosts = HostList(node, site.hosts)
-        doorkeeper = Doorkeeper(hosts, site.disk, is_masked=is_masked)
-        node.add(doorkeeper)
-        run, seat = await doorkeeper.take_seat()
+        admitter = Admitter(hosts, site.disk, is_masked=is_masked)
+        node.add(admitter)
+        run, seat = await admitter.take_seat()
         journal = None if site.disk is None else Journal(site.disk, run)
         self._commits = commits = Commits(run, seat, journal)
         self._caller = caller = GroupCaller(node, commits, journal, site.minimums, is_masked=is_masked)
@@ -241,7 +241,7 @@ class Group:
         self._start(caller.steps.lead())
         self._start(caller.report())
         self._start(self._gather(hosts))
-        doorkeeper.consensus = commits.consensus
+        admitter.consensus = commits.consensus
         self._began = asyncio.get_running_loop().time()
         with node.waiting("the group"):
             await self._until(lambda: caller.is_heard and node.id in commits.consensus.seats)

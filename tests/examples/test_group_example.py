@@ -25,16 +25,18 @@ fit = runpy.run_path(str(EXAMPLE))["fit"]
 WITHOUT_TORCH = "import sys; sys.modules['torch'] = None\n"
 AS_IT_IS = f"import runpy; runpy.run_path({str(EXAMPLE)!r}, run_name='__main__')"
 JOURNEY = f"""
-import asyncio, json, runpy, p2pfl
+import asyncio, json, os, runpy, p2pfl
 fit = runpy.run_path({str(EXAMPLE)!r})["fit"]
 
 async def main(number, hosts):
+    is_first_start = not os.path.exists(f"state-{{number}}")
     async with p2pfl.Group(peers=hosts, listen=hosts[number], folder=f"state-{{number}}") as group:
-        await fit(group, number, 5)
-        if group.step == 5:
+        if is_first_start:
+            await fit(group, number, 5)
             print(json.dumps(group.is_leader), flush=True)
             await asyncio.sleep(1000 * group.is_leader)  # until it is killed
-            await fit(group, number, 25)
+        await fit(group, number, 20)
+        if is_first_start:
             print(len(group.contributors), flush=True)
         while len(group.contributors) < 5:
             await asyncio.sleep(0.2)
@@ -121,7 +123,7 @@ async def test_the_leader_is_killed_and_taken_back(tmp_path):
         hosts.pop(number).kill()
         assert [await said(host) for host in hosts] == [4] * 4
         step, line = await last_words([*hosts, await start(number)])
-    assert step > 25 and line == LINE
+    assert step > 20 and line == LINE
 
 
 @pytest.mark.slow

@@ -13,37 +13,29 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pfl import Message, Node, Peer, Request, Tensors, TensorSpec
+from p2pfl import Message, Node, Peer, Request
 from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.data.dataset import Shard
 from p2pfl.data.partition import partition
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
-from p2pfl.learn.params import as_buffer, bind, flatten, from_buffer
+from p2pfl.learn.params import bind, flatten
 
 CLIENTS, QUORUM, ROUNDS, DEADLINE_SECONDS = 5, 4, 12, 10.0
 
 
 class Update(Message):
-    params: Tensors
+    params: Tensor
     num_examples: int
 
 
 class Train(Request[Update]):
     round: int
-    params: Tensors
+    params: Tensor
 
 
 def network() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
-
-
-def pack(vector: Tensor) -> Tensors:
-    return Tensors((TensorSpec("params", "f32", tuple(vector.shape)),), (as_buffer(vector),))
-
-
-def unpack(tensors: Tensors) -> Tensor:
-    return from_buffer(tensors["params"], tensors.schema[0].shape[0]).clone()
 
 
 class Client:
@@ -54,8 +46,8 @@ class Client:
 
     @Train.handler
     async def train(self, request: Train, peer: Peer) -> Update:
-        vector = await asyncio.to_thread(self._fit, unpack(request.params))
-        return Update(pack(vector), len(self._y))
+        vector = await asyncio.to_thread(self._fit, request.params.clone())  # never write to a received tensor
+        return Update(vector, len(self._y))
 
     def _fit(self, vector: Tensor) -> Tensor:
         model = network()
@@ -81,10 +73,10 @@ class Server:
         for round in range(ROUNDS):
             mean = WeightedMean(clients)
             with suppress(TimeoutError):
-                request = node.ask_all(clients, Train(round, pack(self.params)))
+                request = node.ask_all(clients, Train(round, self.params))
                 async with asyncio.timeout(DEADLINE_SECONDS), request as replies:
                     async for peer, update in replies:
-                        mean.add(peer, unpack(update.params), update.num_examples)
+                        mean.add(peer, update.params, update.num_examples)
                         if mean.count == QUORUM:
                             break
             params = mean.value()

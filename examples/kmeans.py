@@ -19,14 +19,14 @@ START = np.array([[1.0, 1.0], [2.0, 1.0], [1.0, 2.0]])
 
 
 class Sums(Message):
-    sums: list[list[float]]
-    counts: list[int]
+    sums: Points
+    counts: NDArray[np.int64]
 
 
 class Assign(Request[Sums]):
     """Assign each point to the nearest center, and add up the points of each."""
 
-    centers: list[list[float]]
+    centers: Points
 
 
 class Owner:
@@ -37,18 +37,16 @@ class Owner:
 
     @Assign.handler
     async def assign(self, request: Assign, peer: Peer) -> Sums:
-        distances = np.linalg.norm(self.points[:, None] - np.array(request.centers), axis=2)
-        nearest = np.eye(len(request.centers), dtype=int)[
-            distances.argmin(axis=1)
-        ]  # one row for each point, with one 1
-        return Sums((nearest.T @ self.points).tolist(), nearest.sum(axis=0).tolist())
+        distances = np.linalg.norm(self.points[:, None] - request.centers, axis=2)
+        nearest = np.eye(len(request.centers), dtype=np.int64)[distances.argmin(axis=1)]  # one 1 for each point
+        return Sums(nearest.T @ self.points, nearest.sum(axis=0))
 
 
 async def k_means(node: Node, centers: Points, steps: int = 10) -> Points:
     """Move the centers to the means of their points, `steps` times."""
     for _ in range(steps):
         sums, counts = np.zeros_like(centers), np.zeros(len(centers))
-        async with node.ask_all(node.peers, Assign(centers.tolist())) as replies:
+        async with node.ask_all(node.peers, Assign(centers)) as replies:
             async for _, reply in replies:
                 sums += reply.sums
                 counts += reply.counts

@@ -1,5 +1,8 @@
 """Encodes and decodes messages: JSON by orjson, types checked by msgspec, tensors as raw buffers beside the JSON.
 
+An array of torch or numpy travels as `Tensors` with one entry, and a dict of arrays as `Tensors` with its keys. The
+wire does not name the library: the receiver's annotation chooses it.
+
 A str or bytes of more than 32 KiB becomes a buffer as well: its field describes a tensor named `str` or `bytes`, and
 the fifth element of the head lists the numbers of such buffers. If the JSON is still too large, shorter ones follow.
 
@@ -15,14 +18,15 @@ import dataclasses
 import enum
 import functools
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
 import msgspec
 import orjson
 
 from p2pfl.errors import ImpossibleValue, MessageError, RemoteProtocolError
-from p2pfl.wire.fields import WIRE_TYPES, is_fixed, is_recursive
+from p2pfl.wire.arrays import UNNAMED, Array, UnfitArrayError, array_type, as_tensors, is_array, named_arrays
+from p2pfl.wire.fields import WIRE_TYPES, has_arrays, is_fixed, is_recursive
 from p2pfl.wire.message import Message, reveals_of
 from p2pfl.wire.packet import Body, Incoming, Packet
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, describe, parse, schema_bytes
@@ -45,6 +49,15 @@ _Buffers = list[memoryview | bytes]
 
 class _MoreBuffers(_Buffers):
     """The buffers of a message whose JSON would be too large. Shorter str and bytes become buffers as well."""
+
+
+class _Entries(dict[str, Tensors]):
+    """Received tensors as a dict, so that msgspec can fill a dict of arrays. Each value has one unnamed tensor."""
+
+    def __init__(self, whole: Tensors) -> None:
+        for spec, buffer in zip(whole.schema, whole.buffers, strict=True):
+            self[spec.name] = Tensors((spec._replace(name=UNNAMED),), (buffer,))
+        self.whole = whole
 
 
 class MismatchError(RemoteProtocolError):
@@ -83,23 +96,12 @@ def decode(kind: type[MessageT], incoming: Incoming) -> MessageT:
     """
     if type(incoming.decoded) is kind:
         return incoming.decoded
-
-    def tensors(wanted: type, described: object) -> Tensors:
-        if wanted is not Tensors:
-            raise TypeError(f"{wanted} is not a wire type")
-        try:
-            located = parse(described)
-        except RemoteProtocolError as error:
-            raise ValueError(error) from error  # msgspec catches it and adds the position in the message
-        try:
-            return Tensors(located.tensors, incoming.buffers[located.at : located.at + len(located.tensors)])
-        except MessageError as error:
-            raise ImpossibleValue(error) from error
-
     try:
-        unbounded = incoming.long or is_recursive(kind)  # type: ignore[arg-type]  # a class is hashable
-        fields = _checked(incoming) if unbounded else incoming.fields
-        message = msgspec.convert(fields, kind, strict=True, dec_hook=tensors)
+        splits = has_arrays(kind)  # type: ignore[arg-type]  # a class is hashable
+        if splits or incoming.long or is_recursive(kind):  # type: ignore[arg-type]  # a class is hashable
+            _check_depth(incoming.fields)
+        fields = _restored(incoming.fields, incoming, splits) if splits or incoming.long else incoming.fields
+        message = msgspec.convert(fields, kind, strict=True, dec_hook=functools.partial(_filled, incoming))
     except (msgspec.ValidationError, TypeError, ValueError, RecursionError) as error:
         raise _refusal(kind, error) from error
     if is_fixed(kind):  # type: ignore[arg-type]  # a class is hashable
@@ -107,17 +109,46 @@ def decode(kind: type[MessageT], incoming: Incoming) -> MessageT:
     return message
 
 
-def _checked(incoming: Incoming) -> Any:
-    """The fields, with long str and bytes put back. Raises ImpossibleValue for deeper nesting than a node can send.
+def _filled(incoming: Incoming, wanted: Any, described: object) -> Tensors | Array:
+    """The value for an annotation that msgspec does not know. It catches a ValueError, and adds the field's name."""
+    tensors = _located(described, incoming)
+    if wanted is Tensors:
+        return tensors
+    array = array_type(wanted)
+    if array is None:
+        raise TypeError(f"{wanted} is not a wire type")
+    if list(tensors) != [UNNAMED]:
+        raise ValueError("Expected one array, got a dict of them")
+    return array.view(tensors.schema[0], tensors.buffers[0])
+
+
+def _located(described: object, incoming: Incoming) -> Tensors:
+    """The tensors that a value describes. Raises ValueError if it is no description, or ImpossibleValue."""
+    if isinstance(described, _Entries):
+        return described.whole
+    if isinstance(described, Tensors):
+        return described
+    try:
+        located = parse(described)
+    except RemoteProtocolError as error:
+        raise ValueError(error) from error
+    try:
+        return Tensors(located.tensors, incoming.buffers[located.at : located.at + len(located.tensors)])
+    except MessageError as error:
+        raise ImpossibleValue(error) from error
+
+
+def _check_depth(fields: dict[str, Any]) -> None:
+    """Raise ImpossibleValue for deeper nesting than a node can send.
 
     A RecursionError is no limit: it depends on the version of Python, and on the size of the thread's stack.
     """
-    level: list[Any] = [incoming.fields]
+    level: list[Any] = [fields]
     for _ in range(_DEEPEST):
         inner = (item for value in level for item in (value.values() if type(value) is dict else value))
         level = [item for item in inner if type(item) in (dict, list) and item]
         if not level:
-            return _restored(incoming.fields, incoming) if incoming.long else incoming.fields
+            return
     raise ImpossibleValue(f"its values are nested more than {_DEEPEST} levels deep")
 
 
@@ -130,14 +161,16 @@ def _refusal(kind: type[Message], error: Exception) -> RemoteProtocolError:
     return (RemoteProtocolError if wrong else MismatchError)(f"{kind.tag}: {reason}")
 
 
-def _restored(value: Any, incoming: Incoming) -> Any:
-    """Put each long str and bytes back into the JSON values of a message."""
+def _restored(value: Any, incoming: Incoming, splits: bool) -> Any:
+    """Put each long str and bytes back into the JSON values of a message. `splits`: also put tensors, as _Entries."""
     if isinstance(value, list):
-        return [_restored(item, incoming) for item in value]
+        return [_restored(item, incoming, splits) for item in value]
     if not isinstance(value, dict):
         return value
-    if value.keys() != _TENSOR_KEYS or not value["tensors"] or value["at"] not in incoming.long:
-        return {name: _restored(item, incoming) for name, item in value.items()}
+    if value.keys() != _TENSOR_KEYS:
+        return {name: _restored(item, incoming, splits) for name, item in value.items()}
+    if not value["tensors"] or value["at"] not in incoming.long:
+        return _Entries(_located(value, incoming)) if splits else value
     try:
         located = parse(value)
         tensors = Tensors(located.tensors, incoming.buffers[located.at : located.at + 1])
@@ -216,6 +249,10 @@ def _plain(value: Any, buffers: _Buffers) -> Any:
         return _plain(value.value, buffers)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return _dataclass(value, buffers)
+    if is_array(value):
+        return _arrays({UNNAMED: value}, buffers)
+    if isinstance(value, Mapping):
+        return _mapping(value, buffers)
     raise _UnsendableError(f"{type(value).__name__} is not a wire type: {WIRE_TYPES}")
 
 
@@ -270,11 +307,12 @@ def _sequence(value: list[Any], buffers: _Buffers) -> list[Any]:
     return list(_named(enumerate(value), buffers).values())
 
 
-def _mapping(value: dict[Any, Any], buffers: _Buffers) -> dict[Any, Any]:
+def _mapping(value: Mapping[Any, Any], buffers: _Buffers) -> dict[Any, Any]:
     odd = next((key for key in value if type(key) is not str), None)
     if odd is not None:
         raise _UnsendableError(f"the dict key {odd!r} is not a str")
-    return _named(value.items(), buffers)
+    arrays = named_arrays(value)
+    return _named(value.items(), buffers) if arrays is None else _arrays(arrays, buffers)
 
 
 def _named(items: Iterable[tuple[Any, Any]], buffers: _Buffers) -> dict[Any, Any]:
@@ -289,6 +327,13 @@ def _named(items: Iterable[tuple[Any, Any]], buffers: _Buffers) -> dict[Any, Any
             "a dict with only the keys 'tensors' and 'at' would be read as Tensors; rename one, or add a third"
         )
     return plain
+
+
+def _arrays(arrays: Mapping[str, Array], buffers: _Buffers) -> dict[str, object]:
+    try:
+        return _tensors(as_tensors(arrays), buffers)
+    except UnfitArrayError as error:
+        raise _UnsendableError(f"the array {error.problem}").under(error.name) from None
 
 
 def _tensors(value: Tensors, buffers: _Buffers) -> dict[str, object]:

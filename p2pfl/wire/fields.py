@@ -13,11 +13,15 @@ from typing import Any
 import msgspec
 
 from p2pfl.errors import MessageError
+from p2pfl.wire.arrays import array_type
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["WIRE_TYPES", "check_fields", "fields_of", "has_tensors", "is_fixed", "is_recursive"]
+__all__ = ["WIRE_TYPES", "check_fields", "fields_of", "has_arrays", "has_tensors", "is_fixed", "is_recursive"]
 
-WIRE_TYPES = "use bool, int, float, str, bytes, None, enums, Tensors, and lists, dicts or dataclasses of these"
+WIRE_TYPES = (
+    "use bool, int, float, str, bytes, None, enums, torch.Tensor, np.ndarray, Tensors, and lists, dicts or dataclasses "
+    "of these"
+)
 _ATOMS = (bool, int, float, str, bytes, type(None), Tensors)
 
 
@@ -50,10 +54,13 @@ def _odd(wanted: Any, where: str, within: tuple[type, ...]) -> Iterator[str]:
     origin, parts = typing.get_origin(wanted), typing.get_args(wanted)
     if wanted in _ATOMS or wanted in within:
         return
-    if isinstance(wanted, type) and dataclasses.is_dataclass(wanted):
+    if (array := array_type(wanted)) is not None:
+        if not array.can_travel:
+            yield f"{where} is an array of {' | '.join(scalar.__name__ for scalar in array.scalars)}"
+    elif isinstance(wanted, type) and dataclasses.is_dataclass(wanted):
         for name, part in fields_of(wanted).items():
             yield from _odd(part, f"{where}.{name}", (*within, wanted))
-    elif origin in (typing.Union, types.UnionType, list, tuple) or (origin is dict and parts[0] is str):
+    elif origin in (typing.Union, types.UnionType, list, tuple) or (origin in (dict, Mapping) and parts[:1] == (str,)):
         for part in parts:
             yield from () if part is Ellipsis else _odd(part, where, within)
     elif origin is not typing.Literal and not _is_enum(wanted):
@@ -76,19 +83,27 @@ def is_fixed(kind: type) -> bool:
 
 @functools.cache
 def has_tensors(kind: type) -> bool:
-    """Whether a message of this type may contain tensors, at any depth."""
+    """Whether a message of this type may contain `Tensors` or arrays, at any depth."""
+    return has_arrays(kind) or Tensors in _types_in(kind)
+
+
+@functools.cache
+def has_arrays(kind: type) -> bool:
+    """Whether a message of this type may contain arrays of torch or numpy, at any depth."""
+    return any(array_type(wanted) for wanted in _types_in(kind))
+
+
+def _types_in(kind: type) -> Iterator[Any]:
     seen, waiting = set[Any](), [kind]
     while waiting:
         wanted = waiting.pop()
-        if wanted is Tensors:
-            return True
+        yield wanted
         if isinstance(wanted, type) and dataclasses.is_dataclass(wanted):
             if wanted not in seen:
                 seen.add(wanted)
                 waiting.extend(fields_of(wanted).values())
         else:
             waiting.extend(part for part in typing.get_args(wanted) if typing.get_origin(wanted) is not typing.Literal)
-    return False
 
 
 @functools.cache

@@ -3,12 +3,12 @@
 For example:
 
     class Update(Message):
-        params: Tensors
+        params: dict[str, torch.Tensor]
         samples: int
 
     class Train(Request[Update]):
         round: int
-        params: Tensors
+        params: dict[str, torch.Tensor]
 
     class Trainer:
         @Train.handler
@@ -42,6 +42,7 @@ from typing import (
 )
 
 from p2pfl.errors import MessageError
+from p2pfl.wire.array_methods import add_array_methods
 from p2pfl.wire.fields import check_fields
 from p2pfl.wire.reveals import Reveals
 
@@ -62,8 +63,11 @@ _MARK = "__p2pfl_message__"
 class Message:
     """A message without a reply. Subclass it with annotated fields; the subclass is a frozen dataclass.
 
-    Fields may be bool, int, float, str, bytes, None, enums, lists, tuples, dicts with str keys, dataclasses of these,
-    and `Tensors`. The tag on the wire is the class's name, or the one in `class Update(Message, tag="update/2")`.
+    Fields may be bool, int, float, str, bytes, None, enums, `torch.Tensor`, `np.ndarray`, `Tensors`, and lists, tuples,
+    dicts with str keys and dataclasses of these. Arrays are shared, not copied: neither the sender nor a receiver may
+    write to one that is in a message.
+
+    The tag on the wire is the class's name, or the one in `class Update(Message, tag="update/2")`.
     The keyword `reveals` declares what it can tell of its sender's data; see Reveals.
     """
 
@@ -77,7 +81,9 @@ class Message:
             raise MessageError(f"{cls.__name__} has a field named tag, which every message type has already; rename it")
         cls.tag = tag or cls.__name__
         cls._reveals = reveals  # not inherited, because a subclass may have more fields
+        own = set(vars(cls))
         dataclass(frozen=True)(cls)
+        add_array_methods(cls, own)
 
     @overload
     @classmethod

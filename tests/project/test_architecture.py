@@ -54,7 +54,7 @@ LEARNING = {
 }
 CONFINED = {  # library -> folders or modules that may import it
     "torch": {"journal.state", *LEARNING},  # the journal loads it only for a state that has its tensors
-    "numpy": {"topology", "journal", "sums", "privacy", "group", *LEARNING},
+    "numpy": {"wire.arrays", "topology", "journal", "sums", "privacy", "group", *LEARNING},
     "nacl": {"crypto"},
     "networkx": {"topology"},
     "aiohttp": {"link.web", "node", "app"},

@@ -7,6 +7,10 @@ from array import array
 from collections.abc import Sequence
 from contextlib import suppress
 
+import numpy as np
+import numpy.typing as npt
+import torch
+
 from p2pfl import Message, Node, Peer, RemoteError, Request, Tensors, TensorSpec
 from p2pfl.node.node import Runs
 
@@ -98,6 +102,17 @@ class Pair:
 
 def weights() -> Tensors:
     return Tensors((TensorSpec("w", "f32", (2,)),), (memoryview(array("f", [1, 2])),))
+
+
+class Trained(Message):
+    weights: dict[str, torch.Tensor]
+    counts: npt.NDArray[np.int64]
+
+
+def trained(node: Node, model: torch.nn.Module) -> Trained:
+    message = Trained(model.state_dict(), np.zeros(3, np.int64))
+    node.agree(weights().schema)
+    return message
 
 
 def runs(role: FedAvg | Trainer | Pair) -> Runs:

@@ -16,16 +16,13 @@ import numpy as np
 from p2pfl.errors import InvalidTree
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
-from p2pfl.wire.tensor import DType, TensorSpec
+from p2pfl.wire.arrays import UnfitArrayError, bytes_of, is_torch, spec_of, to_torch
+from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["FlatTree"]
 
 TreeT = TypeVar("TreeT")
 _ROOT = "the value"  # the name of a tree that is a single leaf
-_DTYPES: dict[str, DType] = {
-    "bool": "bool", "int8": "i8", "uint8": "u8", "int16": "i16", "uint16": "u16", "int32": "i32", "uint32": "u32",
-    "int64": "i64", "uint64": "u64", "float16": "f16", "bfloat16": "bf16", "float32": "f32", "float64": "f64",
-}  # fmt: skip
 
 _Rebuild = Callable[[list[Vector]], Any]
 """Makes a part of a tree from the stored entries of all leaves."""
@@ -51,7 +48,10 @@ class FlatTree(Generic[TreeT]):
     def of(cls, tree: TreeT) -> FlatTree[TreeT]:
         """Raises InvalidTree for a part that is no tensor, array, number, dict, list, tuple or None."""
         leaves: list[_Leaf] = []
-        rebuild = _walk(tree, "", leaves)
+        try:
+            rebuild = _walk(tree, "", leaves)
+        except UnfitArrayError as error:
+            raise InvalidTree(str(error)) from None
         if not leaves:
             raise InvalidTree("the tree has no tensor, array or number; pass at least one")
         layout = TreeLayout(tuple(leaf.spec for leaf in leaves))
@@ -107,14 +107,13 @@ def _walk_mapping(part: Mapping[Any, Any], path: str, leaves: list[_Leaf]) -> _R
 
 
 def _leaf(value: Any, name: str) -> _Leaf:
-    torch = sys.modules.get("torch")
     jax = sys.modules.get("jax")
-    if torch is not None and isinstance(value, torch.Tensor):
-        return _torch_leaf(torch, value, name)
+    if is_torch(value):
+        return _torch_leaf(value, name)
     if jax is not None and isinstance(value, jax.Array):
         sharding = value.sharding
         return _numpy_leaf(np.asarray(value), name, lambda array: jax.device_put(array, sharding))
-    if isinstance(value, np.ndarray) and not np.ma.isMaskedArray(value):
+    if isinstance(value, np.ndarray):
         return _numpy_leaf(value, name, lambda array: array)
     if isinstance(value, np.generic):
         return _numpy_leaf(np.asarray(value), name, lambda array: array[()])
@@ -128,33 +127,13 @@ def _numpy_leaf(array: Vector, name: str, finish: Callable[[Vector], Any]) -> _L
     native = dtype.newbyteorder("=")
     shape = array.shape
     return _Leaf(
-        TensorSpec(name, _dtype(dtype.name, name), shape),
-        lambda: np.ascontiguousarray(array, native).reshape(-1).view(np.uint8),
+        spec_of(name, array),
+        lambda: bytes_of(array),
         lambda raw: finish(raw.view(native).astype(dtype, copy=False).reshape(shape)),
     )
 
 
-def _torch_leaf(torch: Any, tensor: Any, name: str) -> _Leaf:
-    dtype = tensor.dtype
+def _torch_leaf(tensor: Any, name: str) -> _Leaf:
+    spec = spec_of(name, tensor)
     device = tensor.device
-    shape = tuple(tensor.shape)
-    if tensor.layout != torch.strided or tensor.is_meta:
-        raise InvalidTree(f"{name} is sparse, or has no numbers; pass a dense tensor")
-
-    def like(raw: Vector) -> Any:
-        flat = torch.from_numpy(raw).view(dtype) if raw.size else torch.empty(0, dtype=dtype)
-        return flat.reshape(shape).to(device)
-
-    def raw() -> Vector:
-        flat = tensor.detach().cpu().reshape(-1)
-        dense = flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)
-        found: Vector = dense.view(torch.uint8).numpy()
-        return found
-
-    return _Leaf(TensorSpec(name, _dtype(str(dtype).removeprefix("torch."), name), shape), raw, like)
-
-
-def _dtype(kind: str, name: str) -> DType:
-    if kind not in _DTYPES:
-        raise InvalidTree(f"{name} has the type {kind}; convert it to floats or integers of at most 64 bits")
-    return _DTYPES[kind]
+    return _Leaf(spec, lambda: bytes_of(tensor), lambda raw: to_torch(spec, raw.data).to(device))

@@ -39,8 +39,6 @@ from p2pfl.group.step_messages import (
     RefuseTree,
     ReportStatus,
     TakeLatest,
-    as_tensors,
-    bytes_in,
 )
 from p2pfl.group.steps import StepLeader
 from p2pfl.journal.journal import Journal
@@ -188,7 +186,7 @@ class GroupCaller(MaskingMember):
         layout = call.layout.encoded if call is not None and is_new else np.empty(0, np.uint8)
         fewest = self._minimums.min_cohort + (not self._minimums.counts_server)
         sessions = [] if call is None else call.sessions
-        return ReportStatus(term, status, as_tensors(layout), fewest, sessions, self._pledges.revealed_session)
+        return ReportStatus(term, status, layout, fewest, sessions, self._pledges.revealed_session)
 
     async def _tell(self, leader: Peer, report: ReportStatus) -> None:
         try:
@@ -241,10 +239,10 @@ class GroupCaller(MaskingMember):
         if call is None:
             raise AggregationAborted("that call has ended")
         if call.operation == "start_from":
-            return FirstTree(as_tensors(call.addend.content))
+            return FirstTree(call.addend.content)
         if self._is_masked:
             raise AggregationAborted("the leader asked for this member's value without a mask")
-        return PlainTree(as_tensors(call.addend.content), call.addend.weight)
+        return PlainTree(call.addend.content, call.addend.weight)
 
     @TakeLatest.handler
     async def take_latest(self, request: TakeLatest, peer: Peer) -> Noted:
@@ -256,7 +254,7 @@ class GroupCaller(MaskingMember):
     @RefuseTree.handler
     async def refuse(self, request: RefuseTree, peer: Peer) -> Noted:
         if (call := await self._named_call(peer, request.call)) is not None:
-            difference = call.layout.difference(TreeLayout.parse(bytes_in(request.layout)))
+            difference = call.layout.difference(TreeLayout.parse(request.layout))
             cause = difference or f"this member calls {call.operation}, and the others call {request.operation}"
             self._end(call, InvalidTree(f"{cause}; run the same program with the same model on each host"))
         return Noted(self._commits.state.version)

@@ -7,18 +7,18 @@ from typing import Literal
 
 import numpy as np
 
-from p2pfl.errors import RemoteProtocolError
-from p2pfl.sums.vectors import Vector
+from p2pfl.wire.arrays import UNNAMED
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
-from p2pfl.wire.tensor import Tensors, TensorSpec
+from p2pfl.wire.tensor import TensorSpec
 
 __all__ = [
     "BeginSum", "CallStatus", "FetchTree", "FirstTree", "GiveUpSums", "MemberKeys", "Noted", "Operation", "PlainTree",
-    "RefuseTree", "ReportStatus", "TakeLatest", "as_tensors", "bytes_in", "bytes_spec", "kind_of",
+    "RefuseTree", "ReportStatus", "TakeLatest", "bytes_spec", "kind_of",
 ]  # fmt: skip
 
 Operation = Literal["start_from", "average", "sum"]
+FlatBytes = np.ndarray[tuple[int], np.dtype[np.uint8]]  # the wire refuses other dtypes and dimensions
 
 
 def kind_of(operation: Operation, layout: str) -> str:
@@ -58,7 +58,7 @@ class ReportStatus(Request[Noted], tag="group/status", reveals=Reveals.DESCRIPTI
     term: int
     """That of the leader. Each new one gets a new report."""
     status: CallStatus
-    layout: Tensors
+    layout: FlatBytes
     """That of the call's tree; empty if the group has a result of this kind."""
     fewest: int
     """The fewest members of a sum that the sender accepts."""
@@ -86,14 +86,14 @@ class BeginSum(Request[MemberKeys], tag="group/begin", reveals=Reveals.NOTHING):
 class PlainTree(Message, tag="group/plain", reveals=Reveals.UPDATE):
     """The answer to FetchTree, in a group without masks."""
 
-    content: Tensors
+    content: FlatBytes
     weight: float
 
 
 class FirstTree(Message, tag="group/first", reveals=Reveals.FIRST_MODEL):
     """The answer to FetchTree for a call of `start_from`."""
 
-    content: Tensors
+    content: FlatBytes
 
 
 class FetchTree(Request[PlainTree | FirstTree], tag="group/fetch", reveals=Reveals.NOTHING):
@@ -113,7 +113,7 @@ class RefuseTree(Request[Noted], tag="group/refuse", reveals=Reveals.DESCRIPTION
 
     call: str
     operation: Operation
-    layout: Tensors
+    layout: FlatBytes
 
 
 class GiveUpSums(Request[Noted], tag="group/lost", reveals=Reveals.NOTHING):
@@ -127,17 +127,5 @@ class GiveUpSums(Request[Noted], tag="group/lost", reveals=Reveals.NOTHING):
 
 
 def bytes_spec(size: int) -> TensorSpec:
-    """The one tensor in which so many bytes travel."""
-    return TensorSpec("bytes", "u8", (size,))
-
-
-def as_tensors(content: Vector) -> Tensors:
-    """Flat bytes for a message, without a copy."""
-    return Tensors((bytes_spec(len(content)),), (content.data,))
-
-
-def bytes_in(tensors: Tensors) -> Vector:
-    """The inverse of `as_tensors`. Raises RemoteProtocolError for other tensors."""
-    if tensors.schema != (bytes_spec(tensors.nbytes),):
-        raise RemoteProtocolError(f"received {tensors} in place of flat bytes")
-    return np.frombuffer(tensors.buffers[0], np.uint8)
+    """So many FlatBytes, for `Node.expect`."""
+    return TensorSpec(UNNAMED, "u8", (size,))

@@ -27,8 +27,6 @@ from p2pfl.group.step_messages import (
     RefuseTree,
     ReportStatus,
     TakeLatest,
-    as_tensors,
-    bytes_in,
     bytes_spec,
 )
 from p2pfl.node.events import Event, Trouble
@@ -202,7 +200,7 @@ class StepLeader:
             del self._reports[first.id]
             return ""
         others = {peer: each.status for peer, each in calls.items() if each.status.kind != status.kind}
-        encoded = as_tensors(layout.encoded)
+        encoded = layout.encoded
         unknown = (peer for peer in others if others[peer].kind not in results)
         if await self._dismiss({peer: RefuseTree(others[peer].call, status.operation, encoded) for peer in unknown}):
             return ""
@@ -224,7 +222,7 @@ class StepLeader:
 
     def _layout_of(self, report: ReportStatus) -> TreeLayout:
         known = self._commits.state.results.get(report.status.kind)
-        layout = TreeLayout.parse(bytes_in(report.layout) if known is None else known.layout)
+        layout = TreeLayout.parse(report.layout if known is None else known.layout)
         if layout.digest != report.status.layout:
             raise RemoteProtocolError("the layout of its tree differs from the one that it names")
         return layout
@@ -307,7 +305,7 @@ class StepLeader:
         addends: dict[int, TreeAddend] = {}
 
         async def take(peer: Peer, tree: PlainTree | FirstTree) -> None:
-            addend = TreeAddend(bytes_in(tree.content), tree.weight if isinstance(tree, PlainTree) else 1.0)
+            addend = TreeAddend(tree.content, tree.weight if isinstance(tree, PlainTree) else 1.0)
             if len(addend.content) != step.layout.nbytes or not 0 < addend.weight < math.inf:
                 raise RemoteProtocolError("its tree does not fit the layout, or its weight is not positive")
             addends[self._seat_of(peer)] = addend

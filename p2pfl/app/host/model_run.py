@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
@@ -44,6 +44,9 @@ from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.server.client import Trainer
 
+if TYPE_CHECKING:
+    from p2pfl.rounds.election.course_consensus import CourseConsensus
+
 __all__ = ["ModelRun"]
 
 
@@ -78,7 +81,7 @@ class ModelRun(SeatRun):
     async def run(self, site: SiteData) -> RunResult:
         setup, kept = self.setup, self.kept
         await self._enter()
-        pool = MetricsPool(self.node, setup, kept.journal, self.options.rows, self.floors)
+        pool = MetricsPool(self.node, setup, kept.journal, self.options.rows, self.floors, self._consensus())
         roles, classes = (self.enrolled.courier, *self.roles), len(setup.dataset.classes)
         async with NewData(setup, self.seat, site, self.policy, self.started_ns).watched():
             with self._soundness.explaining():
@@ -141,6 +144,14 @@ class ModelRun(SeatRun):
         if secret := self._secret():
             compute = SecretSeeds(compute, secret)
         return setup.roles(seat, compute, journal=kept.journal, floors=self.floors)
+
+    def _consensus(self) -> CourseConsensus | None:
+        """The role that elects the leader, in a course that has one."""
+        if not terms_of(self.setup.config).settings.is_elected:
+            return None
+        from p2pfl.rounds.election.course_consensus import CourseConsensus  # noqa: PLC0415 - few courses need it
+
+        return next(role for role in self.roles if isinstance(role, CourseConsensus))
 
     def _secret(self) -> bytes:
         mark, code = self.kept.mark, self.code

@@ -3,7 +3,7 @@
 Each site measures the model that it has ended with. So the question is empty, and no peer chooses a model for it. The
 sum has all sites or does not happen: totals over different sets of sites would show their difference. In an open
 or elected course it has those that are there at the end, and each site answers for one such set only. In an elected
-course seat 0 may have gone too, so the lowest seat that is there adds.
+course the leader adds, and its successor if it dies. The consensus goes on after the last round for that.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import math
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
@@ -31,12 +32,16 @@ from p2pfl.learn.columns.small_cells import outlying
 from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, merged_classes, quality_from, totals_of, totals_size
+from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import MIN_MASKED, Summand
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
+
+if TYPE_CHECKING:
+    from p2pfl.rounds.election.course_consensus import CourseConsensus
 
 __all__ = ["MetricsPool", "PooledTaken", "TakePooled"]
 
@@ -45,6 +50,7 @@ log = logging.getLogger("p2pfl.app")
 _TOPIC, _HUB = "verdict", 0
 _LIMIT_SECONDS = 60.0  # for the whole exchange
 _AWAY_SECONDS = 5.0  # a node without a link for so long has gone
+_ELECTION_SECONDS = 20.0  # peers that have had no leader for so long cannot elect one
 _INEXACT = 2.0**-20  # added to the number of rows, it tells the adder so; earlier releases round it away
 _MOST_CHANGED = 0.05  # the share of a site's predicted classes that merging may change, and so of the accuracy
 
@@ -76,14 +82,24 @@ class TakePooled(Request[PooledTaken], reveals=Reveals.POOLED):
     """These are the metrics on the held-out rows of all sites; None if they could not be pooled."""
 
     quality: Quality | None
+    seats: tuple[int, ...] = ()
+    """Those of the sites in the sum."""
 
 
 class MetricsPool:
     """The role of a host in a course with `metrics.pooled`. Make it before the run, and call `pooled` after it."""
 
     def __init__(
-        self, node: Node, setup: Setup, journal: Journal, min_rows: int, floors: SiteMinimums | None = None
+        self,
+        node: Node,
+        setup: Setup,
+        journal: Journal,
+        min_rows: int,
+        floors: SiteMinimums | None = None,
+        consensus: CourseConsensus | None = None,
     ) -> None:
+        """`consensus`: that of an elected course."""
+        self._consensus = consensus
         self._node, self._setup, self._journal = node, setup, journal
         self._terms = Terms(to_mapping(setup.config))
         self._floors = floors or SiteMinimums(min_rows=min_rows, needs_masks=bool(self._terms.sums))
@@ -95,16 +111,22 @@ class MetricsPool:
         self._is_elected = self._terms.settings.is_elected
         self._may_lack_sites = self._masked and (self._terms.is_open or self._is_elected)
         self._summed: tuple[int, ...] = ()  # the seats in the sum
-        self._told: dict[int, Quality | None] = {}  # by the seat that has added
+        self._result: TakePooled | None = None
         if self._terms.pooling:
             from p2pfl.sums.exact.contributor import SumRouter  # noqa: PLC0415 - only courses that pool need sums
 
             SumRouter.of(node)  # it puts off an adder that is ready before this site
             node.add(self)
+            if consensus is not None:
+                consensus.outlasts_course = True
 
     async def pooled(self, judge: Judge) -> Pooled:
         """Take part in the sum. This ends within about a minute, whatever the other nodes do."""
-        found = await self._pooled(judge)
+        try:
+            found = await self._pooled(judge)
+        finally:
+            if self._consensus is not None:
+                self._consensus.adjourn()
         quality = found.quality and found.quality.without_small_counts(self._least)
         return found._replace(quality=quality, min_rows=self._floors.min_rows)
 
@@ -116,17 +138,50 @@ class MetricsPool:
         refusal = await self._offer(judge) if judge.seat in self._seats else ""
         waits = self._terms.settings.rejoin_seconds * self._is_elected  # the last leader, for those that are away
         end = asyncio.get_running_loop().time() + _LIMIT_SECONDS + waits
-        while (adder := self._adder()) not in self._told:
-            await (self._add(end) if adder == judge.seat else self._hear(adder, end + _AWAY_SECONDS))
-            if adder not in self._told and adder == self._adder():
-                return Pooled(reason=refusal or f"seat {adder}, which adds them, has gone or does not answer")
-        if (quality := self._told[adder]) is None or not self._summed:
+        if self._consensus is not None:
+            await self._add_or_follow(self._consensus, end)
+        elif judge.seat == _HUB:
+            await self._add(end)
+        else:
+            await self._hear_hub(end + _AWAY_SECONDS)
+        if self._result is None:
+            return Pooled(reason=refusal or self._why_no_result())
+        quality = self._result.quality
+        seats = self._result.seats if self._is_elected else self._summed
+        if quality is None or not seats or (judge.seat in self._seats and seats != self._summed):
             few = "fewer than three sites are there, or " * self._may_lack_sites
             gone = "another site has gone, or cannot take part; its own verdict says why"
             return Pooled(reason=refusal or few + gone)
         if quality.by in quality.left_out:
             return Pooled(reason=HIDDEN)
-        return Pooled(quality, len(self._summed), seats=self._summed if self._is_elected else ())
+        return Pooled(quality, len(seats), seats=seats if self._is_elected else ())
+
+    async def _add_or_follow(self, consensus: CourseConsensus, end: float) -> None:
+        """Add while this node leads, and otherwise wait for the result of whoever does."""
+        node = self._node
+
+        def lacks_leader() -> bool:
+            return self._result is None and consensus.leadership is None
+
+        with suppress(TimeoutError, LinkError):  # the latter: this node has stopped
+            async with asyncio.timeout_at(end + _AWAY_SECONDS):
+                while self._result is None:
+                    if consensus.leads:
+                        await consensus.while_leading(node, self._add(end))
+                    elif consensus.leadership is not None:
+                        await node.change()
+                    else:
+                        has_sites = len(self._sites()) >= MIN_MASKED
+                        await wait_while(node, lacks_leader, _ELECTION_SECONDS if has_sites else _AWAY_SECONDS)
+                        if lacks_leader():
+                            return
+
+    def _why_no_result(self) -> str:
+        if self._consensus is None:
+            return f"seat {_HUB}, which adds them, has gone or does not answer"
+        if (leadership := self._consensus.leadership) is not None:
+            return f"seat {leadership.seat}, which leads and adds them, does not answer"
+        return "fewer than three sites are there, or too few to elect the leader that adds them"
 
     def _why_not(self) -> str:
         if not self._setup.config.metrics.pooled:
@@ -184,20 +239,23 @@ class MetricsPool:
         contributor.serve(node)
         return refusal
 
-    async def _hear(self, seat: int, end: float) -> None:
-        """Wait until this seat has told the result or has gone, or until the loop's time `end`."""
-        if (adder := self._node.members.at(seat)) is not None:
+    async def _hear_hub(self, end: float) -> None:
+        """Wait until seat 0 has told the result or has gone, or until the loop's time `end`."""
+        if (hub := self._node.members.at(_HUB)) is not None:
             with suppress(TimeoutError, LinkError):  # the latter: this node has stopped
-                async with self._while_there([adder.id], end):
-                    while self._adder() not in self._told:
+                async with self._while_there([hub.id], end):
+                    while self._result is None:
                         await self._node.change()
 
     @TakePooled.handler
     async def take(self, request: TakePooled, peer: Peer) -> PooledTaken:
-        seat = require_seat(peer, *(self._linked().values() if self._is_elected else [_HUB]))
+        if self._consensus is None:
+            require_seat(peer, _HUB)
+        else:
+            await self._consensus.obey(peer)
         if request.quality is not None and not request.quality.is_sound(len(self._setup.dataset.classes)):
             raise RemoteProtocolError("the pooled metrics are malformed")
-        self._told.setdefault(seat, request.quality)
+        self._result = self._result or request
         self._node.notify_change()
         return PooledTaken()
 
@@ -209,11 +267,12 @@ class MetricsPool:
         quality = await self._total(sites, end)
         while quality is None and set(self._sites()) < set(sites):
             quality = await self._total(sites := self._sites(), end)
-        assert node.seat is not None, "the adder has a seat"
-        self._summed, self._told[node.seat] = self._seats_of(sites), quality
-        peers = [peer for site in sites if site != node.id and (peer := node.peer(site)).connected]
+        self._summed = self._seats_of(sites)
+        self._result = result = TakePooled(quality, self._summed)
+        readers = sites if self._consensus is None else self._linked()  # among peers, also a seat 0 without rows
+        peers = [peer for reader in readers if reader != node.id and (peer := node.peer(reader)).connected]
         with suppress(TimeoutError):
-            async with asyncio.timeout(_AWAY_SECONDS), node.ask_all(peers, TakePooled(quality)) as replies:
+            async with asyncio.timeout(_AWAY_SECONDS), node.ask_all(peers, result) as replies:
                 async for _ in replies:
                     pass
 
@@ -250,16 +309,11 @@ class MetricsPool:
         ids = (self._node.id, *(peer.id for peer in self._node.peers))
         return {each: seat for each in ids if (seat := self._node.members.seat_of(each)) is not None}
 
-    def _adder(self) -> int:
-        """The seat whose result counts. It may have left after telling it, but has not come too late for the sum."""
-        there, summed = (*self._linked().values(), *self._told) if self._is_elected else (_HUB,), self._summed
-        return min((seat for seat in there if not summed or seat in summed or seat not in self._seats), default=_HUB)
-
     def _seats_of(self, sites: Iterable[str]) -> tuple[int, ...]:
         return tuple(sorted(seat for seat in map(self._node.members.seat_of, sites) if seat is not None))
 
     def _may_add(self, peer_id: str) -> bool:
-        """Whether a node may ask for the sum. Peers notice a death at different times, so each of them may."""
+        """Whether a node may ask for the sum. A new leader may ask before this peer knows of it, so each peer may."""
         return peer_id in self._linked() if self._is_elected else self._node.members.seat_of(peer_id) == _HUB
 
     def _sites(self) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ from functools import partial
 from torch import Tensor
 
 from p2pfl.errors import CourseError, JournalError, P2pflError, PeersLost, RemoteProtocolError
-from p2pfl.group.driver import ConsensusDriver, Deposed
+from p2pfl.group.driver import Deposed
 from p2pfl.group.ending import Conclude, Concluded, peer_at, tell_end, was_linked
 from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, StateDiffers, TensorHash
 from p2pfl.journal.certificate import Certificate
@@ -29,6 +29,7 @@ from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election import sliced
+from p2pfl.rounds.election.course_consensus import CourseConsensus
 from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.election.term_leader import TermLeader, digest_of
 from p2pfl.rounds.election.torch_states import TorchArrays
@@ -83,7 +84,7 @@ class TrainingPeer:
         self.replica = Replica(context.journal, self._arrays, self)
         is_open = parts.opening is not None
         voters = range(1 if is_open else context.topology.n)
-        self.consensus = ConsensusDriver(
+        self.consensus = CourseConsensus(
             self._run, context.seat, voters, self._keep_vote, self.replica.hold, self._vote(), is_open=is_open
         )
         self._slicer = self._make_slicer()
@@ -199,7 +200,7 @@ class TrainingPeer:
         self.common = last.params
         lingers = self.consensus.leads or self.consensus.committed is resumed
         await tell_end(node, self.consensus, self._linger_seconds, self.common.nbytes, self._began if lingers else None)
-        self.consensus.adjourn()
+        self.consensus.end_course()
         last.require_updates()
         if self._client is not None:
             self._client.params = self.common
@@ -364,4 +365,4 @@ class TrainingPeer:
         return manifest.hash
 
 
-ROLES = (TrainingPeer, ConsensusDriver, Replica, Slicer, Slicing)
+ROLES = (TrainingPeer, CourseConsensus, Replica, Slicer, Slicing)

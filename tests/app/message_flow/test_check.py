@@ -79,7 +79,7 @@ def test_a_course_with_an_elected_coordinator_is_sound() -> None:
     flow = check_course(ALGORITHMS["fedavg"], FedAvgSettings(coordinator="elect"))
     assert flow.problems == ()
     edges = {(edge.sender, edge.message, edge.receiver, edge.reply) for edge in flow.edges}
-    assert ("ConsensusDriver", "Endorse", "ConsensusDriver", "Endorsed") in edges
+    assert ("CourseConsensus", "Endorse", "CourseConsensus", "Endorsed") in edges
     assert ("TrainingPeer", "Train", "Trainer", "Update") in edges
 
 

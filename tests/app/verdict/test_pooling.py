@@ -27,6 +27,7 @@ from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality, quality_from, quality_of, totals_of
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
+from p2pfl.rounds.election.course_consensus import CourseConsensus
 from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, patients
@@ -51,7 +52,14 @@ class Host:
     pool: MetricsPool
     judge: Judge
     run: str
+    consensus: CourseConsensus | None
     sent: set = field(default_factory=set)
+
+    async def vote(self):
+        """Leave the consensus running, as the end of an elected course does."""
+        if self.consensus is not None:
+            self.consensus.end_course()
+            await self.consensus.run(self.node)
 
     def sending(self, peer, body):
         self.sent.add(body.reveals)
@@ -72,8 +80,13 @@ def visits(file, persons):
     return patients(file, len(who), **{name: [*map(str, cells)] for name, cells in columns.items()})
 
 
+async def nothing(*_):
+    """Stands for the journal and the replica, which a consensus without rounds does not need."""
+
+
 @asynccontextmanager
-async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, table=different, **settings):
+async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, table=different, late=0, **settings):
+    """`late`: the number of first hosts whose consensus does not run yet."""
     files = [table(tmp_path / f"{name}.csv", 100) for name in names]
     sites, found = Sites(tmp_path, pooled_course(files[0], len(names), **settings)), []
     async with AsyncExitStack() as stack:
@@ -83,9 +96,16 @@ async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, t
             setup, journal = enrolled.setup, enrolled.kept.journal
             judge = Judge(setup, Inline(), setup.model.initial, {}, "never", node.seat)
             floors = Policy(min_rows=least).floors if strict else None
-            found.append(Host(node, MetricsPool(node, setup, journal, least, floors), judge, journal.run))
+            consensus = None
+            if settings.get("coordinator") == "elect":
+                consensus = CourseConsensus(journal.run, node.seat, range(len(names)), nothing, nothing)
+                node.add(consensus)
+            pool = MetricsPool(node, setup, journal, least, floors, consensus)
+            found.append(Host(node, pool, judge, journal.run, consensus))
             node.dispatch.tap, node.dispatch.expecting = found[-1], False
         await until(lambda: all(host.node.members.at(seat) for host in found for seat in range(len(names))))
+        for host in found[late:]:
+            await host.vote()
         yield found
 
 
@@ -254,6 +274,7 @@ async def linked(found):
         for seat in set(range(len(found))) - {host.node.seat}:
             host.node.dialler.want_peer(host.node.members.at(seat))
     await until(lambda: all(len(host.node.peers) == len(found) - 1 for host in found))
+    await until(lambda: all(host.consensus.leadership for host in found[1:]))
 
 
 def accuracy_in_torch(found):
@@ -308,6 +329,40 @@ async def test_peers_wait_for_a_last_leader_that_waits_for_the_absent(tmp_path):
 
 
 @pytest.mark.slow
+async def test_the_leader_adds_and_a_seat_without_rows_is_told(tmp_path):
+    async with five_peers(tmp_path, server_trains=False, late=1) as found:
+        await linked(found)
+        await found[0].vote()
+        await asyncio.sleep(5)
+        leaders = [host.node.seat for host in found if host.consensus.leads]
+        first, *others = await ends(found, (0,) * 5)
+    assert [host.node.seat for host in found if Reveals.POOLED in host.sent] == leaders != [0]
+    assert others == [first] * 4 and first.seats == (1, 2, 3, 4) and first.quality.rows == 80
+
+
+@pytest.mark.slow
+async def test_sites_without_a_majority_give_up_soon(tmp_path):
+    async with hosts(tmp_path, (*NAMES, "c", "d", "e"), (10,) * 6, coordinator="elect") as found:
+        await linked(found)
+        for host in found[:3]:
+            await host.node.stop()
+        async with asyncio.timeout(30):
+            results = await ends(found[3:], (1, 1, 1))
+    assert all(each.quality is None and "elect" in each.reason for each in results)
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+async def test_an_elected_course_on_hosts_ends_with_a_pooled_verdict(tmp_path):
+    for seat in range(3):
+        different(tmp_path / f"{seat}.csv", 100)
+    await run_hosts(tmp_path, pooled_course(str(tmp_path / "0.csv"), coordinator="elect"))
+    for seat in range(3):
+        verdict = orjson.loads((tmp_path / f"{seat}/runs/run/report.json").read_bytes())["verdict"]
+        assert verdict["quality"]["rows"] == 60
+
+
+@pytest.mark.slow
 async def test_two_survivors_send_no_sum(tmp_path):
     async with five_peers(tmp_path) as found:
         await linked(found)
@@ -322,8 +377,9 @@ async def test_two_survivors_send_no_sum(tmp_path):
 async def test_a_peer_gets_no_second_total_over_fewer_sites_and_its_own_result_is_not_believed(tmp_path):
     async with five_peers(tmp_path) as found:
         await linked(found)
-        ending = asyncio.create_task(ends(found, (5, 0, 0, 0, 0)))
-        await found[4].node.at(1).ask(TakePooled(Quality(9, "auc", {"auc": 1.0}, {"auc": 0.5})))
+        ending = asyncio.create_task(ends(found, (9, 0, 0, 0, 0)))
+        with pytest.raises(RemoteError):
+            await found[4].node.at(1).ask(TakePooled(Quality(9, "auc", {"auc": 1.0}, {"auc": 0.5}), (0, 1, 2, 3, 4)))
         first, *others = await ending
         fewer = SumAdder(found[4].node, found[4].run, "verdict", [host.node.id for host in found[1:]], masked=True)
         with pytest.raises(CourseError, match="another set"):

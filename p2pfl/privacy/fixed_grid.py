@@ -58,6 +58,10 @@ class Encoding:
         """The largest change to one client's entry x w that rounding can cause."""
         return 2 * self.clip / self.top
 
+    def spans(self, numel: int) -> Iterator[tuple[str, int, int, float]]:
+        """The name, start, end and bound of each part of a vector. This grid has one part, without a name."""
+        yield "", 0, numel, self.clip
+
     def size(self, numel: int) -> int:
         """Number of entries of an encoded vector of `numel` numbers."""
         return numel + SCALARS

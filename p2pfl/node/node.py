@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import lru_cache
@@ -42,6 +42,7 @@ from p2pfl.node.services import Guard
 from p2pfl.node.settings import NodeSettings
 from p2pfl.node.shutdown import close_gracefully
 from p2pfl.node.waiting import Change, Waits, missing_seats
+from p2pfl.wire.arrays import Array, schema_of
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request, Statement, statement
 from p2pfl.wire.tensor import Schema, TensorSpec, schema_bytes
@@ -177,15 +178,18 @@ class Node:
         """All roles, in the order in which they were added."""
         return tuple(self._roles)
 
-    def agree(self, *schemas: Schema) -> None:
+    def agree(self, *schemas: Schema | Array | Mapping[str, Array]) -> None:
         """Accept tensors of these shapes, whatever their size. Messages with other tensors must be small from now on.
+
+        An array or a dict of arrays stands for its dtypes, shapes and keys, in order: `node.agree(model.state_dict())`.
 
         "Small" means 64 MiB by default. The sender of a larger message gets a MessageError, and no memory is used here.
         Raises ConfigError for tensors that this host has not enough memory to receive.
         """
+        agreed = [schema_of(each) for each in schemas]
         if not self._in_process and isinstance(self.transport, OverSockets):
-            self.transport.check_size(max(map(schema_bytes, schemas), default=0))
-        self.dispatch.schemas.update(schemas)
+            self.transport.check_size(max(map(schema_bytes, agreed), default=0))
+        self.dispatch.schemas.update(agreed)
 
     def expect(self, spec: TensorSpec) -> None:
         """Accept a tensor that a role is about to ask for, if it is large; see `agree`. Raises ConfigError."""

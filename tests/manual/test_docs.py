@@ -239,7 +239,7 @@ def test_course_files_on_the_pages_are_accepted(page: str) -> None:
 
 
 async def test_the_study_in_extending_gives_both_means(capsys: pytest.CaptureFixture[str]) -> None:
-    program = blocks("docs/how-to/extending.md", "python")[-1]
+    [program] = [block for block in blocks("docs/how-to/extending.md", "python") if "class Clinic" in block]
     names: dict[str, Any] = {"__name__": "study"}
     exec(compile(program, "extending.md", "exec", dont_inherit=True), names)
     network = MemoryNetwork()

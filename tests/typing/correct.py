@@ -111,7 +111,7 @@ class Trained(Message):
 
 def trained(node: Node, model: torch.nn.Module) -> Trained:
     message = Trained(model.state_dict(), np.zeros(3, np.int64))
-    node.agree(weights().schema)
+    node.agree(message.weights, message.counts, torch.zeros(3), weights().schema)
     return message
 
 

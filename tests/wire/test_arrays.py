@@ -21,7 +21,7 @@ from typing_extensions import TypeAliasType
 from p2pfl.errors import MessageError, RemoteProtocolError
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.wire.arrays import array_type, schema_of
+from p2pfl.wire.arrays import array_type
 from p2pfl.wire.codec import Incoming, MismatchError, decode, encode
 from p2pfl.wire.fields import check_fields, has_tensors
 from p2pfl.wire.message import Message, Request, Stream
@@ -289,11 +289,11 @@ async def test_a_large_state_dict_passes_once_it_is_agreed() -> None:
         [peer] = await near.linked()
         with pytest.raises(MessageError, match=r"node\.agree"):
             await peer.ask(Reflect(state))
-        far.agree(schema_of(state))
-        near.agree(schema_of(state))
+        far.agree(state)
+        near.agree(state)
         assert await peer.ask(Reflect(state)) == Weights(state)
         with pytest.raises(MessageError, match="no schema"):
-            schema_of({"w": 1})
+            far.agree({"w": 1})
 
 
 @pytest.mark.sockets

@@ -53,6 +53,8 @@ def homes(modules: dict[str, Names], documented: Iterable[str]) -> dict[str, dic
     waiting += [(module, name) for module, names in modules.items() if names.is_package for name in names.exported]
     public: dict[str, set[str]] = {module: set() for module in modules}
     for module, name in waiting:
+        if module not in modules:
+            continue  # the path of an earlier release
         if name in modules[module].imported:
             waiting.append(modules[module].imported[name])
         elif name not in modules[module].defined:

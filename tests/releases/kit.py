@@ -20,7 +20,9 @@ SAMPLES = Path(__file__).parent
 FIRST = SAMPLES / "71ecd0f"  # 0.1.0, whose formats have the version 1
 SECOND = SAMPLES / "266ab05"  # 0.2.0, whose formats have the version 2
 THIRD = SAMPLES / "d435a6b9"  # 0.3.0, whose formats have the version 3
-RELEASES = (FIRST, SECOND, THIRD)
+FOURTH = SAMPLES / "fa7d794e"  # 0.4.0, whose formats have the version 4
+RELEASES = (FIRST, SECOND, THIRD)  # with samples of all kinds of runs
+WITH_NAMES = (*RELEASES, FOURTH)  # with `imports.json` and `homes.json`
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)

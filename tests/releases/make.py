@@ -58,6 +58,10 @@ SECURE = (  # entries are rounded at random; with 24 bits, two runs differ less 
 ELECTED = SERVER.replace("A server and two clients.", "Three nodes that elect their server.").replace(
     "rounds = 12,", 'rounds = 12, coordinator = "elect",'
 )
+MASKED_PEERS = SECURE.replace(
+    "A server that sees only the sum of three clients.", "Four peers that elect their leader, and see only sums."
+).replace('privacy = "secagg",', 'coordinator = "elect", server_trains = true, privacy = "secagg+consistency",')
+OPEN_PEERS = MASKED_PEERS.replace("n = 4", "n = 4, open = true, least = 4")
 TABLES = """\
 # Each host has a table of its own. Incomes are scaled, and few people live on the island.
 seed = 3
@@ -331,6 +335,16 @@ def elected(release: Release) -> None:
     killed(release, ELECTED, "ann", "bob", listen=True)
 
 
+def masked_peers(release: Release) -> None:
+    """A run with an elected leader and secure aggregation."""
+    killed(release, MASKED_PEERS, "ann", "bob", "cleo", listen=True)
+
+
+def open_peers(release: Release) -> None:
+    """The same in an open course, whose rounds name their voters."""
+    killed(release, OPEN_PEERS, "ann", "bob", "cleo", listen=True)
+
+
 def private(release: Release) -> None:
     """A run that spends privacy."""
     killed(release, PRIVATE, "ann")
@@ -475,8 +489,8 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 
 ARCHIVES = (
-    server, gossip, elected, private, secure, tables, trees, own_code, invitations, predictions, adapter, simulations,
-    examples,
+    server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
+    predictions, adapter, simulations, examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

@@ -27,6 +27,7 @@ from p2pfl.app.course.model_inputs import read_inputs
 from tests.end_to_end.process import Running, launch, node, places
 from tests.releases.kit import (
     FIRST,
+    FOURTH,
     RELEASES,
     SECOND,
     THIRD,
@@ -115,9 +116,13 @@ class TestARunOfHostsThatWereKilled:
         assert equal(np.mean(found, axis=0), model(home / "runs/uninterrupted/model.safetensors"))
 
     @pytest.mark.slow
-    @each_release
-    async def test_with_an_elected_server(self, release: Path, tmp_path: Path) -> None:
-        home = unpacked("elected", tmp_path, release)
+    @pytest.mark.parametrize(
+        ("release", "sample"),
+        [*((release, "elected") for release in RELEASES), (FOURTH, "masked_peers"), (FOURTH, "open_peers")],
+        ids=lambda value: Path(value).name,
+    )
+    async def test_with_an_elected_server(self, release: Path, sample: str, tmp_path: Path) -> None:
+        home = unpacked(sample, tmp_path, release)
         async with continued(home, listen=True) as nodes:
             pass
         for name, running in nodes.items():

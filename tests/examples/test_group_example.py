@@ -50,7 +50,7 @@ import asyncio, hashlib, json, numpy as np, p2pfl
 
 async def main(number, hosts):
     async with p2pfl.Group(peers=hosts[:3], listen=hosts[number], folder=f"state-{number}", masked=MASKED) as group:
-        tree = await group.start_from({"w": np.arange(ENTRIES, dtype=np.float32) % 7})
+        tree = await group.start_from({"w": (np.arange(ENTRIES) % 7).astype(np.float32)})
         if number < 3:
             tree = await group.average({"w": tree["w"] + number})
             print(group.step, flush=True)

@@ -88,7 +88,8 @@ class Admitter:
             raise ConfigError(f"masked is {self._is_masked}, but {whose} has masked={theirs}; give all the same")
 
     async def _new_seat(self) -> GroupSeat:
-        founding = Founding(self._hosts, {"masked": str(self._is_masked)}, self._disk or _NoDisk())
+        settings = {"masked": str(self._is_masked)}
+        founding = Founding(self._hosts, settings, self._disk or _NoDisk(), remedy="start again with an empty folder")
         self._node.add(founding)
         joining = asyncio.create_task(self._join())
         winning = asyncio.create_task(self._found(founding))

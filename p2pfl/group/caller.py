@@ -73,8 +73,6 @@ class GroupCaller(MaskingMember):
         self.steps = StepLeader(node, commits, self, is_masked=is_masked)
         self.step = 0
         """The number of sums that were committed when the last call ended."""
-        self.is_heard = False
-        """Whether a leader has heard of this member, and knew no later result."""
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
         self._node = node
@@ -88,6 +86,15 @@ class GroupCaller(MaskingMember):
         self._given: dict[str, int] = {}  # by kind, the version of the last result that a call has ended with
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
         self._has_dominated = False
+        self._is_noted = False  # by another node that led, and knew no later result
+
+    @property
+    def is_heard(self) -> bool:
+        """Whether a leader has heard of this member, and knew no later result.
+
+        A restarted founder takes itself for the leader, so its own word counts only once a member follows it.
+        """
+        return self._is_noted or (self.steps.is_followed and self._commits.is_current)
 
     # -- the call ----------------------------------------------------------------------------------------------------
 
@@ -195,8 +202,8 @@ class GroupCaller(MaskingMember):
             await asyncio.sleep(_RETRY_SECONDS)
             self._report_again()
             return
-        if not self.is_heard and noted.version <= report.status.version:
-            self.is_heard = True
+        if not self._is_noted and leader is not self.steps.own and noted.version <= report.status.version:
+            self._is_noted = True
             self._node.notify_change()
 
     def _report_again(self) -> None:

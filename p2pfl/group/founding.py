@@ -62,9 +62,17 @@ class Founding:
     vote again while that run lasts.
     """
 
-    def __init__(self, hosts: HostList, settings: Mapping[str, str], disk: Disk, priority: int = 0) -> None:
+    def __init__(
+        self,
+        hosts: HostList,
+        settings: Mapping[str, str],
+        disk: Disk,
+        priority: int = 0,
+        remedy: str = "start with --fresh",
+    ) -> None:
         """`settings`: only hosts with the same ones found a run together. `disk`: keeps this host's vote. `priority`:
-        the lowest is preferred as the founder, and then the first in the list.
+        the lowest is preferred as the founder, and then the first in the list. `remedy`: the way in which a user
+        makes this host forget its vote.
 
         Raises ConfigError if the stored vote is damaged.
         """
@@ -73,7 +81,8 @@ class Founding:
         self._settings = dict(settings)
         self._disk = disk
         self._priority = priority
-        self._stored = _stored_promise(disk, self.file_name(hosts))
+        self._remedy = remedy
+        self._stored = _stored_promise(disk, self.file_name(hosts), remedy)
         self._vote = FounderVote(self._node.id, secrets.token_hex(8), self._stored)
         self._shown = self._vote.stance  # the last stance whose promise is on the disk
         self._told: dict[str, VoterStance] = {}  # by the id of a linked host
@@ -214,16 +223,16 @@ class Founding:
             where = next((address for address in hosts.addresses if hosts.id_at(address) == founder), founder[:10])
             if self._node.peer(founder).connected:
                 return f"the host at {where} to begin the run"
-            return f"the host at {where}, which may have begun the run; if it is gone for good, start with --fresh"
+            return f"the host at {where}, which may have begun the run; if it is gone for good, {self._remedy}"
         voting = {self._node.id, *(peer for peer, stance in heard.items() if stance.phase == "voting")}
         missing = ", ".join(address for address in hosts.addresses if hosts.id_at(address) not in voting)
         needed = f"{hosts.majority} of the {hosts.size} listed hosts to agree on a new run"
         return f"{needed}; down, or with other settings or an unfinished run: {missing}" if missing else needed
 
 
-def _stored_promise(disk: Disk, name: str) -> Bid | None:
+def _stored_promise(disk: Disk, name: str, remedy: str) -> Bid | None:
     content = disk.read(name)
     try:
         return None if content is None else msgspec.json.decode(content, type=Bid | None)
     except msgspec.DecodeError as error:
-        raise ConfigError(f"{name} has this host's vote for a founder, but is damaged; start with --fresh") from error
+        raise ConfigError(f"{name} has this host's vote for a founder, but is damaged; {remedy}") from error

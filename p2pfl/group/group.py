@@ -215,6 +215,7 @@ class Group:
             self._is_entered = False
             await self._stack.aclose()
             raise
+        self._site.is_member = True
         self._is_open = True
         return self
 
@@ -243,7 +244,7 @@ class Group:
         self._start(self._gather(hosts))
         admitter.consensus = commits.consensus
         self._began = asyncio.get_running_loop().time()
-        with node.waiting("the group"):
+        with node.waiting("a majority of the group, and its leader"):
             await self._until(lambda: caller.is_heard and node.id in commits.consensus.seats)
 
     async def _gather(self, hosts: HostList) -> None:

@@ -11,7 +11,6 @@ from pathlib import Path
 
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, IdentityError, require
-from p2pfl.group.quiet_log import QuietLog
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.link.trust import HubTrust, NetworkKeyTrust, Open, TrustPolicy
 from p2pfl.node.access.invitation import Invitation, is_invitation, network_secret
@@ -74,7 +73,6 @@ class GroupNetwork:
         )
         node = RelayedNode(transport=transport, listen=self.listen, peers=self.hosts, settings=_SETTINGS)
         node.dispatch.expecting = True  # the roles of a member follow once it has a seat
-        node.observe(QuietLog(node, (*self.hosts, *self.relays)))
         async with node:
             if self.key is None or not self.relays:
                 yield node

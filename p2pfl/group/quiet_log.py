@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from p2pfl.link.ways import shown
 from p2pfl.node.events import Event, HandlerFailed, Observer, PeerLost, PeerRefused, PeerUnreached, Waiting
@@ -24,7 +24,8 @@ class QuietLog(Observer):
     Python prints warnings even if a program has not set up logging. All other events keep their levels.
     """
 
-    def __init__(self, node: Node, listed: Collection[str]) -> None:
+    def __init__(self, node: Node, listed: Collection[str], is_member: Callable[[], bool]) -> None:
+        self._is_member = is_member
         self._node = node
         self._listed = listed
         self._patience = Patience()
@@ -42,7 +43,7 @@ class QuietLog(Observer):
                     self._unreached[event.address] = event.reason
             case PeerRefused():
                 self._refused(event)
-            case Waiting() if event.seconds >= (_JOINING_SECONDS if self._node.seat is None else _STEP_SECONDS):
+            case Waiting() if event.seconds >= (_STEP_SECONDS if self._is_member() else _JOINING_SECONDS):
                 self._warn(event)
             case _:
                 log.log(event.level, "%s", event)

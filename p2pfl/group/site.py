@@ -11,6 +11,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.group.own_node import GroupNetwork
+from p2pfl.group.quiet_log import QuietLog
 from p2pfl.group.site_rules import RowsUncounted, checked_policy
 from p2pfl.journal.disk import Disk, Folder
 from p2pfl.journal.owned import create_owned, make_owned_folder
@@ -53,7 +54,9 @@ class GroupSite:
     network: GroupNetwork | None
     """None for a node of the user's own."""
     step: Callable[[], int] = int
-    """The number of the step that is under way, for sent.jsonl; 0 until this node is a member."""
+    """The number of the step that is under way, for sent.jsonl; 0 until this node has a seat."""
+    is_member: bool = False
+    """Whether the group has been entered."""
 
 
 @asynccontextmanager
@@ -78,6 +81,8 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
             node = await held.enter_async_context(network.node(identity, folder))
             hosts = network.hosts
         site = GroupSite(node, hosts, None if folder is None else Folder(folder), minimums, network)
+        if network is not None:
+            node.observe(QuietLog(node, (*network.hosts, *network.relays), lambda: site.is_member))
         if folder is not None:
             held.enter_context(_SentTap(site).writing_to(folder))
         if policy.min_rows is not None and policy.min_rows > 1:

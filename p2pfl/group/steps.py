@@ -118,6 +118,15 @@ class StepLeader:
         self._last_failure = ""  # of a member
         self._pause = 0.0
 
+    @property
+    def is_followed(self) -> bool:
+        """Whether this node leads, and another member has reported to it in this term, unless there is none."""
+        lead = self._consensus.leadership
+        if lead is None or not self._consensus.leads:
+            return False
+        others = self._consensus.seats.keys() - {self._node.id}
+        return not others or any(peer in others and each.term == lead.term for peer, each in self._reports.items())
+
     @ReportStatus.handler
     async def note(self, report: ReportStatus, peer: Peer) -> Noted:
         await self._consensus.asker(peer)

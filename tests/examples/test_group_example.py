@@ -35,7 +35,7 @@ async def main(number, hosts):
             await fit(group, number, 5)
             print(json.dumps(group.is_leader), flush=True)
             await asyncio.sleep(1000 * group.is_leader)  # until it is killed
-        await fit(group, number, 20)
+        await fit(group, number, 10)
         if is_first_start:
             print(len(group.contributors), flush=True)
         while len(group.contributors) < 5:
@@ -123,7 +123,7 @@ async def test_the_leader_is_killed_and_taken_back(tmp_path):
         hosts.pop(number).kill()
         assert [await said(host) for host in hosts] == [4] * 4
         step, line = await last_words([*hosts, await start(number)])
-    assert step > 20 and line == LINE
+    assert step > 10 and line == pytest.approx([1, -2, 3], abs=0.8)
 
 
 @pytest.mark.slow

@@ -282,3 +282,22 @@ async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp
     for number in range(5):
         assert not hosts.tasks[number].done(), hosts.tasks[number].exception()
         await hosts.kill(number)
+
+
+async def test_a_restarted_founder_starts_from_the_latest_mean(tmp_path):
+    """It takes itself for the leader until it hears of the next one."""
+
+    async def program(group, number):
+        return await group.start_from({"w": np.zeros(3)}), group.step, group.is_leader
+
+    hosts = Hosts(5, tmp_path, latency=0.05)
+    seen = []
+    for number in range(5):
+        hosts.start(number, counting(25, seen))
+    await until(lambda: seen and seen[-1][1] == 3)
+    founder = hosts.leader
+    await hosts.kill(founder)
+    await until(lambda: seen[-1][1] == 10)
+    model, step, is_leader = await hosts.start(founder, program)
+    assert step >= 10 and model["w"].tolist() == [step] * 3 and not is_leader
+    await hosts.outcomes()

@@ -1,302 +1,612 @@
-"""Consensus: voters agree on one certificate per round, whichever node coordinates.
+"""The consensus of one member, as a state machine without I/O or a clock. Voters agree on one certificate per round.
 
-Only values and rules, without I/O or a clock.
+A driver passes in what happens, and then does what `actions` returns:
+
+    consensus.tick(now)
+    consensus.receive(ticket, sender, request)
+    for action in consensus.actions():
+        ...                                     # see group/actions.py
+
+"Votes" in docs/reference/protocol.md states the rules, and why they are safe. They come from:
 
 L. Lamport: "The Part-Time Parliament", ACM Transactions on Computer Systems 16(2), 1998,
-https://doi.org/10.1145/279227.279229. Each round is one instance. Terms are the ballots, and each term has one leader.
+https://doi.org/10.1145/279227.279229. Each round is one instance, and terms are the ballots.
 
-D. Ongaro, J. Ousterhout: "In Search of an Understandable Consensus Algorithm", USENIX ATC 2014,
-https://www.usenix.org/conference/atc14/technical-sessions/presentation/ongaro. Two ideas are from there: one election
-serves all following rounds, and a voter promises its term only to a candidate that has committed all rounds that the
-voter knows.
+D. Ongaro: "Consensus: Bridging Theory and Practice", 2014. One election serves all following rounds; a voter promises
+nothing to a candidate that knows fewer rounds, or while it has a leader; and voters change one at a time.
 
-Two certificates for one round cannot both be committed, because a quorum has endorsed the first. Any later leader has
-the promises of a quorum, which includes a voter that endorsed it. This voter either shows the certificate, so that the
-leader must propose it again in its own term; or it knows that the round is committed, and promises nothing to a
-candidate that does not.
-
-In an open course, each certificate names the voters of the next round, as in chapter 4 of D. Ongaro: "Consensus:
-Bridging Theory and Practice", 2014. A quorum that has endorsed a round in one term accepts nothing from lower terms
-later. So the leader goes on without an election if that quorum overlaps with every quorum of the next voters, or if
-there is no lower term.
-
-Deviations: the first term belongs to the first seat, without an election. The term of a leader ends when it restarts,
-since it forgets what it found in its election. The protocol tolerates crashes and lost messages, but not voters that
-lie about their promises.
+Deviations: the first term belongs to the first seat, without an election, and may add many voters at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Generator, Iterable
+from dataclasses import replace
 
-import msgspec
+from p2pfl.crypto.signing import Signer
+from p2pfl.errors import CourseError, LinkError, RemoteError
+from p2pfl.group.actions import Action, Blame, Claim, Deposed, Fail, HoldState, Resolve, SaveVote, SendRequest, Ticket
+from p2pfl.group.events import LeaderElected, VotersChanged
+from p2pfl.group.messages import (
+    Consult,
+    Endorse,
+    Endorsed,
+    Follow,
+    Leadership,
+    Promised,
+    Stand,
+    VoteRequest,
+    VoterState,
+)
+from p2pfl.group.phases import Campaign, LeaderSearch, Proposal, Tenure
+from p2pfl.group.quorums import SignatureCount, is_certified, majority, overlap, same_round
+from p2pfl.group.seating import Lineup, Seating
+from p2pfl.group.voter import Voter
+from p2pfl.journal.certificate import Certificate, Contribution
 
-from p2pfl.errors import JournalError
-from p2pfl.journal.certificate import Certificate
+__all__ = ["Consensus"]
 
-__all__ = [
-    "Candidacy", "Refusal", "SignatureCount", "Verify", "Voter", "changed_voters", "is_certified", "majority",
-    "overlap", "same_round",
-]  # fmt: skip
+_PROMISE_SECONDS = 2.0  # for the answers to a candidate
+_QUORUM_SECONDS = 1.0  # for a leader's lost quorum to link again
+_RETRY_SECONDS = 1.0  # before a voter that did not endorse is asked again
 
-Verify = Callable[[str, bytes, str], bool]
-"""Checks a signature, given the peer's id, the signed content and the signature; see Signer.verifies."""
-
-
-_NOBODY = -1
-_FEWEST_VOTERS = 3  # two would need both to commit, as three do
-_MAX_TERMS_AHEAD = 1_000_000
-"""A voter ignores terms that are further above its own, so that a single message cannot use up all terms."""
-
-
-def majority(voters: int) -> int:
-    """The size of a quorum. Any two quorums have a voter in common.
-
-    >>> [majority(n) for n in (1, 2, 3, 4, 5)]
-    [1, 2, 2, 3, 3]
-    """
-    return voters // 2 + 1
-
-
-def overlap(one: frozenset[int], other: frozenset[int]) -> bool:
-    """Whether these voters differ by at most one, so that a quorum of each has a voter in common."""
-    return len(one ^ other) <= 1
-
-
-def changed_voters(voters: Mapping[str, int], present: Mapping[str, int], term: int) -> dict[str, int]:
-    """Vote out one voter that is absent, or else vote in one member; in the first term, all members. By id.
-
-    >>> changed_voters({"a": 0, "b": 1, "c": 2}, {"b": 1, "c": 2, "d": 3, "e": 4}, term=2)
-    {'a': 0, 'b': 1, 'c': 2, 'd': 3}
-    >>> changed_voters(_, {"b": 1, "c": 2, "d": 3, "e": 4}, term=2)
-    {'b': 1, 'c': 2, 'd': 3}
-    """
-    absent = [peer for peer in voters if peer not in present]
-    if absent and len(voters) > _FEWEST_VOTERS:
-        return {peer: seat for peer, seat in voters.items() if peer != absent[0]}
-    new = [(peer, seat) for peer, seat in present.items() if seat not in voters.values()]
-    return {**voters, **dict(new if term == 1 else new[:1])}
+_Step = Generator[HoldState | SaveVote, None, object]
+"""Work that may change the voter. It pauses at each write, and returns the result for its ticket, if it has one yet.
+Steps run one after the other, so the voter that a step has read is still the current one when it saves the next."""
 
 
-@dataclass(frozen=True, slots=True)
-class Refusal:
-    """The reason why a voter refuses a request, and its current state."""
+class Consensus:
+    """Voter, candidate and leader of one member."""
 
-    reason: str
-    term: int
-    rounds: int  # the number of committed rounds that it knows
-    committed: Certificate | None = None  # the last committed round, if the asker does not know it
+    own: Claim
+    _signer: Signer
 
+    def __init__(
+        self,
+        voter: Voter,
+        seat: int,
+        first_voters: Collection[int],
+        draw: Callable[[], float],
+        *,
+        is_open: bool = False,
+        seats_early: bool = False,
+    ) -> None:
+        """`voter`: as it was last saved. `draw`: gives random numbers between 0 and 1.
 
-@dataclass(frozen=True, slots=True)
-class Voter:
-    """The state that a voter must not forget.
-
-    Each step returns a new Voter, which must be saved before any answer is sent.
-    """
-
-    run: str
-    term: int = 1  # the highest promised term ...
-    promised: int = 0  # ... and the seat to which it is promised
-    leader: int | None = 0  # the leader of this term, once known; the promised seat may have lost to another one
-    # the last endorsed certificate, without signatures; None once its round is committed
-    accepted: Certificate | None = None
-    committed: Certificate | None = None  # the last round known to be committed, with the signatures of a quorum
-
-    @property
-    def rounds(self) -> int:
-        """The number of committed rounds, which is also the number of the next round."""
-        return 0 if self.committed is None else self.committed.round + 1
-
-    def stand(self, term: int, seat: int, rounds: int) -> tuple[Voter, Refusal | None]:
-        """A candidate in `seat` wants to lead in `term` and knows `rounds` committed rounds.
-
-        With its promise, the voter leaves all lower terms and follows nobody else in this one. The promise is sent with
-        `accepted`.
+        `is_open`: whether each certificate names the voters of the next round. Otherwise `first_voters` vote on all.
+        `seats_early`: whether newcomers get their seats from `give_seat`, and not from `admit`.
         """
-        if rounds < self.rounds:
-            return self, self.refusal(f"{self.rounds} rounds are committed, but the candidate knows {rounds}", rounds)
-        if term < self.term or (term == self.term and seat != self.promised):
-            return self, self.refusal(f"term {self.term} is promised to seat {self.promised}", rounds)
-        if term > self.term + _MAX_TERMS_AHEAD:
-            return self, self.refusal(f"term {term} is too far above term {self.term}", rounds)
-        return self._entered(term, seat), None
+        self.voter = voter
+        """Always the saved one."""
+        self.seat = seat
+        self.is_open = is_open
+        self.leadership: Leadership | None = None
+        self.is_running = False
+        self._first_voters = tuple(sorted(first_voters))
+        self._draw = draw
+        self._seats_early = seats_early
+        self._now = 0.0
+        self._known: tuple[Claim, ...] = ()
+        self._linked: tuple[Claim, ...] = ()
+        self._rounds_of: dict[Claim, int] = {}  # the committed rounds that each member has last reported
+        self._highest_term = 0  # that any member has reported
+        self._followed: Claim | None = None
+        self._search: LeaderSearch | None = None
+        self._tenure: Tenure | None = None
+        self._proposal: Proposal | None = None
+        self._steps: deque[tuple[Ticket, _Step]] = deque()
+        self._writing: tuple[Ticket, _Step] | None = None
+        self._actions: list[Action] = []
 
-    def endorse(self, certificate: Certificate, seat: int) -> tuple[Voter, Refusal | None]:
-        """The leader in `seat` proposes a certificate for its term. It may be signed if there is no refusal."""
-        term, round = certificate.term, certificate.round
-        if certificate.run != self.run:
-            return self, self.refusal(f"this voter belongs to run {self.run}", round)
-        if not self.follows(term, seat):
-            return self, self.refusal(f"term {self.term} is promised to seat {self.promised}", round)
-        if round != self.rounds:
-            return self, self.refusal(f"round {self.rounds} is next, not round {round}", round)
-        proposal = replace(certificate, signatures={})
-        if self.accepted is not None and self.accepted.term == term and self.accepted != proposal:
-            return self, self.refusal(
-                f"a different certificate for round {round} was already endorsed in term {term}", round
-            )
-        return replace(self._entered(term, seat), leader=seat, accepted=proposal), None
-
-    def learn(self, certificate: Certificate) -> Voter:
-        """Record a committed round, whose certificate has the signatures of a quorum.
-
-        Earlier rounds no longer change.
-        """
-        if certificate.run != self.run or certificate.round < self.rounds:
-            return self
-        accepted = self.accepted
-        open_still = accepted is not None and accepted.round > certificate.round
-        return replace(self, accepted=accepted if open_still else None, committed=certificate)
-
-    def refusal(self, reason: str, known: int) -> Refusal:
-        """Refuse a request from a node that knows `known` committed rounds."""
-        return Refusal(reason, self.term, self.rounds, self.committed if self.rounds > known else None)
-
-    def follows(self, term: int, seat: int) -> bool:
-        """Whether the voter accepts this seat as the leader of a term. Each term has only one leader."""
-        if term == self.term:
-            return self.leader in (None, seat)
-        return self.term < term <= self.term + _MAX_TERMS_AHEAD
-
-    def next_term(self, heard: int) -> int:
-        """The term for our next candidacy: above all known terms, but not so high that other voters ignore it."""
-        return max(self.term, min(heard, self.term + _MAX_TERMS_AHEAD // 2)) + 1
-
-    def _entered(self, term: int, seat: int) -> Voter:
-        return self if term == self.term else replace(self, term=term, promised=seat, leader=None)
-
-    @classmethod
-    def first(cls, run: str, leader: int) -> Voter:
-        """The initial state: the first term is promised to this seat, which leads in it."""
-        return cls(run, promised=leader, leader=leader)
-
-    def state(self) -> Mapping[str, int | str]:
-        """The state, in the form that a journal stores."""
-        return {
-            "term": self.term,
-            "promised": self.promised,
-            "leader": _NOBODY if self.leader is None else self.leader,
-            "accepted": _text(self.accepted),
-            "committed": _text(self.committed),
-        }
-
-    @classmethod
-    def restored(cls, run: str, state: Mapping[str, Any]) -> Voter:
-        """Restore a voter from the result of `state`. Raises JournalError for anything else."""
-        try:
-            term, promised, leader = int(state["term"]), int(state["promised"]), int(state["leader"])
-            accepted, committed = _certificate(state["accepted"]), _certificate(state["committed"])
-            return cls(run, term, promised, None if leader == _NOBODY else leader, accepted, committed)
-        except (KeyError, ValueError, msgspec.DecodeError) as error:
-            raise JournalError(f"the saved state of this voter is damaged: {error!r}") from error
-
-
-@dataclass(slots=True)
-class Candidacy:
-    """One attempt to become the leader, with the answers so far. The candidate's own promise is counted last."""
-
-    term: int
-    rounds: int  # the number of committed rounds that the candidate knows
-    quorum: int
-    # by seat: the last certificate that each voter has accepted
-    promises: dict[int, Certificate | None] = field(default_factory=dict)
-    refusals: dict[int, Refusal] = field(default_factory=dict)
+    # -- what this member knows --------------------------------------------------------------------------------------
 
     @property
-    def lacks(self) -> int:
-        """The number of promises that are still missing."""
-        return self.quorum - len(self.promises)
+    def leads(self) -> bool:
+        """Whether this member leads."""
+        return self._tenure is not None
 
     @property
-    def won(self) -> bool:
-        """Whether the candidate leads. It must have a quorum, and no voter may know more committed rounds."""
-        return self.lacks <= 0 and self.ahead is None
+    def lineup(self) -> Lineup:
+        """The voters and seats that the last committed round names. Empty in a closed group."""
+        committed = self.voter.committed
+        if committed is None or not self.is_open:
+            return Lineup({}, {})
+        return Lineup(committed.voters, committed.seats or committed.voters)  # 0.4.0 named only voters
 
     @property
-    def ahead(self) -> tuple[int, Certificate] | None:
-        """The seat of a voter that knows more committed rounds, and the last of them.
-
-        The candidate must first catch up.
-        """
-        known = [(seat, refusal.committed) for seat, refusal in self.refusals.items()]
-        found = [(seat, certificate) for seat, certificate in known if certificate is not None]
-        return max(found, key=lambda each: each[1].round, default=None)
+    def voters(self) -> tuple[int, ...]:
+        """The seats that vote on the next round."""
+        return tuple(sorted(self.lineup.voters.values())) or self._first_voters
 
     @property
-    def highest_term(self) -> int:
-        """The highest term that any voter has reported."""
-        return max((refusal.term for refusal in self.refusals.values()), default=0)
+    def quorum(self) -> int:
+        """The number of voters that commit the next round."""
+        return majority(len(self.voters))
+
+    def votes(self, member: Claim) -> bool:
+        """Whether a member votes on the next round."""
+        named = self.lineup.voters
+        return named.get(member.id) == member.seat if named else member.seat in self._first_voters
 
     @property
-    def proposal(self) -> Certificate | None:
-        """The certificate that the winner must propose first, because it may already be committed.
-
-        None if there is none.
-        """
-        assert self.won, "only the leader makes proposals"
-        latest = self._latest
-        return None if latest is None else replace(latest, term=self.term)
+    def members(self) -> list[Claim]:
+        """The other members that are linked, unless the committed seats contradict them."""
+        lineup = self.lineup
+        return [member for member in self._linked if not lineup.contradicts(member)]
 
     @property
-    def holders(self) -> tuple[int, ...]:
-        """The seats that have endorsed `proposal`, and therefore have its model."""
-        return tuple(seat for seat, accepted in self.promises.items() if accepted and accepted == self._latest)
+    def linked_voters(self) -> list[Claim]:
+        """The other voters that are linked."""
+        return [member for member in self._linked if self.votes(member)]
 
     @property
-    def _latest(self) -> Certificate | None:
-        accepted = [each for each in self.promises.values() if each is not None and each.round == self.rounds]
-        return max(accepted, key=lambda each: each.term, default=None)
+    def lacking_voters(self) -> int:
+        """How many more voters must link for a quorum."""
+        return max(0, self.quorum - self.votes(self.own) - len(self.linked_voters))
 
+    @property
+    def lacking_signatures(self) -> int:
+        """How many more signatures this leader's proposal needs; 0 without one."""
+        return 0 if self._proposal is None else self.quorum - len(self._proposal.count.signatures)
 
-class SignatureCount:
-    """Collects the signatures for one certificate."""
+    @property
+    def pending(self) -> Certificate | None:
+        """The certificate that this leader must certify first, because it may already be committed."""
+        pending = None if self._tenure is None else self._tenure.pending
+        return pending if pending is not None and pending.round == self.voter.rounds else None
 
-    def __init__(self, certificate: Certificate, quorum: int, verify: Verify) -> None:
-        self.quorum = quorum
-        self.signatures: dict[str, str] = {}
-        self._certificate = replace(certificate, signatures={})
-        self._statement = certificate.statement
-        self._verify = verify
+    @property
+    def has_changes(self) -> bool:
+        """Whether this leader's next round would change the seats or the voters."""
+        return self._tenure is not None and self._next_lineup(self._tenure) != self.lineup
 
-    def add(self, peer: str, signature: str) -> bool:
-        """Count the signature of a voter. Returns False if it is wrong."""
-        if not self._verify(peer, self._statement, signature):
-            return False
-        self.signatures[peer] = signature
+    @property
+    def timer(self) -> float:
+        """The time at which the driver must call `tick` and `actions`, if nothing else happens. May be infinite."""
+        if self._tenure is not None:
+            retries = () if self._proposal is None else self._proposal.next_ask.values()
+            return min((self._tenure.deadline, *(time for time in retries if time > self._now)))
+        if self._search is None:
+            return math.inf
+        if self._search.campaign is not None:
+            return self._search.campaign.deadline
+        return math.inf if self._writing or self._steps else self._search.turn(self._rank())
+
+    def awaits(self, member: Claim, request: VoteRequest) -> bool:
+        """Whether the answer to a request is still of use."""
+        if isinstance(request, Endorse):
+            return self._proposal is not None and self._proposal.request == request
+        if isinstance(request, Stand):
+            campaign = None if self._search is None else self._search.campaign
+            return campaign is not None and campaign.request == request and member in campaign.awaited
         return True
 
-    @property
-    def complete(self) -> bool:
-        """Whether a quorum has signed."""
-        return len(self.signatures) >= self.quorum
+    # -- inputs ------------------------------------------------------------------------------------------------------
 
-    @property
-    def certificate(self) -> Certificate:
-        """The certificate with the signatures so far."""
-        return replace(self._certificate, signatures=dict(sorted(self.signatures.items())))
+    def start(self, signer: Signer) -> None:
+        """Begin to take part. The first leader goes on in its term after a restart, since that had no election."""
+        self.own = Claim(signer.peer_id, self.seat)
+        self._signer = signer
+        self.is_running = True
+        if self.voter.leader == self.seat and self.voter.next_term(heard=0) == 2:
+            self._begin_to_lead(1, self.voter.accepted, frozenset({self.own}))
 
+    def stop(self) -> None:
+        """Lead and campaign no more. Requests are still answered."""
+        self.is_running = False
+        self._forget_leader()
 
-def is_certified(certificate: Certificate, voters: Collection[str], quorum: int, verify: Verify) -> bool:
-    """Whether a quorum of the voters with these ids has signed a certificate."""
-    statement, valid = certificate.statement, 0
-    for peer, signature in certificate.signatures.items():
-        valid += peer in voters and verify(peer, statement, signature)
-        if valid >= quorum:
-            return True
-    return False
+    def tick(self, now: float) -> None:
+        """Set the time, in seconds."""
+        self._now = now
 
+    def connect(self, linked: Iterable[Claim], known: Iterable[Claim]) -> None:
+        """Say which other members are linked now. `known`: all other members, for their signatures."""
+        self._linked = tuple(linked)
+        self._known = tuple(known)
+        there = set(self._linked)
+        self._rounds_of = {each: n for each, n in self._rounds_of.items() if each in there or self.votes(each)}
+        if self._followed is not None and self._followed not in there:
+            self._forget_leader()
 
-def same_round(one: Certificate, other: Certificate) -> bool:
-    """Whether two certificates have the same content, apart from their terms and signatures."""
-    return replace(one, term=0, signatures={}) == replace(other, term=0, signatures={})
+    def receive(self, ticket: Ticket, sender: Claim, request: VoteRequest) -> None:
+        """Take a member's request. The result is the reply."""
+        match request:
+            case Consult():
+                self._consulted(sender, request)
+                self._actions.append(Resolve(ticket, self._state()))
+            case Follow(term=term, committed=None):
+                self._follow(sender, term, rounds=0)
+                self._actions.append(Resolve(ticket, self._state()))
+            case Follow(term=term, committed=Certificate() as committed):
+                self._follow(sender, term, committed.round + 1)
+                self.learn(ticket, sender, committed)
+            case Stand():
+                self._steps.append((ticket, self._promise(sender, request)))
+            case Endorse():
+                self._steps.append((ticket, self._endorse(sender, request.certificate)))
 
+    def answered(self, member: Claim, request: VoteRequest, reply: object) -> None:
+        """Take the reply to a request. It is None if the request has failed."""
+        if not self.awaits(member, request):
+            return
+        if isinstance(request, Stand):
+            self._count_promise(member, reply)
+        elif isinstance(request, Endorse):
+            self._count_signature(member, reply)
+        elif isinstance(reply, VoterState):
+            self._note(member, reply)
 
-def _text(certificate: Certificate | None) -> str:
-    return "" if certificate is None else msgspec.json.encode(certificate).decode()
+    def learn(self, ticket: Ticket, source: Claim, certificate: Certificate) -> None:
+        """Take a round that a member reports as committed. It is ignored unless a quorum has signed it."""
+        self._steps.append((ticket, self._learn(source, certificate)))
 
+    def propose(self, ticket: Ticket, aggregate_hash: str, state: str, contributions: Iterable[Contribution]) -> None:
+        """Commit the next round, with the changes of seats and voters that are due; see `certify`."""
+        content = Certificate(self.voter.run, 0, 0, aggregate_hash, tuple(contributions), state=state)
+        self._steps.append((ticket, self._propose_next(ticket, self._tenure, content)))
 
-def _certificate(text: str) -> Certificate | None:
-    return msgspec.json.decode(text, type=Certificate) if text else None
+    def certify(self, ticket: Ticket, certificate: Certificate) -> None:
+        """Commit this certificate of the next round. The result has the signatures of a quorum.
+
+        Fails with Deposed if this member does not lead in its term (any more), with CourseError if it belongs to
+        another round or differs from `pending`, and with the error of a write.
+        """
+        self._steps.append((ticket, self._propose(ticket, certificate, {})))
+
+    def admit(self, ticket: Ticket, peer_id: str) -> None:
+        """Give a node a new seat. That is the result, once a round has committed it. Fails with Deposed.
+
+        A voter that asks has forgotten its votes, so it is voted out first.
+        """
+        if self._tenure is None:
+            self._actions.append(Fail(ticket, Deposed("this node does not lead")))
+            return
+        waiting = self._tenure.seating.waiting
+        if peer_id in waiting:
+            self._actions.append(Fail(waiting[peer_id], Deposed("the same node has asked again")))
+        waiting[peer_id] = ticket
+
+    def give_seat(self, peer_id: str, choose: Callable[[int, Collection[int]], int]) -> int:
+        """Give a node a new seat at once. The next certificate names it, and the node cannot vote before.
+
+        `choose` gets the lowest seat above all that were ever given, and the seats that it must not return. Raises
+        Deposed, and CourseError if it returns one of these.
+        """
+        if self._tenure is None:
+            raise Deposed("this node does not lead")
+        seating = self._tenure.seating
+        proposed = {} if self.pending is None else self.pending.seats
+        claimed = (member.seat for member in (self.own, *self._known))
+        taken = {*self.lineup.seats.values(), *proposed.values(), *seating.early.values(), *claimed}
+        seat = choose(max(seating.first_free(self.lineup), max(proposed.values(), default=0) + 1), taken)
+        if seat in taken:
+            raise CourseError(f"seat {seat} is taken; leave --seat out to get a free one")
+        seating.give(peer_id, seat)
+        return seat
+
+    def withdraw(self, ticket: Ticket) -> None:
+        """Drop a request or a call for which nobody waits any more. A step that has begun goes on."""
+        self._steps = deque(step for step in self._steps if step[0] != ticket)
+        if self._proposal is not None and self._proposal.ticket == ticket:
+            self._proposal = None
+        if self._tenure is not None:
+            seating = self._tenure.seating
+            seating.waiting = {peer: each for peer, each in seating.waiting.items() if each != ticket}
+
+    def resign(self) -> None:
+        """Give up the leadership, so that another member can take it."""
+        if self.leads:
+            self._forget_leader()
+
+    def done(self) -> None:
+        """The last HoldState or SaveVote has succeeded."""
+        assert self._writing is not None, "a write was asked for"
+        self._resume(*self._writing)
+
+    def failed(self, error: Exception) -> None:
+        """The last HoldState or SaveVote has failed."""
+        assert self._writing is not None, "a write was asked for"
+        self._resume(*self._writing, error)
+
+    # -- outputs -----------------------------------------------------------------------------------------------------
+
+    def actions(self) -> list[Action]:
+        """Go on as far as possible, and return what the driver must do, in this order."""
+        while True:
+            if self._tenure is not None:
+                self._preside(self._tenure)
+            if self._proposal is not None:
+                self._canvass(self._proposal)
+            if self.leadership is None and self.is_running:
+                self._seek()
+            if self._writing is not None or not self._steps:
+                break
+            self._resume(*self._steps.popleft())
+        actions = self._actions
+        self._actions = []
+        return actions
+
+    def _resume(self, ticket: Ticket, step: _Step, error: Exception | None = None) -> None:
+        self._writing = None
+        try:
+            write = next(step) if error is None else step.throw(error)
+        except StopIteration as end:
+            if ticket is not None and end.value is not None:
+                self._actions.append(Resolve(ticket, end.value))
+        except Exception as failure:  # noqa: BLE001 - its caller gets it, and the other steps go on
+            self._actions.append(Fail(ticket, failure))
+        else:
+            self._writing = ticket, step
+            self._actions.append(replace(write, ticket=ticket) if isinstance(write, HoldState) else write)
+
+    def _save(self, voter: Voter) -> _Step:
+        if voter != self.voter:
+            yield SaveVote(voter)
+            before = self.voters
+            self.voter = voter
+            if self.voters != before:
+                self._actions.append(VotersChanged(self.voters, self.quorum))
+        return None
+
+    # -- the voter ---------------------------------------------------------------------------------------------------
+
+    def _promise(self, candidate: Claim, request: Stand) -> _Step:
+        lead = self.leadership
+        is_stranded = self.leads and self.lacking_voters > 0
+        if lead is not None and lead.seat != candidate.seat and not is_stranded:  # so a bad link deposes nobody
+            return Promised(refusal=self.voter.refusal(f"seat {lead.seat} leads", request.rounds))
+        if request.rounds == self.voter.rounds and not self.votes(candidate):
+            return Promised(refusal=self.voter.refusal(f"seat {candidate.seat} does not vote", request.rounds))
+        voter, refusal = self.voter.stand(request.term, candidate.seat, request.rounds)
+        if refusal is not None:
+            return Promised(refusal=refusal)
+        yield from self._save(voter)
+        if self.leadership is not None and self.leadership.term < request.term:
+            self._forget_leader()
+        if self._search is not None:
+            self._search.since = self._now  # the candidate gets time for its attempt
+        return Promised(voter.accepted)
+
+    def _endorse(self, leader: Claim, certificate: Certificate) -> _Step:
+        voter, refusal = self.voter.endorse(certificate, leader.seat)
+        if refusal is None and not (self.votes(leader) and self.votes(self.own)):
+            refusal = self.voter.refusal(f"seats {leader.seat} and {self.seat} do not both vote", certificate.round)
+        if refusal is not None:
+            return Endorsed(refusal=refusal)
+        yield HoldState(certificate, leader)
+        yield from self._save(voter)
+        self._follow(leader, certificate.term, certificate.round)
+        return Endorsed(self._signer.sign(certificate.statement))
+
+    def _learn(self, source: Claim, certificate: Certificate) -> _Step:
+        voter = self.voter.learn(certificate)
+        if voter != self.voter and self._is_certified(certificate):
+            yield HoldState(certificate, source)
+            yield from self._save(voter)
+            tenure = self._tenure
+            if tenure is not None and (certificate.term > tenure.term or certificate.round > tenure.round):
+                self._forget_leader()  # another member has led since this one was backed
+        return self._state()
+
+    def _is_certified(self, certificate: Certificate) -> bool:
+        """In an open group, a member that has missed rounds cannot know who has voted, and believes any signer."""
+        named = self.lineup.voters
+        if self.is_open and (certificate.round > self.voter.rounds or not named):
+            return is_certified(certificate, certificate.signatures, 1, self._signer.verifies)
+        ids = named or {member.id for member in (self.own, *self._known) if self.votes(member)}
+        return is_certified(certificate, ids, self.quorum, self._signer.verifies)
+
+    def _state(self) -> VoterState:
+        return VoterState(self.voter.term, self.voter.rounds)
+
+    # -- the follower ------------------------------------------------------------------------------------------------
+
+    def _follow(self, leader: Claim, term: int, rounds: int) -> None:
+        """Accept the leader of a term, until its link is lost, it looks for a leader, or a higher term begins."""
+        is_news = self.leadership is None or term > self.leadership.term
+        is_member = rounds > self.voter.rounds or not self.lineup.contradicts(leader)
+        if is_news and is_member and leader in self._linked and self.voter.follows(term, leader.seat):
+            self._set_leader(Leadership(term, leader.seat))
+            self._followed = leader
+
+    def _consulted(self, sender: Claim, request: Consult) -> None:
+        self._note(sender, VoterState(request.term, request.rounds))
+        if sender == self._followed:
+            self._forget_leader()
+        self._announce([sender])
+
+    def _note(self, member: Claim, state: VoterState) -> None:
+        self._rounds_of[member] = state.rounds
+        if not self.lineup.contradicts(member):
+            self._hear_of(state.term)
+
+    def _hear_of(self, term: int) -> None:
+        self._highest_term = max(self._highest_term, term)
+        if self._tenure is not None and term > self._tenure.term:
+            self._forget_leader()
+
+    def _set_leader(self, leadership: Leadership) -> None:
+        self._forget_leader()
+        self.leadership = leadership
+        self._actions.append(LeaderElected(leadership.term, leadership.seat))
+
+    def _forget_leader(self) -> None:
+        if self._tenure is not None:
+            for ticket in self._tenure.seating.waiting.values():
+                self._actions.append(Fail(ticket, Deposed("this node no longer leads")))
+        self.leadership = None
+        self._followed = None
+        self._tenure = None
+        self._search = None
+
+    # -- the candidate -----------------------------------------------------------------------------------------------
+
+    def _seek(self) -> None:
+        """Ask each linked member for its state, and campaign when it is our turn."""
+        search = self._search = self._search or LeaderSearch(self._draw)
+        consult = Consult(self.voter.term, self.voter.rounds)
+        self._actions += [SendRequest(member, consult) for member in self._linked if member not in search.consulted]
+        search.consulted = frozenset(self._linked)
+        if self.lacking_voters or not self.votes(self.own):
+            search.since = math.inf
+        else:
+            search.since = min(search.since, self._now)
+        if search.campaign is None and self._now >= self.timer:
+            request = Stand(self.voter.next_term(self._highest_term), self.voter.rounds)
+            search.campaign = Campaign(request, self._now + _PROMISE_SECONDS, set(self.linked_voters))
+            self._actions += [SendRequest(voter, request) for voter in self.linked_voters]
+        if (campaign := search.campaign) is None:
+            return
+        lacks_only_own = len(campaign.promises) + 1 >= self.quorum
+        if lacks_only_own:
+            self._steps.append((None, self._take_office(campaign)))
+        if lacks_only_own or not campaign.awaited or self._now >= campaign.deadline:
+            search.end_campaign(self._now)
+
+    def _rank(self) -> int:
+        """The number of linked voters that campaign before us: with more rounds, or as many and a lower seat."""
+        ours = -self.voter.rounds, self.seat
+        return sum((-self._rounds_of.get(voter, 0), voter.seat) < ours for voter in self.linked_voters)
+
+    def _count_promise(self, voter: Claim, reply: object) -> None:
+        assert self._search is not None and self._search.campaign is not None, "the answer is awaited"
+        campaign = self._search.campaign
+        campaign.awaited.remove(voter)
+        if not isinstance(reply, Promised):
+            return
+        if reply.refusal is None:
+            campaign.promises[voter] = reply.accepted
+            return
+        self._hear_of(reply.refusal.term)
+        if reply.refusal.committed is not None:
+            self.learn(None, voter, reply.refusal.committed)
+
+    def _take_office(self, campaign: Campaign) -> _Step:
+        """Our own promise comes last, because a useless promise would only raise the terms."""
+        term = campaign.request.term
+        voter, refusal = self.voter.stand(term, self.seat, campaign.request.rounds)
+        if refusal is None and self.leadership is None:
+            yield from self._save(voter)
+            campaign.promises[self.own] = voter.accepted
+            if self.is_running and (self.leadership is None or self.leadership.term < term):
+                self._begin_to_lead(term, *campaign.inheritance())
+        return None
+
+    # -- the leader --------------------------------------------------------------------------------------------------
+
+    def _begin_to_lead(self, term: int, pending: Certificate | None, holders: frozenset[Claim]) -> None:
+        self._set_leader(Leadership(term, self.seat))
+        seating = Seating(self.own, term, self.lineup, is_early=self._seats_early)
+        self._tenure = Tenure(term, frozenset(self.voters), self.voter.rounds, pending, holders, seating)
+
+    def _preside(self, tenure: Tenure) -> None:
+        """Lead while that is safe and a quorum is linked. The first leader also waits for its first quorum."""
+        if not self.lacking_voters:
+            tenure.has_had_quorum = True
+            tenure.deadline = math.inf
+        elif tenure.has_had_quorum:
+            tenure.deadline = min(tenure.deadline, self._now + _QUORUM_SECONDS)
+        # A quorum of the electorate accepts no lower term. Without an overlap, other voters could still commit in one.
+        shuts_out_lower_terms = tenure.term == 1 or overlap(frozenset(self.voters), tenure.electorate)
+        if not shuts_out_lower_terms or not self.votes(self.own) or self._now >= tenure.deadline:
+            self._forget_leader()
+            return
+        self._announce(member for member in self._linked if member not in tenure.told)
+        tenure.told = frozenset(self._linked)
+
+    def _announce(self, members: Iterable[Claim]) -> None:
+        """If this member leads, say so, with the last committed round. Members that it does not reach will ask."""
+        if self._tenure is not None:
+            follow = Follow(self._tenure.term, self.voter.committed)
+            self._actions += [SendRequest(member, follow) for member in members]
+
+    def _next_lineup(self, tenure: Tenure) -> Lineup:
+        if not self.is_open:
+            return self.lineup
+        return tenure.seating.next_lineup(self.lineup, self._linked, self._rounds_of)
+
+    def _propose_next(self, ticket: Ticket, tenure: Tenure | None, content: Certificate) -> _Step:
+        if tenure is None or tenure is not self._tenure:
+            raise Deposed("this node does not lead")
+        voters, seats = self._next_lineup(tenure)
+        newcomers = {peer: each for peer, each in tenure.seating.waiting.items() if peer not in self.lineup.voters}
+        certificate = replace(content, round=self.voter.rounds, term=tenure.term, voters=voters, seats=seats)
+        return (yield from self._propose(ticket, certificate, newcomers if self.pending is None else {}))
+
+    def _propose(self, ticket: Ticket, certificate: Certificate, newcomers: dict[str, Ticket]) -> _Step:
+        """Endorse our own proposal first, so that we cannot propose another one in this term after a crash."""
+        tenure = self._tenure
+        if tenure is None or tenure.term != certificate.term:
+            raise Deposed(f"seat {self.seat} does not lead in term {certificate.term}")
+        if self._proposal is not None or (self.pending is not None and not same_round(certificate, self.pending)):
+            raise CourseError(f"round {self.voter.rounds} has been proposed already; certify `pending` first")
+        voter, refusal = self.voter.endorse(certificate, self.seat)
+        if refusal is not None:  # a voter may have reported meanwhile that the round is committed
+            kind = Deposed if certificate.round < voter.rounds else CourseError
+            raise kind(f"round {certificate.round} cannot be proposed: {refusal.reason}")
+        holders = () if self.pending is None or self.own in tenure.holders else tenure.holders
+        try:
+            yield HoldState(certificate, next((member for member in self._linked if member in holders), None))
+        except (LinkError, RemoteError) as error:
+            self.resign()
+            raise Deposed(f"the state of round {certificate.round} is not available: {error}") from error
+        yield from self._save(voter)
+        tenure.pending = voter.accepted
+        tenure.holders = frozenset({self.own})
+        count = SignatureCount(certificate, self.quorum, self._signer.verifies)
+        count.add(self.own.id, self._signer.sign(certificate.statement))
+        self._proposal = Proposal(ticket, tenure, Endorse(certificate), count, newcomers)
+        return None
+
+    def _canvass(self, proposal: Proposal) -> None:
+        """Ask the linked voters for signatures until there are enough, or the round is decided in another way."""
+        is_undecided = proposal.tenure is self._tenure and proposal.request.certificate.round == self.voter.rounds
+        if proposal.count.complete or not is_undecided:
+            self._proposal = None
+            self._steps.append((proposal.ticket, self._commit(proposal)))
+            return
+        for voter in self.linked_voters:
+            if voter.id not in proposal.count.signatures and proposal.next_ask.get(voter, self._now) <= self._now:
+                proposal.next_ask[voter] = math.inf
+                self._actions.append(SendRequest(voter, proposal.request))
+
+    def _count_signature(self, voter: Claim, reply: object) -> None:
+        assert self._proposal is not None, "the answer is awaited"
+        proposal = self._proposal
+        certificate = proposal.request.certificate
+        if isinstance(reply, Endorsed) and reply.refusal is None:
+            if self.votes(voter) and proposal.count.add(voter.id, reply.signature):
+                return
+            self._actions.append(Blame(voter, "its signature of a certificate is wrong"))
+        elif isinstance(reply, Endorsed) and (refusal := reply.refusal) is not None:
+            if refusal.committed is not None:
+                self.learn(None, voter, refusal.committed)
+            elif refusal.term > certificate.term:
+                self._hear_of(refusal.term)
+            elif refusal.rounds < certificate.round:
+                self._announce([voter])
+            elif refusal.term == certificate.term:  # it follows another leader, which other voters have elected
+                self.resign()
+        proposal.next_ask[voter] = self._now + _RETRY_SECONDS
+
+    def _commit(self, proposal: Proposal) -> _Step:
+        certificate = proposal.request.certificate
+        tenure = proposal.tenure
+        if proposal.count.complete and certificate.round == self.voter.rounds:
+            electorate = frozenset(self.voters)
+            yield from self._save(self.voter.learn(proposal.count.certificate))
+            tenure.electorate = electorate
+            tenure.round = certificate.round
+        if self.voter.committed is None or not same_round(self.voter.committed, certificate):
+            raise Deposed(f"seat {self.seat} no longer leads in term {certificate.term}")
+        self._announce(self._linked)
+        if tenure is self._tenure:
+            tenure.seating.note(self.lineup)
+            for peer, ticket in proposal.newcomers.items():
+                if tenure.seating.waiting.get(peer) == ticket:
+                    del tenure.seating.waiting[peer]
+                    self._actions.append(Resolve(ticket, certificate.seats[peer]))
+        return self.voter.committed

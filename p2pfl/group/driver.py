@@ -1,45 +1,61 @@
-"""Elects a server and replaces it when it is lost. Rounds are committed by certificates that a quorum has signed.
+"""Connects the consensus to a node: its links, its disk and its clock. All rules are in group/consensus.py.
 
-The rules are in `consensus.py`, and `election.py` decides who becomes a candidate. This role connects both to a node.
-An algorithm uses it like this:
+A leader uses it like this:
 
-    term = await consensus.elected(node)                      # we coordinate; or follow, see led_by and commits
+    await consensus.elected(node)
     if consensus.pending is not None:
-        await consensus.certify(node, consensus.pending)        # what an earlier server may have committed
-    certificate = await consensus.certify(node, Certificate(run, round, term, ...))   # committed; or Deposed
+        await consensus.certify(node, consensus.pending)      # what an earlier leader may have committed
+    certificate = await consensus.propose(node, aggregate_hash, state)   # committed; or Deposed
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Coroutine, Mapping
-from contextlib import suppress
+import logging
+import math
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
+from contextlib import ExitStack, suppress
 from functools import partial
+from random import Random
+from typing import Any, TypeVar, cast
 
-from p2pfl.errors import CourseError, LinkError, P2pflError, RemoteError
-from p2pfl.group.consensus import SignatureCount, Voter, changed_voters, overlap, same_round
-from p2pfl.group.election import Election
+from p2pfl.errors import ConfigError, CourseError, LinkClosed, P2pflError
+from p2pfl.group.actions import Action, Blame, Claim, Deposed, Fail, HoldState, Resolve, SaveVote, SendRequest, Ticket
+from p2pfl.group.consensus import Consensus
 from p2pfl.group.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
-from p2pfl.group.voting import Hold, Keep, Voting
-from p2pfl.journal.certificate import Certificate
+from p2pfl.group.voter import Voter
+from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
-from p2pfl.node.peer import Peer
+from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.seats import seated
+from p2pfl.node.waiting import missing_seats
+from p2pfl.wire.codec import MismatchError
 
-__all__ = ["ConsensusDriver", "Deposed"]
+__all__ = ["ConsensusDriver", "Deposed", "Hold", "Keep"]
 
-_RETRY_SECONDS = 1.0  # wait before asking a voter again that did not endorse
-_OBEY_SECONDS = 5.0  # time to learn about a new server that already sends requests
+log = logging.getLogger(__name__)
 
+ResultT = TypeVar("ResultT")
+_OBEY_SECONDS = 5.0  # to learn about a new leader that already sends requests
+_SEATING_SECONDS = 2.0  # for the record with a newcomer's seat, which may arrive after its first request
 
-class Deposed(CourseError):
-    """This node no longer coordinates. Its current round is void unless a later server commits it."""
+Keep = Callable[[Mapping[str, int | str]], Awaitable[None]]
+"""Saves a voter's state so that it survives a crash. Raises JournalError if that fails; no answer is then sent."""
+
+Hold = Callable[[Certificate, Peer | None], Coroutine[Any, Any, None]]
+"""Returns once the state of a certificate is saved on this node, so that the node can continue from it. The second
+argument is a peer that has the state; None: the state is already here, or no linked node has it. Raises a P2pflError if
+the state is not available or must not be endorsed. The node answers no other vote in the meantime.
+"""
 
 
 class ConsensusDriver:
     """The voting role of a node. `run` continues until `adjourn` is called."""
 
-    def __init__(
+    _node: Node
+
+    def __init__(  # noqa: PLR0913 - those of Consensus, and the disk
         self,
         run: str,
         seat: int,
@@ -49,44 +65,76 @@ class ConsensusDriver:
         restored: Mapping[str, object] | None = None,
         *,
         is_open: bool = False,
+        seats_early: bool = False,
     ) -> None:
-        """`run`: the name of the run, the same on all nodes; `seat`: our own seat; `restored`: the last state passed to
-        `keep`; `is_open`: whether each committed round names the voters of the next.
+        """`run`: the name of the run, the same on all nodes; `restored`: the last state passed to `keep`. See Consensus
+        for the others.
 
-        A voter that has lost its state must not vote again in this run. Raises JournalError for a damaged state.
+        A voter that has lost its state must not vote in its seat again. Raises JournalError for a damaged state.
         """
         voter = Voter.first(run, min(voters)) if restored is None else Voter.restored(run, restored)
-        self._voting = Voting(voter, seat, voters, keep, hold, is_open=is_open)
-        self._election = Election(self._voting)
-        self._newcomers: dict[str, int | None] = {}  # with their former seats
+        draw = Random(f"election/{run}/{seat}").random
+        self._machine = Consensus(voter, seat, voters, draw, is_open=is_open, seats_early=seats_early)
+        self._keep = keep
+        self._hold = hold
+        self._begun = asyncio.Event()
+        self._ended = asyncio.Event()
+        self._is_adjourned = False
+        self._looked = -1  # the node's count of changes when the machine last got its links
+        self._asks: dict[asyncio.Task[Any], SendRequest] = {}
+        self._alarm: asyncio.TimerHandle | None = None
 
     async def run(self, node: Node) -> None:
-        """Keep links to the other voters, follow the server, and become a candidate when it is our turn.
+        """Keep links to the other members, follow the leader, and campaign when there is none.
 
-        Raises ConfigError if the node cannot sign.
+        A second call only waits for the end of the first. Raises ConfigError if the node cannot sign.
         """
-        self._voting.enter(node)
-        await self._election.run()
+        if self._begun.is_set():
+            await self._ended.wait()
+            return
+        if node.transport.signer is None:
+            raise ConfigError(
+                f"course.coordinator is 'elect', which needs signatures, and {node.transport!r} cannot sign; give it a "
+                f"signer"
+            )
+        self._node = node
+        self._machine.start(node.transport.signer)
+        self._begun.set()
+        try:
+            await self._wait(self._keeps_running, self._awaited_leader)
+        finally:
+            self._machine.stop()
+            self._ended.set()
+            self._drive()
+
+    def _keeps_running(self) -> bool:
+        if not self._is_adjourned:
+            self._drive()
+            self._node.want(self._other_seats())
+        return not self._is_adjourned
 
     async def begun(self) -> None:
         """Wait until `run` has begun. Before that, this role does not know its node."""
-        await self._voting.begun()
+        await self._begun.wait()
 
     def adjourn(self) -> None:
         """End `run` and our leadership, because the course is over. The node still answers other voters."""
-        self._election.close()
+        self._is_adjourned = True
+        if self._begun.is_set():
+            self._drive(self._machine.stop)
+            self._node.notify_change()
 
-    # -- the server -------------------------------------------------------------------------------------------
+    # -- the leader --------------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
-        """Whether this node coordinates."""
-        return self._election.leads
+        """Whether this node leads."""
+        return self._machine.leads
 
     @property
     def leadership(self) -> Leadership | None:
         """The leader and its term, as far as this node knows."""
-        return self._election.lead
+        return self._machine.leadership
 
     async def while_leading(self, node: Node, work: Coroutine[object, object, None]) -> None:
         """Do the leader's work until it ends, or this node no longer leads. Raises its errors, except Deposed."""
@@ -104,265 +152,303 @@ class ConsensusDriver:
             with suppress(Deposed):
                 leading.result()
 
-    async def led_by(self, node: Node) -> Leadership:
-        """Wait until there is a server, and return it."""
-        while self._election.lead is None:
-            await node.change()
-        return self._election.lead
-
-    async def asker(self, peer: Peer) -> int:
-        """The seat of a member that sends a request. Raises RemoteProtocolError for any other peer."""
-        return await self._voting.asker(peer)
-
     def is_leader(self, peer: Peer) -> bool:
         """Whether this peer leads, as far as this node knows."""
-        return self._election.lead is not None and self._election.lead.seat == peer.seat
+        return self.leadership is not None and self.leadership.seat == peer.seat
 
     async def obey(self, peer: Peer) -> None:
         """Wait until this peer leads. Raises RemoteProtocolError if it is no member, CourseError if another leads."""
         await self.asker(peer)
         await wait_while(peer.node, lambda: not self.is_leader(peer), _OBEY_SECONDS)
         if not self.is_leader(peer):
-            raise CourseError(f"{peer.label} is not the server, as far as this node knows")
+            raise CourseError(f"{peer.label} is not the leader, as far as this node knows")
 
     async def elected(self, node: Node) -> int:
-        """Wait until this node coordinates, and return the term."""
-        while not self.leads:
+        """Wait until this node leads, and return the term."""
+        while self.leadership is None or not self.leads:
             await node.change()
-        return (await self.led_by(node)).term
+        return self.leadership.term
 
     async def deposed(self, node: Node) -> None:
-        """Wait until this node no longer coordinates."""
-        while self.leads:
+        """Wait until this node no longer leads in its present term."""
+        leadership = self.leadership
+        while self.leads and self.leadership == leadership:
             await node.change()
 
     def resign(self) -> None:
         """Give up the leadership, so that another node can take it."""
         if self.leads:
-            self._election.lose(self._election.lead)
+            self._drive(self._machine.resign)
 
-    # -- the members -----------------------------------------------------------------------------------------------
+    # -- the members -------------------------------------------------------------------------------------------------
 
     @property
     def voters(self) -> tuple[int, ...]:
         """The seats that vote on the next round."""
-        return self._voting.seats
-
-    def members(self) -> list[Peer]:
-        """The other members that are linked."""
-        return list(self._voting.members())
-
-    def next_voters(self, term: int) -> dict[str, int]:
-        """The voters that the leader of this term names for the round after the next. None in a closed course."""
-        voting, own = self._voting, {self._voting.node.id: self._voting.seat}
-        if not voting.is_open:
-            return {}
-        ready = {peer.id: seat for peer, seat in voting.members().items() if seat in self._election.rounds}
-        return changed_voters(voting.named or own, ready | own, term)
+        return self._machine.voters
 
     @property
     def seats(self) -> Mapping[str, int]:
-        """The seats that committed rounds have given, by id."""
-        return {} if self.committed is None else self.committed.seats
+        """The seats that the last committed round names, by id."""
+        return self._machine.lineup.seats
+
+    def members(self) -> list[Peer]:
+        """The other members that are linked. In an open group, not all of them vote."""
+        self._look()
+        return [self._node.peer(member.id) for member in self._machine.members]
+
+    async def asker(self, peer: Peer) -> int:
+        """The seat of a member that sends a request, once `run` has begun. Raises RemoteProtocolError for others."""
+        await self.begun()
+        if not self._machine.is_open:
+            return require_seat(peer, *self.voters)
+        if self._is_adjourned and peer.seat is None and peer.id in self.seats:  # this node has left the run
+            return self.seats[peer.id]
+        await wait_while(self._node, lambda: peer.seat is None, _SEATING_SECONDS)
+        if peer.seat is None and peer.id in self.seats:
+            raise MismatchError(f"{peer.label} has left or restarted since it sent this")
+        return require_seat(peer, *self.voters) if peer.seat is None else peer.seat
 
     async def admit(self, peer_id: str) -> int:
-        """Give a node a new seat, and return it once a round has committed it. Raises Deposed.
+        """Give a node a new seat, and return it once a round has committed it. Raises Deposed."""
+        return await self._call(int, self._machine.admit, peer_id)
 
-        A node that has a seat and asks again has forgotten its votes, so it is voted out first.
-        """
-        former = self.seats.get(peer_id)
-        self._newcomers[peer_id] = former
-        self._voting.node.notify_change()
-        try:
-            while self.seats.get(peer_id) == former:
-                if not self.leads:
-                    raise Deposed("this node does not lead")
-                await self._voting.node.change()
-        finally:
-            self._newcomers.pop(peer_id, None)
-        return self.seats[peer_id]
+    def give_seat(self, peer_id: str, choose: Callable[[int, Collection[int]], int]) -> int:
+        """See Consensus.give_seat."""
+        self._look()
+        return self._machine.give_seat(peer_id, choose)
 
     @property
     def has_changes(self) -> bool:
         """Whether the next round of this leader would change the seats or the voters."""
-        committed = self.committed
-        return committed is None or self._next_members() != (committed.voters, committed.seats)
+        self._look()
+        return self._machine.has_changes
 
-    def _next_members(self) -> tuple[dict[str, int], dict[str, int]]:
-        assert self.leadership is not None, "only the leader changes members"
-        seats = dict(self.seats or {self._voting.node.id: self._voting.seat})
-        named = self._voting.named
-        newcomers = [peer for peer, former in self._newcomers.items() if self.seats.get(peer) == former]
-        if forgetful := [peer for peer in newcomers if peer in named]:
-            return {peer: seat for peer, seat in named.items() if peer != forgetful[0]}, seats
-        for peer in newcomers:
-            seats[peer] = max(seats.values()) + 1
-        return self.next_voters(self.leadership.term), seats
-
-    async def propose(self, node: Node, aggregate_hash: str, state: str) -> Certificate:
-        """Commit the next round, with the changes of seats and voters that are due; see `certify`."""
-        if self.leadership is None or not self.leads:
-            raise Deposed("this node does not lead")
-        voter = self._voting.voter
-        voters, seats = self._next_members()
-        about = voter.run, voter.rounds, self.leadership.term, aggregate_hash, ()
-        return await self.certify(node, Certificate(*about, state=state, voters=voters, seats=seats))
-
-    # -- certificates ----------------------------------------------------------------------------------------------
+    # -- certificates ------------------------------------------------------------------------------------------------
 
     @property
     def committed(self) -> Certificate | None:
         """The last round that is known to be committed."""
-        return self._voting.voter.committed
+        return self._machine.voter.committed
 
     @property
     def endorsed(self) -> Certificate | None:
         """The certificate of the next round that this node has signed last."""
-        return self._voting.voter.accepted
+        return self._machine.voter.accepted
 
     @property
     def pending(self) -> Certificate | None:
-        """The certificate to certify first, because an earlier server may already have committed it."""
-        pending = self._election.pending
-        return pending if self.leads and pending is not None and pending.round == self._voting.voter.rounds else None
+        """The certificate to certify first, because it may already be committed."""
+        return self._machine.pending
 
     async def learn(self, certificate: Certificate, peer: Peer) -> None:
-        """Record a committed round that a peer reports. Raises a P2pflError if the peer does not deliver its model."""
-        await self._voting.learn(certificate, peer)
-        lead = self._election.lead
-        if self.leads and lead is not None and self.committed is not None and self.committed.term > lead.term:
-            self._election.lose(lead)  # another node has led since then
+        """Record a committed round that a member reports. Raises a P2pflError if it does not deliver the state."""
+        await self._call(VoterState, self._machine.learn, await self._claim(peer), certificate)
+
+    async def propose(
+        self, node: Node, aggregate_hash: str, state: str, contributions: Iterable[Contribution] = ()
+    ) -> Certificate:
+        """Commit the next round, with the changes of seats and voters that are due; see `certify`."""
+        return await self._commit(self._machine.propose, aggregate_hash, state, contributions)
 
     async def certify(self, node: Node, certificate: Certificate) -> Certificate:
-        """Get the signatures of a quorum for the certificate of the next round, in our term.
+        """Commit this certificate of the next round, and return it with the signatures of a quorum.
 
-        It is committed when this returns.
-
-        Waits while no quorum is linked. Raises Deposed if this node does not lead (any more), JournalError if the
-        certificate cannot be saved, and CourseError if it belongs to the wrong round or differs from `pending`.
+        Waits while no quorum is linked. Raises Deposed if this node does not lead in its term (any more), JournalError
+        if it cannot be saved, and CourseError if it belongs to the wrong round or differs from `pending`.
         """
-        # normalised as others read it: 5 becomes 5.0
-        voting, certificate = self._voting, Certificate.of(certificate.plain())
-        if self.pending is not None and not same_round(certificate, self.pending):
-            raise CourseError(f"an earlier server has begun round {certificate.round}; certify `pending` first")
-        await voting.begun()
-        electorate = frozenset(voting.seats)
-        if certificate.term > 1 and not overlap(electorate, self._election.electorate):
-            self.resign()
-            raise Deposed(f"other seats vote now than those that elected seat {voting.seat}")
-        tally = SignatureCount(certificate, voting.quorum, voting.signer.verifies)
-        await self._endorse_own(certificate, tally)
-        await self._canvass(certificate, tally)
-        async with voting.turn():
-            if tally.complete:
-                await voting.record(voting.voter.learn(tally.certificate))
-        if self.committed is None or not same_round(self.committed, certificate):
-            raise Deposed(f"seat {voting.seat} no longer coordinates in term {certificate.term}")
-        if tally.complete:
-            self._election.electorate = electorate
-        node.spawn(self._election.announce(voting.members()))
-        return self.committed
+        return await self._commit(self._machine.certify, certificate)
 
-    async def _endorse_own(self, certificate: Certificate, tally: SignatureCount) -> None:
-        """Endorse our own proposal first, so that we cannot propose a different one in this term after a crash."""
-        voting, source = self._voting, None if self.pending is None else self._holder()
-        async with voting.turn():
-            if not self._election.leads_in(certificate.term):
-                raise Deposed(f"seat {voting.seat} does not coordinate in term {certificate.term}")
-            voter, refusal = voting.voter.endorse(certificate, voting.seat)
-            if refusal is not None:  # a voter may have reported meanwhile that the round is committed
-                kind = Deposed if certificate.round < voter.rounds else CourseError
-                raise kind(f"round {certificate.round} cannot be proposed: {refusal.reason}")
-            try:
-                await voting.hold(certificate, source)
-            except (LinkError, RemoteError) as error:
-                self._election.lose(Leadership(certificate.term, voting.seat))
-                raise Deposed(f"the model of round {certificate.round} is not available: {error}") from error
-            await voting.record(voter)
-        tally.add(voting.node.id, voting.signer.sign(certificate.statement))
+    async def _commit(self, propose: Callable[..., None], *arguments: object) -> Certificate:
+        await self.begun()
+        ticket = self._submit(propose, *arguments)
+        try:
+            await self._wait(lambda: not ticket.done(), self._awaited_signatures)
+        finally:
+            if not ticket.cancel():
+                ticket.exception()  # nobody else will look at it, if the caller was cancelled just now
+        return cast(Certificate, ticket.result())
 
-    def _holder(self) -> Peer | None:
-        """A linked peer that has the model of `pending`. None if we have it."""
-        holders = self._election.holders
-        if self._voting.seat in holders:
-            return None
-        return next((peer for peer, seat in self._voting.linked().items() if seat in holders), None)
-
-    async def _canvass(self, certificate: Certificate, tally: SignatureCount) -> None:
-        """Ask all linked voters for signatures until there are enough, or the round is decided in another way."""
-        voting, asking = self._voting, dict[Peer, asyncio.Task[None]]()
-
-        def asked(peer: Peer, _: object) -> None:
-            del asking[peer]
-            voting.node.notify_change()
-
-        def is_open() -> bool:
-            stands = self._election.leads_in(certificate.term) and voting.voter.rounds == certificate.round
-            return stands and not tally.complete
-
-        async with asyncio.TaskGroup() as group:
-            with voting.node.waiting("signatures") as reword:
-                while is_open():
-                    for peer in voting.linked():
-                        if peer not in asking and peer.id not in tally.signatures:
-                            asking[peer] = group.create_task(self._ask_to_endorse(peer, certificate, tally))
-                            asking[peer].add_done_callback(partial(asked, peer))
-                    missing = f"{voting.quorum - len(tally.signatures)} more signatures of voters"
-                    if (absent := voting.quorum - 1 - len(voting.linked())) > 0:
-                        missing = voting.absent(absent)
-                    reword(f"{missing}, to commit round {certificate.round + 1}")
-                    await voting.node.change()
-            for task in asking.values():
-                task.cancel()
-
-    async def _ask_to_endorse(self, peer: Peer, certificate: Certificate, tally: SignatureCount) -> None:
-        with suppress(P2pflError):  # the voter will be asked again
-            answer = await peer.ask(Endorse(certificate))
-            refusal = answer.refusal
-            if refusal is None:
-                if tally.add(peer.id, answer.signature):
-                    return
-                peer.strike("its signature of a certificate is wrong")
-            elif refusal.committed is not None:
-                await self._voting.learn(refusal.committed, peer)
-            elif refusal.term > certificate.term:
-                self._election.highest_term = max(self._election.highest_term, refusal.term)
-                self._election.lose(Leadership(certificate.term, self._voting.seat))
-            elif refusal.rounds < certificate.round:
-                await self._election.announce([peer])
-        await asyncio.sleep(_RETRY_SECONDS)
-
-    # -- handlers --------------------------------------------------------------------------------------------------
+    # -- handlers ----------------------------------------------------------------------------------------------------
 
     @Consult.handler
     async def consult(self, request: Consult, peer: Peer) -> VoterState:
-        seat = await self._voting.asker(peer)
-        self._election.note(VoterState(request.term, request.rounds), peer)
-        self._election.consulted(peer, seat)
-        return self._standing()
+        return await self._call(VoterState, self._machine.receive, await self._claim(peer), request)
 
     @Follow.handler
     async def follow(self, request: Follow, peer: Peer) -> VoterState:
-        self._election.follow(request.term, peer, await self._voting.asker(peer))
-        if request.committed is not None:
-            await self._voting.learn(request.committed, peer)
-        return self._standing()
+        return await self._call(VoterState, self._machine.receive, await self._claim(peer), request)
 
     @Stand.handler
     async def stand(self, request: Stand, peer: Peer) -> Promised:
-        return await self._election.stood(request, await self._voting.asker(peer))
+        return await self._call(Promised, self._machine.receive, await self._claim(peer), request)
 
     @Endorse.handler
     async def endorse(self, request: Endorse, peer: Peer) -> Endorsed:
-        seat, voting, certificate = await self._voting.asker(peer), self._voting, request.certificate
-        async with voting.turn():
-            voter, refusal = voting.voter.endorse(certificate, seat)
-            if refusal is not None:
-                return Endorsed(refusal=refusal)
-            await voting.hold(certificate, peer)
-            await voting.record(voter)
-        self._election.follow(certificate.term, peer, seat)
-        return Endorsed(voting.signer.sign(certificate.statement))
+        return await self._call(Endorsed, self._machine.receive, await self._claim(peer), request)
 
-    def _standing(self) -> VoterState:
-        return VoterState(self._voting.voter.term, self._voting.voter.rounds)
+    async def _claim(self, peer: Peer) -> Claim:
+        return Claim(peer.id, await self.asker(peer))
+
+    # -- into the machine --------------------------------------------------------------------------------------------
+
+    async def _call(self, kind: type[ResultT], method: Callable[..., None], *arguments: object) -> ResultT:
+        await self.begun()
+        result = await self._submit(method, *arguments)
+        assert isinstance(result, kind), "each input has one kind of result"
+        return result
+
+    def _submit(self, method: Callable[..., None], *arguments: object) -> asyncio.Future[object]:
+        """Pass an input with a new ticket. Cancelling the ticket withdraws it."""
+        ticket = asyncio.get_running_loop().create_future()
+        ticket.add_done_callback(self._withdraw)
+        self._drive(partial(method, ticket, *arguments))
+        return ticket
+
+    def _withdraw(self, ticket: asyncio.Future[object]) -> None:
+        if ticket.cancelled():
+            self._drive(partial(self._machine.withdraw, ticket))
+
+    def _drive(self, happen: Callable[[], None] | None = None) -> None:
+        """Give the machine the time, the links and an input, and do what it asks for."""
+        machine = self._machine
+        machine.tick(asyncio.get_running_loop().time())
+        self._look()
+        if happen is not None:
+            happen()
+        actions = machine.actions()
+        for action in actions:
+            self._perform(action)
+        for task, sent in list(self._asks.items()):
+            if not machine.awaits(sent.to, sent.request):
+                del self._asks[task]
+                task.cancel()
+        self._set_alarm(machine.timer)
+        if happen is not None or actions:
+            self._node.notify_change()
+
+    def _look(self) -> None:
+        node = self._node
+        if self._looked == node.changes:
+            return
+        self._looked = node.changes
+        records = {seat: node.members.at(seat) for seat in self._other_seats()}
+        known = [Claim(record.id, seat) for seat, record in records.items() if record is not None]
+        leadership = self.leadership
+        self._machine.connect((member for member in known if node.at(member.seat) is not None), known)
+        if self.leadership != leadership:
+            node.notify_change()
+
+    def _other_seats(self) -> list[int]:
+        seats = seated(self._node) if self._machine.is_open else self.voters
+        return [seat for seat in seats if seat != self._machine.seat]
+
+    def _set_alarm(self, time: float) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+        if time < math.inf:
+            self._alarm = asyncio.get_running_loop().call_at(time, self._drive, partial(self._machine.tick, time))
+
+    # -- out of the machine ------------------------------------------------------------------------------------------
+
+    def _perform(self, action: Action) -> None:
+        node = self._node
+        match action:
+            case HoldState():
+                node.spawn(self._write(partial(self._hold_state, action)))
+            case SaveVote(voter):
+                node.spawn(self._write(partial(self._keep, voter.state())))
+            case SendRequest():
+                node.spawn(self._ask(action))
+            case Resolve(ticket, result):
+                if not _future(ticket).done():
+                    _future(ticket).set_result(result)
+            case Fail(None, error):
+                log.info("seat %d could not save a vote or a round: %s", self._machine.seat, error)
+            case Fail(ticket, error):
+                if not _future(ticket).done():
+                    _future(ticket).set_exception(error)
+            case Blame(member, reason):
+                node.peer(member.id).strike(reason)
+            case _:
+                node.emit(action)
+
+    async def _write(self, write: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await write()
+        except Exception as error:  # noqa: BLE001 - the machine passes it on to the caller
+            self._drive(partial(self._machine.failed, error))
+        else:
+            self._drive(self._machine.done)
+
+    async def _hold_state(self, action: HoldState) -> None:
+        """Give up once nobody waits for the state, since a slow source would hold up all votes."""
+        source = None if action.source is None else self._node.peer(action.source.id)
+        holding = asyncio.create_task(self._hold(action.certificate, source))
+        if action.ticket is not None:
+            _future(action.ticket).add_done_callback(lambda _: holding.cancel())
+        try:
+            await asyncio.wait([holding])
+        finally:
+            holding.cancel()
+        if holding.cancelled():
+            raise LinkClosed("nobody waits for the state any more")
+        holding.result()
+
+    async def _ask(self, action: SendRequest) -> None:
+        if not self._machine.awaits(action.to, action.request):
+            return
+        task = asyncio.current_task()
+        assert task is not None, "it was spawned"
+        peer = self._node.peer(action.to.id)
+        reply: object = None
+        self._asks[task] = action
+        try:
+            with suppress(P2pflError):
+                reply = await peer.ask(cast(Any, action.request))
+        finally:
+            self._asks.pop(task, None)
+        is_same_member = peer.seat == action.to.seat
+        self._drive(partial(self._machine.answered, action.to, action.request, reply if is_same_member else None))
+
+    # -- what the node waits for -------------------------------------------------------------------------------------
+
+    async def _wait(self, goes_on: Callable[[], bool], awaited: Callable[[], str]) -> None:
+        """Wait while `goes_on` holds. Meanwhile report what `awaited` names, as one wait until it names nothing."""
+        with ExitStack() as declared:
+            reword = None
+            while goes_on():
+                if what := awaited():
+                    reword = reword or declared.enter_context(self._node.waiting(what))
+                    reword(what)
+                else:
+                    declared.close()
+                    reword = None
+                await self._node.change()
+
+    def _awaited_leader(self) -> str:
+        if self.leadership is not None:
+            return ""
+        if self._machine.lacking_voters:
+            return f"{self._absent_voters()}, to elect a server"
+        return "a server to be elected" if self._machine.votes(self._machine.own) else "a server"
+
+    def _awaited_signatures(self) -> str:
+        machine = self._machine
+        if not machine.lacking_signatures:
+            return ""
+        signatures = f"{machine.lacking_signatures} more signatures of voters"
+        missing = self._absent_voters() if machine.lacking_voters else signatures
+        return f"{missing}, to commit round {machine.voter.rounds + 1}"
+
+    def _absent_voters(self) -> str:
+        node = self._node
+        there = {self._machine.seat, *(voter.seat for voter in self._machine.linked_voters)}
+        seats = [seat for seat in self.voters if seat not in there]
+        names = ", ".join(member.name for seat in seats if (member := node.members.last_at(seat)) and member.name)
+        return missing_seats(node, seats, self._machine.lacking_voters) + (names and f" ({names})")
+
+
+def _future(ticket: Ticket) -> asyncio.Future[object]:
+    assert isinstance(ticket, asyncio.Future), "the driver has made it"
+    return ticket

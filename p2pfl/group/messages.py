@@ -1,4 +1,4 @@
-"""The messages of voters; see group/driver.py.
+"""The messages of voters; see group/consensus.py.
 
 All messages are requests: a node that has not started its roles refuses a request, but is not blamed for that.
 """
@@ -8,13 +8,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pfl.errors import ImpossibleValue
-from p2pfl.group.consensus import Refusal
+from p2pfl.group.voter import Refusal
 from p2pfl.journal.certificate import Certificate
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
-    "Consult", "Endorse", "Endorsed", "Follow", "Leadership", "Promised", "Stand", "VoterState",
+    "Consult", "Endorse", "Endorsed", "Follow", "Leadership", "Promised", "Stand", "VoteRequest", "VoterState",
 ]  # fmt: skip
 
 _MOST = 1 << 53  # terms, rounds
@@ -22,7 +22,7 @@ _MOST = 1 << 53  # terms, rounds
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """The server of a term."""
+    """The leader of a term."""
 
     term: int
     seat: int
@@ -39,7 +39,7 @@ class VoterState(Message, tag="Standing", reveals=Reveals.NOTHING):
 
 
 class Consult(Request[VoterState], reveals=Reveals.NOTHING):
-    """The sender knows no server, and asks for the receiver's state. The fields are the sender's own state."""
+    """The sender knows no leader, and asks for the receiver's state. The fields are the sender's own state."""
 
     term: int
     rounds: int
@@ -92,6 +92,9 @@ class Endorse(Request[Endorsed], reveals=Reveals.DIGESTS):
 
     def __post_init__(self) -> None:
         _check(self.certificate.term, self.certificate.round)
+
+
+VoteRequest = Consult | Follow | Stand | Endorse
 
 
 def _check(term: int, rounds: int = 0) -> None:

@@ -231,7 +231,7 @@ class Replica:
                 del self._held[old]
 
     async def hold(self, certificate: Certificate, peer: Peer | None) -> None:
-        """Save the state of a certificate; see voting.Hold."""
+        """Save the state of a certificate; see driver.Hold."""
         snapshot = await self.obtain(digest := self._keeper.hash_in(certificate), peer)
         if snapshot.manifest.tensors["params"].hash != certificate.aggregate_hash:
             raise RemoteProtocolError("the state of a certificate has another model than it names")

@@ -195,7 +195,7 @@ def test_a_member_that_alone_does_not_see_the_coordinator_deposes_nobody():
         world.part({3}, but={1, 2, 4})
         await asyncio.sleep(30)
         assert world.leaders(0, 1, 2, 4) == {0} and world.leaders(3) == {None}
-        assert world.council(3)._voting.voter.term == 1
+        assert world.council(3)._machine.voter.term == 1
         world.heal()
         await world.until(lambda: world.rounds(3) == world.rounds(0) and world.leaders() == {0})
 
@@ -212,7 +212,7 @@ def test_what_a_quorum_may_have_endorsed_is_what_the_next_coordinator_commits(st
         await world.until(lambda: world.rounds(0) >= 2)
         await asyncio.sleep(0.28 + 0.01 * step)
         world.world.kill(0, for_good=True)
-        accepted = [world.council(seat)._voting.voter.accepted for seat in range(3)]
+        accepted = [world.council(seat).endorsed for seat in range(3)]
         round = max(each.round for each in accepted if each) if any(accepted) else 0
         endorsed = [each.aggregate_hash for each in accepted if each and each.round == round]
         on_disks[round] = endorsed

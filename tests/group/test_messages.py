@@ -1,11 +1,12 @@
 import pytest
 
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.group.consensus import Refusal
 from p2pfl.group.events import LeaderElected
 from p2pfl.group.messages import Consult, Endorse, Endorsed, Follow, Promised, Stand, VoterState
+from p2pfl.group.seating import MOST_SEATS
+from p2pfl.group.voter import Refusal
 from p2pfl.wire.codec import Incoming, decode, encode, pack, unpack
-from tests.group.test_consensus import certificate, committed
+from tests.group.certificates import certificate, committed
 
 
 def sent(message):
@@ -63,3 +64,11 @@ def test_a_certificate_of_four_hundred_voters_fits_a_head():
 
 def test_one_line_for_people():
     assert str(LeaderElected(3, 2)) == "seat 2 coordinates in term 3"
+
+
+def test_the_largest_certificate_of_a_group_fits_a_head():
+    ids = [f"{number:052}" for number in range(MOST_SEATS)]
+    seats = {each: 2**30 + number for number, each in enumerate(ids)}
+    voters = dict(list(seats.items())[:128])
+    largest = certificate(seats=seats, voters=voters, signatures=dict.fromkeys(voters, "s" * 128))
+    assert len(encode(Follow(1, largest)).json) < 64 * 1024

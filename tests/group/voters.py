@@ -12,9 +12,9 @@ import msgspec
 
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import LinkError
-from p2pfl.group.consensus import same_round
 from p2pfl.group.driver import ConsensusDriver, Deposed
 from p2pfl.group.events import LeaderElected
+from p2pfl.group.quorums import same_round
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.node.events import Event
 from p2pfl.node.settings import NodeSettings
@@ -48,7 +48,7 @@ class Counter:
                 await node.change()
 
     async def play_round(self, node):
-        lead = await self.council.led_by(node)
+        lead = self.council.leadership
         if (certificate := self.council.pending) is None:
             await asyncio.sleep(self.round_seconds)
             before = self.council.committed
@@ -57,7 +57,7 @@ class Counter:
             certificate = Certificate(RUN, round, lead.term, f"model {round} of term {lead.term}", (by,))
             await self.disk.write(certificate.aggregate_hash, b"a model")
         signed = await self.council.certify(node, certificate)
-        assert len(signed.signatures) >= len(self.council._voting.seats) // 2 + 1
+        assert len(signed.signatures) >= len(self.council.voters) // 2 + 1
 
 
 @dataclass
@@ -134,7 +134,7 @@ class Counting:
 
     def leaders(self, *seats: int) -> set[int | None]:
         """Who leads, as these seats see it."""
-        leads = [self.council(seat)._election.lead for seat in seats or range(self.n)]
+        leads = [self.council(seat).leadership for seat in seats or range(self.n)]
         return {None if lead is None else lead.seat for lead in leads}
 
     def part(self, one: set[int], *, but: Collection[int] = (), silently: bool = False) -> None:

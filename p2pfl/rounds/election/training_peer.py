@@ -1,7 +1,7 @@
 """A seat of a course among peers. It holds the server's state, follows the leader, and leads while it is elected.
 
 Before a round is committed, a quorum has saved its state to disk. So any later leader can continue from it.
-group/driver.py explains the election, and why two leaders cannot both commit a round.
+group/consensus.py has the rules by which two leaders cannot both commit a round.
 """
 
 from __future__ import annotations
@@ -85,8 +85,9 @@ class TrainingPeer:
         is_open = parts.opening is not None
         voters = range(1 if is_open else context.topology.n)
         self.consensus = CourseConsensus(
-            self._run, context.seat, voters, self._keep_vote, self.replica.hold, self._vote(), is_open=is_open
-        )
+            self._run, context.seat, voters, self._keep_vote, self.replica.hold, self._vote(), is_open=is_open,
+            seats_early=True,
+        )  # fmt: skip
         self._slicer = self._make_slicer()
         self.withholds = self._slicer is not None
         if self.consensus.committed is None:
@@ -329,7 +330,7 @@ class TrainingPeer:
             else:
                 raise JournalError("no linked node has the state of the last round")
             self._leading = leader = self._leader(start.state, self.rounds)
-            await leader.lead_term(node, start.manifest.hash, partial(self._propose, leader, term))
+            await leader.lead_term(node, start.manifest.hash, partial(self._propose, leader))
         except Deposed:
             return
         except JournalError as error:  # a leader must be able to save what it proposes
@@ -352,15 +353,12 @@ class TrainingPeer:
             async with asyncio.timeout_at(since + self._linger_seconds):
                 await node.meet(seat for seat in wanted if not was_linked(peer_at(node, seat)))
 
-    async def _propose(
-        self, leader: TermLeader, term: int, node: Node, collected: Collected, metrics: Mapping[str, float]
-    ) -> str:
+    async def _propose(self, leader: TermLeader, node: Node, collected: Collected, metrics: Mapping[str, float]) -> str:
         """See elected.Propose."""
         snapshot = await self.replica.snapshot(leader.state(), collected.mean)
         self.replica.add(replace(snapshot, step=leader.step(collected, snapshot.mean) if snapshot.mean else None))
-        manifest, voters = snapshot.manifest, self.consensus.next_voters(term)
-        about = self._run, leader.rounds - 1, term, manifest.tensors["params"].hash, collected.contributions
-        await self.consensus.certify(node, Certificate(*about, state=manifest.hash, voters=voters))
+        manifest = snapshot.manifest
+        await self.consensus.propose(node, manifest.tensors["params"].hash, manifest.hash, collected.contributions)
         await self._catch_up(node, metrics)
         return manifest.hash
 

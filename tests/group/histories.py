@@ -1,8 +1,8 @@
 """All histories of three real consensus machines, for one round.
 
 Every message that was ever sent may arrive at any time, any number of times. So delays, duplicates, losses and disorder
-need no rules of their own, and a crash between two outputs equals a loss. Each timer may fire at any time. A machine's
-reaction to an input is computed once for each of its states, so that a state of the world is just a few numbers.
+need no rules of their own, and a crash between two outputs equals a loss. Timers fire and members restart at any time.
+A machine's reaction to an input is computed once for each of its states, so a state of the world is a few numbers.
 """
 
 from __future__ import annotations
@@ -69,9 +69,9 @@ class Fact(NamedTuple):
 
 
 class Histories:
-    """`terms`: the highest term for which each seat campaigns. `crashing`: the seats that may restart."""
+    """`terms`: the highest term for which each seat campaigns."""
 
-    def __init__(self, terms, crashing):
+    def __init__(self, terms):
         self._terms = terms
         self._machines = Numbers()
         self._facts = Numbers()
@@ -81,8 +81,8 @@ class Histories:
         self._successors = cache(self._successors_of)
         self.check = cache(self._check)
         self.outcomes = set()  # each term and value that was committed in some history
-        always = [Fact(seat, kind, ()) for seat in SEATS for kind in ("timer", "propose", "leader lost")]
-        self._always = self._bits([*always, *(Fact(seat, "restart", ()) for seat in crashing)])
+        always = [Fact(seat, kind, ()) for seat in SEATS for kind in ("timer", "propose", "leader lost", "restart")]
+        self._always = self._bits(always)
 
     def explore(self):
         """Check every state, and return their number."""

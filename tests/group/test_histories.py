@@ -2,31 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from p2pfl.group import seating
+from p2pfl.group.actions import HoldState, SaveVote
 from p2pfl.group.messages import Endorse, Follow
 from tests.group.cluster import Cluster
 from tests.group.histories import Histories
 from tests.sweeps import full, slow
 
-OF_0 = "of seat 0 in term 1"
-
 
 @pytest.mark.parametrize(
-    ("terms", "crashing", "outcomes"),
-    [
-        ({1: 2}, (0, 1, 2), {(1, OF_0), (2, OF_0), (2, "of seat 1 in term 2")}),
-        slow({1: 2, 2: 2}, (0, 1, 2), {(1, OF_0), (2, OF_0), (2, "of seat 1 in term 2"), (2, "of seat 2 in term 2")}),
-    ],
-    ids=["one candidate", "two candidates"],
+    "terms",
+    [{1: 2}, {1: 2, 2: 2}, slow({0: 2, 1: 2}), slow({1: 3})],
+    ids=["one candidate", "two candidates", "the first leader campaigns too", "three terms"],
 )
-def test_all_histories_of_three_voters_and_one_round(terms, crashing, outcomes):
-    histories = Histories(terms, crashing)
+def test_all_histories_of_three_voters_and_one_round(terms):
+    histories = Histories(terms)
     histories.explore()
-    assert histories.outcomes == outcomes
+    for seat, term in terms.items():  # each candidate has both inherited a value and chosen its own
+        assert {(term, "of seat 0 in term 1"), (term, f"of seat {seat} in term {term}")} <= histories.outcomes
 
 
 def shake(cluster, steps):
@@ -86,7 +81,10 @@ def can_do_without(cluster, host):
     others = [other for other in cluster.hosts if other is not host and other.seat is not None]
     rounds = len(cluster.ledger.chosen)
     current = {other.claim for other in others if other.vote.rounds == rounds}
-    proposed = [other.vote.accepted.voters for other in cluster.hosts if other.vote.accepted is not None]
+    writes = [write for other in cluster.hosts for write in other.outputs]
+    drafts = [write.certificate for write in writes if isinstance(write, HoldState)]
+    drafts += [write.voter.accepted for write in writes if isinstance(write, SaveVote)]
+    proposed = [each.voters for each in (*drafts, *(other.vote.accepted for other in cluster.hosts)) if each]
     survive = all(2 * sum(named.get(other.id) == other.seat for other in others) > len(named) for named in proposed)
     return survive and cluster.ledger.is_quorum(current, rounds)
 
@@ -133,7 +131,7 @@ def test_a_leader_does_not_go_on_with_voters_that_may_have_chosen_another_round(
     cluster.run_until(lambda: second.vote.rounds == unknown)
     cluster.part(0)
     cluster.run_until(lambda: second.vote.rounds > unknown)
-    assert replace(cluster.ledger.chosen[unknown], term=0).state in second.held
+    assert cluster.ledger.chosen[unknown].state in second.held
 
 
 def test_the_seats_stay_few_while_many_members_come_and_go(monkeypatch):

@@ -19,10 +19,10 @@ from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import draft_of
 from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.first_model import first_of_client, stored_first
+from p2pfl.app.host.joining.leader_seats import LeaderSeats
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, store_course
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, JointPreparation, Offer
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun, begun, left_behind
-from p2pfl.app.host.joining.seat_register import SeatRegister
 from p2pfl.app.host.joining.seats import SeatAllocator, claim_seat, hub_seat
 from p2pfl.app.host.joining.steps import Seated
 from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun
@@ -187,7 +187,7 @@ class Founder:
         kept, node, mark, n = _kept_seats(config), self.node, opened.mark, build_topology(config).n
         named, ids = {member.name: member.seat for member in kept}, {each.seat: each.id for each in kept if each.id}
         signing = None if mark.grant is None else node.transport.signer  # None: the seats are not signed
-        by_all = partial(SeatRegister, author=course.hub, parts=holders_of(config))
+        by_all = partial(LeaderSeats, author=course.hub, parts=holders_of(config))
         by_hub = partial(SeatAllocator, gone=self.options.gone, removed=lambda peer_id: node.peer(peer_id).removed)
         return (by_all if config.shape.all_give_seats else by_hub)(
             course.hash, n, mark.seat, named, node.members, opened.journal, ids=ids, run_name=course.run,

@@ -10,16 +10,13 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial
 from typing import Any, Protocol, runtime_checkable
 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.resume import OpenRun, begun, resume_run
-from p2pfl.app.host.joining.seat_register import SeatRegister
 from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.service.contact import remembering
-from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.divergence import LossHistory, diverging
 from p2pfl.app.runs.method_results import print_outcome
@@ -94,7 +91,6 @@ async def run_roles(
     courses = [role.course for role in all_roles if isinstance(role, CourseServer)]
     hubless = [course for course in courses if course.terms.is_hubless]
     served = () if any(course.terms.settings.is_elected for course in courses) else all_roles  # or by whoever leads
-    registers = [partial(role.watch, node) for role in node.roles if isinstance(role, SeatRegister)]
     if kept.mark.grant is None and node.transport.signer is not None and not hubless:
         display.line(
             "WARNING: an older p2pfl began this run, so its seats are not signed; start a safer run with --fresh"
@@ -105,7 +101,7 @@ async def run_roles(
     try:
         with remembering(node, kept.mark, kept.folder):
             author = hubless[0].hub if hubless else ""
-            async with following(node, kept.mark.run, kept.journal, served, author), interrupted_by(*registers):
+            async with following(node, kept.mark.run, kept.journal, served, author):
                 await (_run_until_left(node, all_roles) if hubless else node.run())
     except asyncio.CancelledError:
         if stopped is not None and kept.folder.is_endless:

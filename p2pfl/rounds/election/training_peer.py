@@ -15,7 +15,7 @@ from functools import partial
 
 from torch import Tensor
 
-from p2pfl.errors import CourseError, JournalError, P2pflError, PeersLost, RemoteProtocolError
+from p2pfl.errors import ConfigError, CourseError, JournalError, P2pflError, PeersLost, RemoteProtocolError
 from p2pfl.group.driver import Deposed
 from p2pfl.group.ending import Conclude, Concluded, peer_at, tell_end, was_linked
 from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, StateDiffers, TensorHash
@@ -192,6 +192,7 @@ class TrainingPeer:
         self._began, resumed = asyncio.get_running_loop().time(), self.consensus.committed
         await self.consensus.begun()
         while True:
+            self._keep_seats(node)
             looked = node.changes
             await self._catch_up(node)
             if (last := self._last) is not None and last.reason:
@@ -208,6 +209,17 @@ class TrainingPeer:
             await self._client.conclude(Finish(self.rounds, served))
         self._reason = last.reason
         node.emit(last.ending())
+
+    def _keep_seats(self, node: Node) -> None:
+        """Reserve the committed seats. Raises ConfigError if two leaders have given this node's --seat to two nodes."""
+        seats = self.consensus.seats
+        node.members.reserve({seat: holder for holder, seat in seats.items()})
+        if self._parts.opening is None or seats.get(node.id) == node.seat:
+            return
+        own = node.members.own
+        rivals = (each for each in node.members if (each.run, each.seat) == (own.run, own.seat) and each.id != own.id)
+        if own.seat in seats.values() or (own.seat != 0 and any(rivals)):
+            raise ConfigError(f"another node has seat {own.seat} too; add --fresh, and leave --seat out")
 
     async def _follow(self, node: Node, looked: int) -> None:
         """Wait for a change. If too few peers are there for a sum, say so, since the leader waits for them too."""

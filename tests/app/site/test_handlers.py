@@ -23,9 +23,9 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.first_model import FirstModelServer
+from p2pfl.app.host.joining.leader_seats import LeaderSeats
 from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.pooled_statistics import DataOffers
-from p2pfl.app.host.joining.seat_register import SeatRegister
 from p2pfl.app.host.joining.seats import SeatAllocator
 from p2pfl.app.host.relay_command import RelayNode
 from p2pfl.app.host.service.duplicate_identity import TwinGuard
@@ -97,7 +97,7 @@ OF_EVERY_HOST = (
 )
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see app/studies
-OF_THE_HUB = (SeatAllocator, SeatRegister, SourceServer, DraftServer, DataOffers)
+OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
     Reveals.MASKED_EXTENTS,

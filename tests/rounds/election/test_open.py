@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.errors import PeersLost
+from p2pfl.errors import ConfigError, PeersLost
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.events import VotersChanged
 from p2pfl.group.quorums import majority, overlap
@@ -125,3 +125,11 @@ def test_a_minority_commits_nothing_names_whom_it_waits_for_and_is_voted_in_agai
 
     run.run(story())
     assert voters(run, 0) == (0, 1, 2, 3, 4) and len({run.model(seat) for seat in range(5)}) == 1
+
+
+def test_a_newcomer_stops_if_the_certificates_give_its_seat_to_another(monkeypatch):
+    """Two leaders can have given one wanted seat, if the first one died before a certificate named it."""
+    run = open_peers(3)
+    monkeypatch.setattr(ConsensusDriver, "seats", property(lambda self: {"another": 2} if self.committed else {}))
+    with pytest.raises(ConfigError, match="seat 2"):
+        run.run(asyncio.sleep(0))

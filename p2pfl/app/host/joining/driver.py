@@ -125,7 +125,6 @@ class Joiner:
         request = accepted.seat_request(self.options.name, policy.wanted_seat(), policy.own_train)
         if course.terms.all_give_seats and not course.draft:
             answer = await ask_member(node, course.run, lambda peer: peer.ask(request))
-            node.members.reserve({seat: holder for holder, seat in answer.taken.items()})
         else:
             answer = await ask_hub(node, course.hub, request)
         return accepted.seated(answer, node.transport.signer)

@@ -66,8 +66,6 @@ class SeatAnswer(Message, tag="Seated", reveals=Reveals.NODE):
     grant: Grant | None = None
     """Proves the seat to all other nodes. None if seats are not signed: between nodes of one process, and in a run that
     an older p2pfl began."""
-    taken: dict[str, int] = field(default_factory=dict)
-    """The seat of each id so far, where no hub signs them; see SeatRegister."""
 
 
 class Join(Request[SeatAnswer], reveals=Reveals.NODE):
@@ -141,15 +139,8 @@ class SeatAllocator:
 
     @Join.handler
     async def join(self, request: Join, peer: Peer) -> SeatAnswer:
-        if request.hash != self.hash:
-            return _refused(
-                f"this node's course has the hash {request.hash[:8]}, but the peers' course has {self.hash[:8]}; leave "
-                "--course out to use theirs"
-            )
-        try:
-            check_host_train(request.train, self.may_set)
-        except ConfigError as error:
-            return _refused(str(error))
+        if objection := self._objection(request):
+            return _refused(objection)
         seat = self._seat_for(request, peer.id)
         if seat is None:
             more = "raise topology.n, or set topology.open = true, with which nodes join at any time"
@@ -164,6 +155,19 @@ class SeatAllocator:
         grant = self._grant(seat, peer.id)
         await self._save()
         return SeatAnswer(seat, grant=grant)
+
+    def _objection(self, request: Join) -> str:
+        """The reason why a node can have no seat at all; empty if it can."""
+        if request.hash != self.hash:
+            return (
+                f"this node's course has the hash {request.hash[:8]}, but the peers' course has {self.hash[:8]}; leave "
+                "--course out to use theirs"
+            )
+        try:
+            check_host_train(request.train, self.may_set)
+        except ConfigError as error:
+            return str(error)
+        return ""
 
     @Decline.handler
     async def decline(self, request: Decline, peer: Peer) -> Declined:

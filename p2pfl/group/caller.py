@@ -34,10 +34,10 @@ from p2pfl.group.step_messages import (
     FirstTree,
     GiveUpSums,
     MemberKeys,
-    Noted,
     PlainTree,
     RefuseTree,
     ReportStatus,
+    StateVersion,
     TakeLatest,
 )
 from p2pfl.group.steps import StepLeader
@@ -252,29 +252,29 @@ class GroupCaller(MaskingMember):
         return PlainTree(call.addend.content, call.addend.weight)
 
     @TakeLatest.handler
-    async def take_latest(self, request: TakeLatest, peer: Peer) -> Noted:
+    async def take_latest(self, request: TakeLatest, peer: Peer) -> StateVersion:
         call = await self._named_call(peer, request.call)
         if call is not None and (latest := self._commits.state.results.get(call.kind)) is not None:
             self._end(call, latest)
-        return Noted(self._commits.state.version)
+        return StateVersion(self._commits.state.version)
 
     @RefuseTree.handler
-    async def refuse(self, request: RefuseTree, peer: Peer) -> Noted:
+    async def refuse(self, request: RefuseTree, peer: Peer) -> StateVersion:
         if (call := await self._named_call(peer, request.call)) is not None:
             difference = call.layout.difference(TreeLayout.parse(request.layout))
             cause = difference or f"this member calls {call.operation}, and the others call {request.operation}"
             self._end(call, InvalidTree(f"{cause}; run the same program with the same model on each host"))
-        return Noted(self._commits.state.version)
+        return StateVersion(self._commits.state.version)
 
     @GiveUpSums.handler
-    async def give_up(self, request: GiveUpSums, peer: Peer) -> Noted:
+    async def give_up(self, request: GiveUpSums, peer: Peer) -> StateVersion:
         await self._consensus.obey(peer)
         if (call := self._open_call) is not None and not {call.name, *call.sessions}.isdisjoint(request.sessions):
             self._leave()
             cause = f"step {self.step + 1} is lost ({plain(request.reason[:_MAX_QUOTED])})"
             self._end(call, SumLost(f"{cause}; go on with new values, since the same ones could be subtracted"))
         self._report_again()
-        return Noted(self._commits.state.version)
+        return StateVersion(self._commits.state.version)
 
     async def _named_call(self, peer: Peer, name: str) -> GroupCall | None:
         """The open call, if it has this name. The leader has dropped its report, so it gets another."""

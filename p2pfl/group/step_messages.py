@@ -13,8 +13,20 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = [
-    "BeginSum", "CallStatus", "FetchTree", "FirstTree", "GiveUpSums", "MemberKeys", "Noted", "Operation", "PlainTree",
-    "RefuseTree", "ReportStatus", "TakeLatest", "bytes_spec", "kind_of",
+    "BeginSum",
+    "CallStatus",
+    "FetchTree",
+    "FirstTree",
+    "GiveUpSums",
+    "MemberKeys",
+    "Operation",
+    "PlainTree",
+    "RefuseTree",
+    "ReportStatus",
+    "StateVersion",
+    "TakeLatest",
+    "bytes_spec",
+    "kind_of",
 ]  # fmt: skip
 
 Operation = Literal["start_from", "average", "sum"]
@@ -46,13 +58,13 @@ class CallStatus:
         return kind_of(self.operation, self.layout)
 
 
-class Noted(Message, tag="group/noted", reveals=Reveals.NOTHING):
+class StateVersion(Message, tag="group/noted", reveals=Reveals.NOTHING):
     """The answer to requests that need no other. `version`: the number of results that the sender knows."""
 
     version: int
 
 
-class ReportStatus(Request[Noted], tag="group/status", reveals=Reveals.DESCRIPTION):
+class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.DESCRIPTION):
     """Tells the leader of each change of the sender's call."""
 
     term: int
@@ -102,13 +114,13 @@ class FetchTree(Request[PlainTree | FirstTree], tag="group/fetch", reveals=Revea
     call: str
 
 
-class TakeLatest(Request[Noted], tag="group/latest", reveals=Reveals.NOTHING):
+class TakeLatest(Request[StateVersion], tag="group/latest", reveals=Reveals.NOTHING):
     """No step can be made while this call passes. End it with the latest result."""
 
     call: str
 
 
-class RefuseTree(Request[Noted], tag="group/refuse", reveals=Reveals.DESCRIPTION):
+class RefuseTree(Request[StateVersion], tag="group/refuse", reveals=Reveals.DESCRIPTION):
     """This call differs from those of the others, which have this operation and layout."""
 
     call: str
@@ -116,7 +128,7 @@ class RefuseTree(Request[Noted], tag="group/refuse", reveals=Reveals.DESCRIPTION
     layout: FlatBytes
 
 
-class GiveUpSums(Request[Noted], tag="group/lost", reveals=Reveals.NOTHING):
+class GiveUpSums(Request[StateVersion], tag="group/lost", reveals=Reveals.NOTHING):
     """These sessions have failed while they were being revealed. End a call whose value is in one of them.
 
     Without masks, a call is named in place of a session.

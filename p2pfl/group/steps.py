@@ -22,10 +22,10 @@ from p2pfl.group.step_messages import (
     FirstTree,
     GiveUpSums,
     MemberKeys,
-    Noted,
     PlainTree,
     RefuseTree,
     ReportStatus,
+    StateVersion,
     TakeLatest,
     bytes_spec,
 )
@@ -128,11 +128,11 @@ class StepLeader:
         return not others or any(peer in others and each.term == lead.term for peer, each in self._reports.items())
 
     @ReportStatus.handler
-    async def note(self, report: ReportStatus, peer: Peer) -> Noted:
+    async def note(self, report: ReportStatus, peer: Peer) -> StateVersion:
         await self._consensus.asker(peer)
         self._reports[peer.id] = report
         self._node.notify_change()
-        return Noted(self._commits.state.version)
+        return StateVersion(self._commits.state.version)
 
     async def lead(self) -> None:
         """Lead whenever this node is elected, until this is cancelled."""
@@ -247,10 +247,10 @@ class StepLeader:
             willing.pop()
         return sorted(willing, key=self._seat_of)
 
-    async def _dismiss(self, requests: Mapping[Peer, Request[Noted]]) -> bool:
+    async def _dismiss(self, requests: Mapping[Peer, Request[StateVersion]]) -> bool:
         """End some calls. Their members then report again. Returns whether there were any."""
 
-        async def take(peer: Peer, noted: Noted) -> None:
+        async def take(peer: Peer, noted: StateVersion) -> None:
             pass
 
         for peer in requests:

@@ -387,8 +387,8 @@ class Consensus:
             yield HoldState(certificate, source)
             yield from self._save(voter)
             tenure = self._tenure
-            if tenure is not None and (certificate.term > tenure.term or certificate.round > tenure.round):
-                self._forget_leader()  # another member has led since this one was backed
+            if tenure is not None and (certificate.term > tenure.term or certificate.round > tenure.first_round):
+                self._forget_leader()  # another member has led since this one was elected
         return self._state()
 
     def _is_certified(self, certificate: Certificate) -> bool:
@@ -599,7 +599,6 @@ class Consensus:
             electorate = frozenset(self.voters)
             yield from self._save(self.voter.learn(proposal.count.certificate))
             tenure.electorate = electorate
-            tenure.round = certificate.round
         if self.voter.committed is None or not same_round(self.voter.committed, certificate):
             raise Deposed(f"seat {self.seat} no longer leads in term {certificate.term}")
         self._announce(self._linked)

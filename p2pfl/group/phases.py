@@ -67,8 +67,8 @@ class Tenure:
     """This member's own term as the leader."""
 
     term: int
-    electorate: frozenset[int]  # the voters of which a quorum has last backed it, by promises or by signatures ...
-    round: int  # ... and the round on which they voted
+    electorate: frozenset[int]  # the voters of which a quorum has last backed it, by promises or by signatures
+    first_round: int
     pending: Certificate | None  # the only certificate that it may propose for that certificate's round
     holders: frozenset[Claim]  # the members that have the state of `pending`
     seating: Seating

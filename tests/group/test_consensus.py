@@ -284,6 +284,17 @@ def test_a_candidate_yields_to_a_higher_leader_that_appears_while_it_saves():
     assert bench.do("done").machine.leadership == Leadership(3, 2)
 
 
+def test_a_candidate_does_not_take_office_once_it_has_a_leader_or_is_stopped():
+    bench = Bench(1)
+    bench.writes = False
+    stand = bench.stand()
+    bench.do("learn", None, member(0), committed()).answer(2, stand, Promised()).ask(0, Follow(1, None))
+    assert not bench.do("failed", LinkError("gone")).of(SaveVote) and bench.machine.leadership == Leadership(1, 0)
+    stopped = Bench(1)
+    stopped.writes = False
+    assert not stopped.answer(2, stopped.stand(), Promised()).do("stop").do("done").machine.leads
+
+
 def test_only_the_first_leader_goes_on_after_a_restart_and_with_what_it_has_proposed():
     assert Bench(0, voter=Voter(RUN, accepted=certificate())).machine.pending == certificate()
     assert not Bench(0, voter=Voter(RUN, 2, 0, 0)).machine.leads
@@ -372,6 +383,23 @@ def test_only_a_leader_proposes_in_its_term_for_the_next_round_and_one_thing_at_
     assert bench.do("certify", "third", request.certificate).sent(Endorse)
 
 
+def test_a_proposal_of_an_earlier_term_is_not_made_in_a_later_one():
+    bench = Bench(0).do("resign")
+    bench.writes = False
+    bench.answer(1, bench.stand(), Promised()).do("propose", "call", "model", "", ()).do("done")
+    assert bench.machine.leads and bench.error is Deposed
+
+
+def test_a_leader_that_learns_its_round_while_the_last_signature_comes_keeps_its_electorate():
+    bench = in_open_group(1, size=5)
+    grown = certificate(1, voters=named(*range(5)), seats=named(*range(5)))
+    bench.answer(2, bench.stand(), Promised(grown)).do("certify", "call", pending := bench.machine.pending)
+    bench.writes = False
+    signed = replace(grown, signatures={peer(seat): sign(seat, grown) for seat in (0, 2)})
+    bench.do("learn", None, member(0), signed).sign(Endorse(pending), 2).do("done").do("done")
+    assert Resolve("call", signed) in bench.out and not bench.machine.leads
+
+
 def test_a_leader_that_cannot_get_the_pending_state_gives_up():
     bench = Bench(1)
     bench.answer(2, bench.stand(), Promised(certificate()))
@@ -455,6 +483,19 @@ def test_a_member_that_has_forgotten_its_votes_neither_signs_for_its_old_seat_no
     assert bench.ask(0, Endorse(certificate(1))).refusal is not None and bench.machine.timer == math.inf
 
 
+def test_a_member_that_is_behind_follows_a_leader_whose_new_seat_it_does_not_know_yet():
+    bench = in_open_group(1).link(moved := Claim(peer(2), 3))
+    bench.ask(moved, Follow(4, committed(5, term=4)))
+    assert bench.machine.leadership == Leadership(4, 3)
+
+
+def test_a_voter_whose_link_returns_is_not_voted_out():
+    bench = in_open_group(0, voters=range(4), size=4)
+    for seat in (1, 2, 3):
+        bench.answer(seat, Follow(1, None), VoterState(1, 1))
+    assert not bench.link(1, 2).link(1, 2, 3).machine.has_changes
+
+
 def test_a_seat_that_no_leader_has_given_is_not_recorded():
     bench = in_open_group(0).link(1, 2, 7)
     assert not bench.answer(7, Follow(1, None), VoterState(1, 0)).machine.has_changes
@@ -486,6 +527,22 @@ def test_a_later_leader_gives_other_early_seats_and_records_those_that_members_b
     bench = in_open_group(1, seats_early=True).win(2).link(0, 2, 3)
     assert bench.machine.give_seat("new", lowest) == 103
     assert bench.commit(2).seats == {**named(0, 1, 2, 3), "new": 103}
+
+
+def test_an_early_seat_is_none_that_the_pending_round_names():
+    bench = in_open_group(1, seats_early=True)
+    bench.answer(2, bench.stand(), Promised(certificate(1, voters=named(0, 1, 2), seats=named(0, 1, 2, 500))))
+    assert bench.machine.give_seat("new", lowest) == 501
+    with pytest.raises(CourseError):
+        bench.machine.give_seat("newer", lambda *_: 500)
+
+
+def test_early_seats_are_pruned_too():
+    bench = in_open_group(0, seats=named(*range(MOST_SEATS)), seats_early=True)
+    for number in range(MOST_SEATS + 5):
+        bench.machine.give_seat(f"new {number}", lowest)
+    bench.commit(1)
+    assert len(bench.commit(1).seats) == MOST_SEATS and not bench.machine.has_changes
 
 
 def test_a_voter_with_a_new_early_seat_is_voted_out_first():

@@ -59,7 +59,7 @@ class Stage:
         self.failing = ""
         self.driver = ConsensusDriver(RUN, seat, (0, 1, 2), self.keep, self.hold, restored, is_open=is_open)
         self.puppets = {other: Puppet(other) for other in others}
-        network = MemoryNetwork()
+        network = self.network = MemoryNetwork()
         self.node = node_of(seat, network, self.driver)
         self.nodes = {other: node_of(other, network, each, peers=[peer(seat)]) for other, each in self.puppets.items()}
 
@@ -223,6 +223,22 @@ async def test_a_newcomer_gets_its_seat_with_the_next_round():
         assert stage.driver.has_changes and not admitting.done()
         await stage.driver.propose(stage.node, "model", "state")
         assert await admitting == stage.driver.seats["new"] == 3
+
+
+async def test_in_an_open_group_a_request_may_come_just_before_the_seat_of_its_sender():
+    async with staged(1, [0], is_open=True) as stage, node_of(9, stage.network, peers=[peer(1)]) as newcomer:
+        await newcomer.members.announce(run="another")
+        await stage.node.members.announce(run=RUN)
+        await until(lambda: stage.node.members.get(peer(9)) and stage.node.at(9) is None)
+        asking = asyncio.create_task(newcomer.peer(peer(1)).ask(Consult(1, 0)))
+        await asyncio.sleep(1)
+        await newcomer.members.announce(run=RUN)
+        assert await asking == VoterState(1, 0) and stage.node.violations == 0
+
+
+async def test_it_dials_the_members_that_it_hears_of():
+    async with staged(1, [0]) as stage, node_of(2, stage.network, Puppet(2), peers=[peer(0)]):
+        await until(lambda: stage.node.at(2))
 
 
 @pytest.mark.parametrize("motion", [Consult(1, 0), Follow(5, None), Stand(5, 0), Endorse(certificate(term=5))])

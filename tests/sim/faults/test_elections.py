@@ -13,7 +13,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import TopologySpec
 from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
-from p2pfl.group import voting
+from p2pfl.group import consensus
 from p2pfl.group.events import LeaderElected
 from p2pfl.group.replica import Fetched
 from p2pfl.node.events import RoundEnded
@@ -148,13 +148,13 @@ def test_fuzz_checks_elections_and_ambushes_only_there(tmp_path: Path, capsys: p
 def test_i14_sees_two_commits_of_one_round(monkeypatch: pytest.MonkeyPatch) -> None:
     split = Partition(0.3, 20.0, (0, 1))
     assert not sentences(trial_of("I14", rejoin_seconds=1.0), split)
-    monkeypatch.setattr(voting, "majority", lambda voters: 2)
+    monkeypatch.setattr(consensus, "majority", lambda voters: 2)
     assert "commits another round" in sentences(trial_of("I14", rejoin_seconds=1.0), split)
 
 
 @pytest.mark.slow
 def test_i14_sees_a_round_that_the_named_voters_have_not_signed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(voting, "majority", lambda voters: 1)
+    monkeypatch.setattr(consensus, "majority", lambda voters: 1)
     found = sentences(trial_of("I14", is_open=True))
     assert "round 2 is committed without a majority" in found and "round 1 " not in found
 

@@ -218,9 +218,12 @@ async def test_a_second_run_only_waits_for_the_first():
 async def test_a_newcomer_gets_its_seat_with_the_next_round():
     last = committed(voters=named(0, 1, 2), seats=named(0, 1, 2))
     async with staged(0, [1, 2], Voter(RUN, committed=last), is_open=True) as stage:
-        admitting = asyncio.create_task(stage.driver.admit("new"))
         await asyncio.sleep(1)
-        assert stage.driver.has_changes and not admitting.done()
+        admitting = asyncio.create_task(stage.driver.admit("new"))
+        async with asyncio.timeout(1):
+            while not stage.driver.has_changes:
+                await stage.node.change()
+        assert not admitting.done()
         await stage.driver.propose(stage.node, "model", "state")
         assert await admitting == stage.driver.seats["new"] == 3
 

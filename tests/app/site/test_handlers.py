@@ -329,7 +329,7 @@ def is_charged_before_it_leaves(kind):
 async def charges_each_update_and_gives_no_further_one(setup, seats, seat):
     await is_charged_before_it_leaves(Reveals.UPDATE)(setup, seats, seat)
     server = server_of(seats, seat)
-    refusal = "is not the server" if terms_of(setup.config).settings.is_elected else "PrivacySpent"  # nobody leads now
+    refusal = "is not the leader" if terms_of(setup.config).settings.is_elected else "PrivacySpent"  # nobody leads now
     with pytest.raises(RemoteError, match=refusal):
         await server.ask(seat, replace(server.last(Train), round=0))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -26,6 +26,7 @@ from p2pfl.errors import (
 )
 from p2pfl.group.call import CallVector, GroupCall
 from p2pfl.group.commits import Commits
+from p2pfl.group.held_sums import HoldingMember
 from p2pfl.group.results import StepResult
 from p2pfl.group.step_messages import (
     BeginSum,
@@ -43,10 +44,11 @@ from p2pfl.group.step_messages import (
 from p2pfl.group.steps import StepLeader
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
+from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.sums.encoding import Words
-from p2pfl.sums.masked.member import MaskingMember, SessionPledge, signer_of
+from p2pfl.sums.masked.member import SessionPledge, signer_of
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
@@ -55,28 +57,41 @@ from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.text import plain
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["GroupCaller"]
+__all__ = ["GroupCaller", "StepsMissed"]
 
 _MEETING_SECONDS = 5.0  # to learn the round that has admitted a member of a list
 _RETRY_SECONDS = 0.5
 _MAX_SESSIONS = 16  # that a call remembers
+_MISSES_TO_TELL = (4, 40, 400)  # fewer are usual for a member that returns
 _MAX_QUOTED = 300  # characters of the leader's
 
 
-class GroupCaller(MaskingMember):
+@dataclass(frozen=True, slots=True)
+class StepsMissed(Trouble):
+    """The values of this member's last calls have not been added."""
+
+    calls: int
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the group has made its steps without the last {self.calls} values of this member; check this "
+            "host's link, its policy, and that nothing blocks its event loop"
+        )
+
+
+class GroupCaller(HoldingMember):
     """The role that has a member's one open call."""
 
     def __init__(
         self, node: Node, commits: Commits, journal: Journal | None, minimums: SiteMinimums, *, is_masked: bool
     ) -> None:
-        super().__init__(Pledges(journal, minimums, is_endless=True))
+        super().__init__(Pledges(journal, minimums, is_endless=True), commits)
         self.steps = StepLeader(node, commits, self, is_masked=is_masked)
         self.step = 0
         """The number of sums that were committed when the last call ended."""
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
         self._node = node
-        self._commits = commits
         self._consensus = commits.consensus
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
         self._is_masked = is_masked
@@ -85,6 +100,7 @@ class GroupCaller(MaskingMember):
         self._seen = 0  # the version of the state when the last call ended
         self._given: dict[str, int] = {}  # by kind, the version of the last result that a call has ended with
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
+        self._missed = 0  # calls in a row whose values were not added
         self._has_dominated = False
         self._is_noted = False  # by another node that led, and knew no later result
 
@@ -115,10 +131,18 @@ class GroupCaller(MaskingMember):
             self._node.notify_change()
 
     def hand_over(self, call: GroupCall, result: StepResult) -> None:
-        """Note that the program has got the result of its call."""
+        """Note that the program has got the result of its call.
+
+        The first tree does not move `step`. The means may be of another kind, which the program has yet to ask for.
+        """
         self._given[call.kind] = result.version
         self._seen = call.ended_in.version
-        self.step = call.ended_in.step
+        if not result.is_start:
+            self.step = call.ended_in.step
+        if call.operation != "start_from":
+            self._missed = 0 if self._node.seat in result.seats else self._missed + 1
+            if self._missed in _MISSES_TO_TELL:
+                self._node.emit(StepsMissed(self._missed))
 
     def settle(self) -> None:
         """End the open call, if there is a result for it that the program has not been given.
@@ -174,8 +198,6 @@ class GroupCaller(MaskingMember):
     async def _report_news(self) -> None:
         lead = self._consensus.leadership
         leader = None if lead is None else self._peer_at(lead.seat)
-        if self._pledge is not None and (leader is None or leader.id != self._pledge.leader):
-            self._leave()  # the next leader must be able to rely on what it is told of revealed sums
         if lead is None or leader is None:
             self._reported = None
             return
@@ -185,7 +207,7 @@ class GroupCaller(MaskingMember):
             await self._tell(leader, self._report_of(status, lead.term))
 
     def _peer_at(self, seat: int) -> Peer | None:
-        return self.steps.own if seat == self._node.seat else self._node.at(seat)
+        return self.steps.maker.own if seat == self._node.seat else self._node.at(seat)
 
     def _report_of(self, status: CallStatus, term: int) -> ReportStatus:
         call = self._open_call
@@ -197,12 +219,12 @@ class GroupCaller(MaskingMember):
 
     async def _tell(self, leader: Peer, report: ReportStatus) -> None:
         try:
-            noted = await (self.steps.note(report, leader) if leader is self.steps.own else leader.ask(report))
+            noted = await (self.steps.note(report, leader) if leader is self.steps.maker.own else leader.ask(report))
         except (LinkError, RemoteError):
             await asyncio.sleep(_RETRY_SECONDS)
             self._report_again()
             return
-        if not self._is_noted and leader is not self.steps.own and noted.version <= report.status.version:
+        if not self._is_noted and leader is not self.steps.maker.own and noted.version <= report.status.version:
             self._is_noted = True
             self._node.notify_change()
 
@@ -223,7 +245,7 @@ class GroupCaller(MaskingMember):
         call = await self._ready_call(peer, request.call)
         if call is None or call.operation == "start_from" or request.version != self._commits.state.version:
             return MemberKeys(b"", "")
-        if self._pledges.is_used(call.name):  # the leader gives up that sum once it hears of it
+        if self._pledges.is_used(call.name):  # the leader finishes that sum once it hears of it
             self._report_again()
             return MemberKeys(b"", "")
         self._leave()

@@ -20,6 +20,7 @@ from p2pfl.group.host_list import HostList
 from p2pfl.group.results import StepResult
 from p2pfl.group.site import GroupOptions, GroupSite, open_site
 from p2pfl.group.step_messages import Operation
+from p2pfl.group.steps import FEWEST_MASKED
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node, address_tuple
@@ -30,7 +31,6 @@ from p2pfl.sums.trees.flat import FlatTree
 __all__ = ["Group"]
 
 TreeT = TypeVar("TreeT")
-_FEWEST_MASKED = 3
 _LEAST_WEIGHT = 1e-12
 _GATHERING_SECONDS = 30.0  # for the listed hosts that have not started yet, before the first result
 _LEAVING_SECONDS = 5.0
@@ -110,7 +110,7 @@ class Group:
         If this member has missed a step, its tree is not added: it gets the latest mean, and `step` jumps.
 
         Raises InvalidTree if the tree differs from the others', or has a number that is not finite; the others then go
-        on. Raises SumLost if the sum fails while its masks come off. Do not pass the same values again then: the
+        on. Raises SumLost if too many members die while the masks come off. Do not pass the same values again then: the
         difference between two sums could show one member's.
         """
         require(_LEAST_WEIGHT <= weight < math.inf, f"weight is {weight}; it must be a positive number")
@@ -222,7 +222,7 @@ class Group:
     async def _become_member(self, site: GroupSite) -> None:
         node = site.node
         is_masked = self._options.masked
-        if is_masked and len(site.hosts) == _FEWEST_MASKED - 1:
+        if is_masked and len(site.hosts) == FEWEST_MASKED - 1:
             raise ConfigError(
                 "peers has two hosts, and each could subtract its own value from a masked sum; list a third one, or "
                 "pass masked=False. A later member can list one host"
@@ -250,9 +250,15 @@ class Group:
     async def _gather(self, hosts: HostList) -> None:
         """Hold back the first result for a while, until all listed hosts are members."""
         steps = self._caller.steps
+        there: set[str] = set()  # also those that have left again, as with a tree that was refused
 
         def missing() -> str:
-            there = self.members
+            there.update(self.members)
+            there.update(
+                each
+                for each in self._commits.consensus.seats
+                if each not in there and not self.node.peer(each).connected
+            )
             addresses = [address for address in hosts.addresses if hosts.id_at(address) not in there]
             is_first = self._commits.state.version == 0
             return f"the listed hosts that have not joined: {', '.join(addresses)}" if addresses and is_first else ""
@@ -292,7 +298,7 @@ class Group:
         steps.holds_back = lambda: "the next leader"
         self._caller.is_absent = True
         node.notify_change()
-        await wait_while(node, lambda: steps.is_busy, _LEAVING_SECONDS)
+        await wait_while(node, lambda: steps.maker.is_busy, _LEAVING_SECONDS)
         nbytes = sum(len(result.content) for result in self._commits.state.results.values())
         await tell_end(node, self._commits.consensus, _LEAVING_SECONDS, nbytes, self._began)
 

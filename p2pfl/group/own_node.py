@@ -73,6 +73,7 @@ class GroupNetwork:
         )
         node = RelayedNode(transport=transport, listen=self.listen, peers=self.hosts, settings=_SETTINGS)
         node.dispatch.expecting = True  # the roles of a member follow once it has a seat
+        node.announce_pauses()  # a script may train on the event loop, and the others must wait for it
         async with node:
             if self.key is None or not self.relays:
                 yield node

@@ -28,6 +28,7 @@ class StepResult(NamedTuple):
     content: Vector
     seats: tuple[int, ...]
     """The members whose values are in it."""
+    is_start: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,18 +45,21 @@ class GroupState:
         """The number of results, which counts starts too."""
         return max((result.version for result in self.results.values()), default=0)
 
-    def after(self, kind: str, layout: TreeLayout, content: Vector, seats: tuple[int, ...], steps: int) -> GroupState:
-        """The state with one more result. `steps`: 1 for a sum, and 0 for a start."""
+    def after(
+        self, kind: str, layout: TreeLayout, content: Vector, seats: tuple[int, ...], *, is_start: bool
+    ) -> GroupState:
+        """The state with one more result. A start is no step."""
         encoded = self.results[kind].layout if kind in self.results else layout.encoded
         others = [(other, result) for other, result in self.results.items() if other != kind]
-        newest = kind, StepResult(self.version + 1, encoded, content, seats)
-        return GroupState(self.step + steps, dict([*others, newest][-_MAX_KINDS:]))
+        newest = kind, StepResult(self.version + 1, encoded, content, seats, is_start)
+        return GroupState(self.step if is_start else self.step + 1, dict([*others, newest][-_MAX_KINDS:]))
 
     def held(self) -> HeldState:
         """The state as a replica holds it. The newest result is `params`."""
         state: dict[str, object] = {"step": self.step, "kinds": " ".join(self.results), "params": np.empty(0, np.uint8)}
         for kind, result in self.results.items():
             state[f"version/{kind}"] = result.version
+            state[f"start/{kind}"] = int(result.is_start)
             state[f"layout/{kind}"] = result.layout
             state[f"seats/{kind}"] = " ".join(map(str, result.seats))
             state["params" if result.version == self.version else f"content/{kind}"] = result.content
@@ -75,7 +79,8 @@ def _result(state: HeldState, kind: str) -> StepResult:
     content = state.get(f"content/{kind}", state["params"])
     if content.shape != (TreeLayout.parse(layout).nbytes,):
         raise ValueError("a result does not fit its layout")
-    return StepResult(int(state[f"version/{kind}"]), layout, content, tuple(map(int, state[f"seats/{kind}"].split())))
+    seats = tuple(map(int, state[f"seats/{kind}"].split()))
+    return StepResult(int(state[f"version/{kind}"]), layout, content, seats, bool(state[f"start/{kind}"]))
 
 
 class ByteArrays:

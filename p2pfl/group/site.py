@@ -21,6 +21,7 @@ from p2pfl.privacy.policy import Policy
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.wire.codec import Body, Incoming
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["GroupOptions", "GroupSite", "open_site"]
 
@@ -160,6 +161,8 @@ class _SentTap:
                 dispatch.tap = None
 
     def sending(self, peer: str, body: Body) -> None:
+        if body.reveals is Reveals.COURSE:  # in the founding of a group, that is only the value of `masked`
+            return
         self._log.add(self._site.step(), body, lambda: self._site.node.peer(peer).name, lambda: None)
 
     def received(self, peer: str, content: Incoming) -> None:

@@ -64,7 +64,7 @@ class StateVersion(Message, tag="group/noted", reveals=Reveals.NOTHING):
     version: int
 
 
-class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.DESCRIPTION):
+class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.CALL):
     """Tells the leader of each change of the sender's call."""
 
     term: int
@@ -120,7 +120,7 @@ class TakeLatest(Request[StateVersion], tag="group/latest", reveals=Reveals.NOTH
     call: str
 
 
-class RefuseTree(Request[StateVersion], tag="group/refuse", reveals=Reveals.DESCRIPTION):
+class RefuseTree(Request[StateVersion], tag="group/refuse", reveals=Reveals.CALL):
     """This call differs from those of the others, which have this operation and layout."""
 
     call: str

@@ -20,6 +20,7 @@ class Reveals(Enum):
 
     COURSE = "the course, with a description of the data"
     DESCRIPTION = "description of the data"
+    CALL = "the kind of a call, with the names, shapes and types of its tensors"
     SOURCES = "hashes of the course's source files"
 
     FIRST_MODEL = "the weights with which the course begins"
@@ -30,6 +31,7 @@ class Reveals(Enum):
     OWN_MODEL = "this node's model"
     UPDATE = "model update"
     MASKED_UPDATE = "model update, masked"
+    MASKED_SUM = "sum of the members' values, masked"
     MASKED_EXTENTS = "the weight of the update and the size of its changes, masked"
     RANGES = "the total weight of a sum, and the size of its changes"
     OWN_SHARES = "shares of the update, sealed"

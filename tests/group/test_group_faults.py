@@ -10,12 +10,14 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
-from p2pfl import ConfigError, InvalidTree, SumLost
+from p2pfl import ConfigError, InvalidTree, Policy, RemoteError, SumLost
+from p2pfl.group.caller import StepsMissed
 from p2pfl.group.commits import Commits
 from p2pfl.sums.masked.leader import MaskedSum
+from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts
-from tests.sweeps import mostly_slow
+from tests.sweeps import mostly_slow, slow
 
 
 def counting(steps, seen=None):
@@ -40,8 +42,8 @@ async def until(condition):
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.parametrize("keeps_folder", [True, False])
-@pytest.mark.parametrize("victim", ["leader", "follower"])
+@pytest.mark.parametrize("keeps_folder", [True, slow(False)])
+@pytest.mark.parametrize("victim", ["leader", slow("follower")])
 async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tmp_path):
     hosts = Hosts(5, tmp_path if keeps_folder else None)
     seen = []
@@ -176,16 +178,17 @@ async def adding(group, number):
 
 
 @pytest.mark.parametrize("sliced", [False, True])
+@pytest.mark.parametrize("count", [4, slow(5)])
 @pytest.mark.parametrize(
-    ("owner", "stage", "is_lost"),
+    ("owner", "stage", "counts"),
     [
         (MaskedSum, "_share", False),
         (MaskedSum, "_mask", False),
         (MaskedSum, "_reveal", True),
-        (Commits, "propose", False),
+        (Commits, "propose", True),
     ],
 )
-async def test_a_leader_dies_after_a_stage(owner, stage, is_lost, sliced, monkeypatch):
+async def test_a_leader_dies_after_a_stage_and_no_call_fails(owner, stage, counts, count, sliced, monkeypatch):
     async def die(go_on):
         await go_on()
         dead.append(hosts.leader)
@@ -194,16 +197,16 @@ async def test_a_leader_dies_after_a_stage(owner, stage, is_lost, sliced, monkey
 
     if sliced:
         monkeypatch.setattr(slicing, "SLICED_FROM", 1)
-    hosts = Hosts(5)
+    hosts = Hosts(count)
     dead = []
-    for number in range(5):
+    for number in range(count):
         hosts.start(number, adding)
     await asyncio.sleep(8)
     once(monkeypatch, owner, stage, die)
     await until(lambda: dead)
-    others = 11111 - 10 ** dead[0]
-    first = "lost" if is_lost else 11111 if stage == "propose" else others
-    assert await hosts.outcomes() == [[first, 2 * others]] * 4
+    whole = int("1" * count)
+    others = whole - 10 ** dead[0]
+    assert await hosts.outcomes() == [[whole if counts else others, 2 * others]] * (count - 1)
 
 
 @pytest.mark.parametrize(("deaths", "first"), [(1, "whole"), (2, "lost")])
@@ -224,18 +227,24 @@ async def test_members_die_before_the_masks_come_off(deaths, first, monkeypatch)
     assert await hosts.outcomes() == [[11111 if first == "whole" else first, 2 * others]] * (5 - deaths)
 
 
-async def test_the_values_of_a_member_that_has_not_revealed_are_lost_too(monkeypatch):
-    """One member reveals, and the leader dies. The other three could make a sum of their own."""
+@pytest.mark.parametrize("sliced", [False, True])
+@pytest.mark.parametrize(("deaths", "first"), [(1, 11111), (2, "lost")])
+async def test_a_sum_that_one_member_has_revealed_is_finished_or_lost_for_all(deaths, first, sliced, monkeypatch):
+    """After two deaths, the three that are left could make a sum of their own, with the same values."""
 
     async def reveal_to_one(session):
         monkeypatch.setattr(MaskedSum, "_reveal", real)
         ask = session.ask
-        other = next(peer for peer in session.peers.values() if peer.id != session.node.id)
-        session.ask = lambda requests, take: ask({other: requests[other]}, take)
+        leader = hosts.leader
+        told = session.peers[hosts.nodes[(leader + 2) % 5].id]
+        session.ask = lambda requests, take: ask({told: requests[told]}, take)
         await real(session)
-        hosts.tasks.pop(hosts.leader).cancel()
+        for each in range(deaths):
+            hosts.tasks.pop((leader + each) % 5).cancel()
         await asyncio.Event().wait()
 
+    if sliced:
+        monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     real = MaskedSum._reveal
     hosts = Hosts(5)
     for number in range(5):
@@ -243,7 +252,55 @@ async def test_the_values_of_a_member_that_has_not_revealed_are_lost_too(monkeyp
     await asyncio.sleep(8)
     monkeypatch.setattr(MaskedSum, "_reveal", reveal_to_one)
     await asyncio.sleep(5)
-    assert [first for first, _ in await hosts.outcomes()] == ["lost"] * 4
+    assert [outcomes[0] for outcomes in await hosts.outcomes()] == [first] * (5 - deaths)
+
+
+async def test_a_member_reveals_nothing_to_a_node_that_does_not_lead(monkeypatch):
+    async def ask_from_elsewhere(session):
+        thief, victim = (hosts.nodes[(hosts.leader + each) % 4] for each in (1, 2))
+        with pytest.raises(RemoteError, match="another node leads"):
+            await thief.peer(victim.id).ask(Reveal(session.nonce, session.survivors, {}))
+        await real(session)
+
+    real = MaskedSum._reveal
+    monkeypatch.setattr(MaskedSum, "_reveal", ask_from_elsewhere)
+    hosts = Hosts(4)
+    assert await hosts.run(lambda group, number: group.sum(1)) == [4] * 4
+
+
+async def test_a_program_whose_means_have_another_type_than_its_start_resumes(tmp_path):
+    async def program(group, number):
+        model = await group.start_from(np.zeros(2))
+        while group.step < 3:
+            model = await group.average(np.float32(model + 1))
+        return model.tolist()
+
+    hosts = Hosts(3, tmp_path)
+    assert await hosts.run(program) == await hosts.run(program) == [[3.0, 3.0]] * 3
+
+
+async def test_a_member_whose_values_are_never_added_is_told():
+    async def program(group, number):
+        while group.step < 6:
+            await asyncio.sleep(1)
+            await group.sum(1)
+
+    hosts = Hosts(4)
+    for number in range(4):
+        hosts.start(number, program, policy=Policy(min_cohort=9) if number == 3 else None)
+    assert await hosts.outcomes() == [None] * 4
+    assert hosts.troubles == [StepsMissed(4)]
+
+
+@pytest.mark.parametrize("bad", [np.zeros(3), np.array([np.nan, 0])])
+async def test_nobody_waits_for_a_listed_host_that_has_left_with_a_bad_start(bad):
+    async def program(group, number):
+        await group.start_from(bad if number == 2 else np.zeros(2))
+        return asyncio.get_running_loop().time() - began
+
+    began = asyncio.get_running_loop().time()
+    outcomes = await Hosts(4).run(program)
+    assert isinstance(outcomes.pop(2), InvalidTree) and max(outcomes) < 10
 
 
 @pytest.mark.parametrize("seed", mostly_slow(range(8), [1]))

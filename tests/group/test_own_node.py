@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import time
 from dataclasses import replace
 
 import pytest
@@ -151,3 +152,18 @@ async def test_a_wrong_key_is_named(key, tmp_path, caplog):
     keys = key, tmp_path / "other.key"
     members = [{"peers": peers, "listen": peers[number], "network_key": keys[number]} for number in range(2)]
     await warned(caplog, [f"no link to {peers[0]}", "network key"], *members)
+
+
+@pytest.mark.slow
+async def test_a_member_that_blocks_its_event_loop_is_waited_for():
+    hosts = addresses(4)
+
+    async def member(number):
+        async with asyncio.timeout(60), Group(peers=hosts, listen=hosts[number]) as group:
+            await group.sum(1)
+            if number == 3:
+                time.sleep(8)  # noqa: ASYNC251 - longer than a link may be silent
+            return await group.sum(1)
+
+    blocking = asyncio.to_thread(asyncio.run, member(3))
+    assert await all_of(member(0), member(1), member(2), blocking) == [4] * 4

@@ -106,6 +106,10 @@ class MaskedSum(SumSession[Aggregator]):
         await self._mask()
         if self.aggregator.session.terms.resilience.active:
             await self._confirm()
+        return await self.unmasked()
+
+    async def unmasked(self) -> Words:
+        """The last stage of `total`, for a sum that is closed."""
         await self._reveal()
         await unhurried(self.aggregator.unmasking())
         return self.aggregator.unmask()
@@ -169,5 +173,7 @@ class MaskedSum(SumSession[Aggregator]):
 
         self.is_revealing = True
         asked = self.of(self.aggregator.close_confirmations())
-        request = Reveal(self.nonce, self.survivors, dict(self.aggregator.confirmations))
-        await self.ask(dict.fromkeys(asked, request), take)
+        await self.ask(dict.fromkeys(asked, self._reveal_request()), take)
+
+    def _reveal_request(self) -> Request[Seeds]:
+        return Reveal(self.nonce, self.survivors, dict(self.aggregator.confirmations))

@@ -6,7 +6,7 @@ fails if too few clients are left, or if a seed cannot be recovered from its sha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 
@@ -35,6 +35,8 @@ class Aggregator(ListKeeper):
         self._stage = SessionStage.ADVERTISED
         self._dealt: dict[str, Dealt] = {}
         self._sharers: frozenset[str] = frozenset()
+        self.commitments: dict[str, bytes] = {}
+        """The hashes of the sharers' own seeds, by id."""
         self.size = session.terms.encoding.size(size)
         """The words of a masked vector."""
         self._sum: Words = np.zeros(self.size, dtype=session.terms.ring.dtype)
@@ -71,6 +73,7 @@ class Aggregator(ListKeeper):
         if not fits or set(dealt.sealed) != set(self.roster.neighbours(peer)):
             raise AggregationAborted("has not sent shares to exactly its neighbours", culprits=(peer,))
         self._dealt[peer] = dealt
+        self.commitments[peer] = dealt.commitment
 
     def close_shares(self) -> list[int]:
         """The clients that have shared, by number in the list."""
@@ -118,6 +121,31 @@ class Aggregator(ListKeeper):
         self._confirmation = self.roster.confirmation(self.survivors)
         self._stage = SessionStage.CONFIRMED
         return self.roster.indices(self.survivors)
+
+    @property
+    def masked_total(self) -> Words:
+        """The closed sum, with its masks still on. `unmask` overwrites it."""
+        return self._sum
+
+    def take_over(
+        self,
+        adverts: Iterable[AdvertisedKeys],
+        commitments: Mapping[str, bytes],
+        survivors: Sequence[int],
+        total: Words,
+    ) -> None:
+        """Go on from another server's `close_sum`. Raises AggregationAborted for a sum that it cannot have closed."""
+        for advert in adverts:
+            self.enlist(advert.peer, advert)
+        self.close_list()
+        self.commitments = dict(commitments)
+        self._sharers = frozenset(commitments)
+        self.survivors = self.roster.chosen(survivors)
+        is_listed = all(peer in self.roster for peer in self._sharers)
+        if not is_listed or not self.survivors <= self._sharers or total.shape != self._sum.shape:
+            raise AggregationAborted("the sum that is taken over does not fit its list of clients")
+        self._sum[:] = total
+        self._stage = SessionStage.CONFIRMED
 
     # -- confirm ---------------------------------------------------------------------------------------------------
 
@@ -177,7 +205,7 @@ class Aggregator(ListKeeper):
         """The masks that are still in the sum, to be removed."""
         for owner in sorted(self.survivors):
             shares = {peer: each.own[owner] for peer, each in self._revealed.items() if owner in each.own}
-            seed = self._seed(owner, shares, commitment, self._dealt[owner].commitment)
+            seed = self._seed(owner, shares, commitment, self.commitments[owner])
             yield SeededMask(seed.to_bytes(SCALAR_BYTES, "little"), added=False)
         for owner in sorted(self._sharers - self.survivors):
             shares = {peer: each.mask[owner] for peer, each in self._revealed.items() if owner in each.mask}

@@ -41,7 +41,11 @@ from p2pfl.app.studies.training_links import LinkCarrier
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteError
+from p2pfl.group.admission import Admitter
+from p2pfl.group.caller import GroupCaller
+from p2pfl.group.commits import Commits
 from p2pfl.group.founding import Founding
+from p2pfl.group.steps import StepLeader
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.guard import AccessGuard
@@ -97,6 +101,7 @@ OF_EVERY_HOST = (
 )
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see app/studies
+OF_A_GROUP = (Admitter, Commits, GroupCaller, StepLeader)  # no course has them; see group/test_site.py
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
@@ -441,7 +446,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
     plain = [prepare(from_mapping(tables_of(name))) for name in ALGORITHMS]
     protected = [setup for name in ("fedavg", "dpsgd", *VARIANTS) for setup in setups(name)]
-    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_RELAY, *OF_A_SERVICE}
+    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_GROUP, *OF_A_RELAY, *OF_A_SERVICE}
     covered = handlers({*roles, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
     assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
 

@@ -1,0 +1,245 @@
+"""Makes one step for the leader: has the values of some calls added, and commits the result.
+
+A sum that fails before anything is revealed is tried again, with new keys. One that cannot be finished later is given
+up, and its values enter no other sum: the difference of two sums could be one member's value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TypeVar
+
+from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
+from p2pfl.group.commits import Commits, TreeSum
+from p2pfl.group.held_sums import FinishableSum
+from p2pfl.group.step_messages import (
+    BeginSum,
+    CallStatus,
+    FetchTree,
+    FirstTree,
+    GiveUpSums,
+    MemberKeys,
+    PlainTree,
+    ReportStatus,
+    StateVersion,
+    bytes_spec,
+)
+from p2pfl.node.events import Event, Trouble
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.node.replies import Replies
+from p2pfl.offload import offload
+from p2pfl.sums.encoding import Words
+from p2pfl.sums.masked.member import MaskingMember, signer_of
+from p2pfl.sums.protocols.secagg_server import Aggregator
+from p2pfl.sums.secagg import AdvertisedKeys
+from p2pfl.sums.sliced import slicing
+from p2pfl.sums.sliced.recipe import Recipe
+from p2pfl.sums.trees.encoding import TreeAddend, TreeEncoding
+from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.vectors import Vector
+from p2pfl.wire.message import Message, Request
+
+__all__ = ["GroupStep", "StepFailed", "StepMaker", "StepRetried"]
+
+ReplyT = TypeVar("ReplyT", bound=Message)
+_NONCE_BYTES = 16
+_FIRST_PAUSE_SECONDS = 0.25
+_MAX_PAUSE_SECONDS = 8.0
+_MAX_LOST = 64  # sessions that are remembered, for members that have been cut off since
+
+
+@dataclass(frozen=True, slots=True)
+class StepRetried(Event):
+    """A sum has failed before anything was revealed, and is tried again. Steps count from 1."""
+
+    step: int
+    reason: str
+
+    def __str__(self) -> str:
+        return f"step {self.step} is tried again: {self.reason}"
+
+
+@dataclass(frozen=True, slots=True)
+class StepFailed(Trouble):
+    """A step keeps failing, or its leader cannot save it. Steps count from 1."""
+
+    step: int
+    reason: str
+
+    def __str__(self) -> str:
+        return f"WARNING: step {self.step} has failed, and is tried again: {self.reason}"
+
+
+@dataclass(frozen=True, slots=True)
+class GroupStep:
+    """The calls that go into one step."""
+
+    status: CallStatus  # of one of them
+    layout: TreeLayout
+    calls: dict[Peer, str]  # their names, in the order of the seats
+
+
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    content: Vector
+    seats: tuple[int, ...]
+    recipe: Recipe | None = None
+
+
+class StepMaker:
+    """Asks the members. The one on this node is asked like any other."""
+
+    def __init__(self, node: Node, commits: Commits, member: MaskingMember, *, is_masked: bool) -> None:
+        self.own = Peer(node, node.id)
+        """Stands for this node among the members."""
+        self.is_busy = False
+        """Whether a step is under way."""
+        self.reports: dict[str, ReportStatus] = {}
+        """The last report of each member, by id. It is dropped when the member's call is ended."""
+        self.lost: dict[str, str] = {}
+        """The sessions that this node has given up, with the reasons."""
+        self._node = node
+        self._commits = commits
+        self._member = member
+        self._is_masked = is_masked
+        self._slicing = slicing.Slicing(commits.slicer)
+        self._last_failure = ""  # of a member
+        self._pause = 0.0
+
+    def seat_of(self, member: Peer) -> int:
+        """The committed seat. A member that restarts claims none for a moment."""
+        return self._commits.consensus.seats[member.id]
+
+    async def make(self, step: GroupStep) -> None:
+        """Commit a step. If it fails, return after a pause that grows. Raises Deposed and JournalError."""
+        is_masked = self._is_masked and step.status.operation != "start_from"
+        await self._commit(step, self._masked(step) if is_masked else self._plain(step))
+
+    async def finish(self, step: GroupStep, session: str, holders: Sequence[Peer]) -> None:
+        """`make`, for a session that an earlier leader had begun to reveal. `holders`: those that have revealed."""
+        await self._commit(step, self._finished(step, session, holders))
+
+    async def dismiss(self, requests: Mapping[Peer, Request[StateVersion]]) -> bool:
+        """End some calls. Their members then report again. Returns whether there were any."""
+
+        async def take(peer: Peer, version: StateVersion) -> None:
+            pass
+
+        for peer in requests:
+            self.reports.pop(peer.id, None)
+        await self._ask(requests, take)
+        return bool(requests)
+
+    async def _commit(self, step: GroupStep, adding: Awaitable[_Outcome]) -> None:
+        state = self._commits.state
+        is_start = step.status.operation == "start_from"
+        self.is_busy = True
+        self._last_failure = ""
+        try:
+            outcome = await adding
+            after = state.after(step.status.kind, step.layout, outcome.content, outcome.seats, is_start=is_start)
+            await self._commits.propose(self._node, after, outcome.recipe)
+        except (AggregationAborted, RemoteProtocolError) as error:
+            await self._retry(state.step + 1, f"{error}{self._last_failure}")
+        else:
+            self._pause = 0.0
+        finally:
+            self.is_busy = False
+            self._node.notify_change()
+
+    async def _retry(self, step: int, reason: str) -> None:
+        self._pause = min(2 * self._pause or _FIRST_PAUSE_SECONDS, _MAX_PAUSE_SECONDS)
+        self._node.emit(StepRetried(step, reason) if self._pause < _MAX_PAUSE_SECONDS else StepFailed(step, reason))
+        await asyncio.sleep(self._pause)
+
+    async def _masked(self, step: GroupStep) -> _Outcome:
+        nonce = signer_of(self._node).draw(_NONCE_BYTES).hex()
+        tree_sum, session = self._session(step, nonce, step.calls)
+        if tree_sum.encoding.words >= slicing.SLICED_FROM:
+            session.slicing = self._slicing
+
+        async def take(peer: Peer, keys: MemberKeys) -> None:
+            if not keys.keys:
+                raise AggregationAborted("its call has ended")
+            session.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
+
+        await self._ask({peer: BeginSum(nonce, call, step.status.version) for peer, call in step.calls.items()}, take)
+        async with self._given_up_on_failure(step, session):
+            return await self._outcome(tree_sum, session, await session.total())
+
+    async def _finished(self, step: GroupStep, nonce: str, holders: Sequence[Peer]) -> _Outcome:
+        others = (self._node.peer(peer_id) for peer_id in self._commits.consensus.seats if peer_id != self.own.id)
+        tree_sum, session = self._session(step, nonce, (self.own, *others))
+        async with self._given_up_on_failure(step, session):
+            await session.take_over(holders)
+            return await self._outcome(tree_sum, session, await session.unmasked())
+
+    def _session(self, step: GroupStep, nonce: str, members: Iterable[Peer]) -> tuple[TreeSum, FinishableSum]:
+        is_mean = step.status.operation == "average"
+        tree_sum = self._commits.begin_sum(nonce, step.status.kind, step.layout, is_mean=is_mean)
+        aggregator = Aggregator(tree_sum.session, tree_sum.encoding.words, signer_of(self._node).verifies)
+        return tree_sum, FinishableSum(self._node, aggregator, members, self._ask)
+
+    async def _outcome(self, tree_sum: TreeSum, session: FinishableSum, total: Words) -> _Outcome:
+        content = await tree_sum.result(total, session.aggregator.roster.ranges)
+        seats = sorted(map(self.seat_of, session.of(session.aggregator.survivors)))
+        return _Outcome(content, tuple(seats), session.recipe)
+
+    @asynccontextmanager
+    async def _given_up_on_failure(self, step: GroupStep, session: FinishableSum) -> AsyncIterator[None]:
+        try:
+            yield
+        except (AggregationAborted, RemoteProtocolError) as error:
+            if session.is_revealing:
+                self.lost = dict([*self.lost.items(), (session.nonce, str(error))][-_MAX_LOST:])
+                await self.dismiss(dict.fromkeys(step.calls, GiveUpSums([session.nonce], str(error))))
+            raise
+
+    async def _plain(self, step: GroupStep) -> _Outcome:
+        addends: dict[int, TreeAddend] = {}
+
+        async def take(peer: Peer, tree: PlainTree | FirstTree) -> None:
+            addend = TreeAddend(tree.content, tree.weight if isinstance(tree, PlainTree) else 1.0)
+            if len(addend.content) != step.layout.nbytes or not 0 < addend.weight < math.inf:
+                raise RemoteProtocolError("its tree does not fit the layout, or its weight is not positive")
+            addends[self.seat_of(peer)] = addend
+
+        self._node.expect(bytes_spec(step.layout.nbytes))
+        await self._ask({peer: FetchTree(call) for peer, call in step.calls.items()}, take)
+        seats = tuple(sorted(addends))
+        if not seats:
+            raise AggregationAborted("no member has sent its value")
+        if step.status.operation == "start_from":
+            return _Outcome(addends[seats[0]].content.copy(), seats)
+        encoding = TreeEncoding(step.layout, step.status.operation == "average", has_base=False)
+        try:
+            content = await offload(step.layout.nbytes, encoding.plain_result, [addends[seat] for seat in seats])
+        except AggregationAborted as error:  # it would fail again
+            await self.dismiss({peer: GiveUpSums([call], str(error)) for peer, call in step.calls.items()})
+            raise
+        return _Outcome(content, seats)
+
+    async def _ask(
+        self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
+    ) -> None:
+        """See AskMembers. A member is waited for as long as it is linked."""
+        others = {peer: request for peer, request in requests.items() if peer is not self.own}
+
+        async def use(peer: Peer, reply: Awaitable[ReplyT] | ReplyT) -> None:
+            try:
+                await take(peer, await reply if isinstance(reply, Awaitable) else reply)
+            except (P2pflError, ValueError) as error:
+                self._last_failure = f" ({peer.name}: {error})"
+
+        async with Replies(self._node, others) as replies:
+            if self.own in requests:
+                await use(self.own, self._member.answer(requests[self.own], self.own))
+            async for peer, reply in replies:
+                await use(peer, reply)
+        for peer, error in replies.failed.items():
+            self._last_failure = f" ({peer.name}: {error})"

@@ -1,1 +1,1 @@
-"""Equal peers that agree without a server. Nothing here knows of courses or training."""
+"""Equal peers that agree without a server, and `Group`, with which they add. Nothing here knows of training."""

@@ -430,8 +430,8 @@ class ConsensusDriver:
         if self.leadership is not None:
             return ""
         if self._machine.lacking_voters:
-            return f"{self._absent_voters()}, to elect a server"
-        return "a server to be elected" if self._machine.votes(self._machine.own) else "a server"
+            return f"{self._absent_voters()}, to elect a leader"
+        return "a leader to be elected" if self._machine.votes(self._machine.own) else "a leader"
 
     def _awaited_signatures(self) -> str:
         machine = self._machine

@@ -109,7 +109,7 @@ def duties_of(context: SeatContext, each: int = 1) -> AllowedRequests:
 
 
 class ElectedServer(Protocol):
-    """A server that changes, as its client sees it; see `election/candidate.py`."""
+    """A server that changes, as its client sees it; see `election/training_peer.py`."""
 
     withholds: bool
     """Whether an update stays at its client, and other peers fetch slices of it."""

@@ -26,6 +26,7 @@ class Puppet:
         self.signs_as = signs_as
         self.seconds = 0
         self.endorsing = 0
+        self.failures = 0  # of its next endorsements
 
     @Consult.handler
     async def consult(self, request: Consult, peer) -> VoterState:
@@ -41,6 +42,9 @@ class Puppet:
 
     @Endorse.handler
     async def endorse(self, request: Endorse, peer) -> Endorsed:
+        if self.failures:
+            self.failures -= 1
+            raise JournalError("the disk is full")
         self.endorsing += 1
         try:
             await asyncio.sleep(self.seconds)
@@ -125,6 +129,13 @@ async def test_a_failed_write_fails_its_request_or_call_and_not_the_next(failing
         assert stage.driver.endorsed is None and stage.driver.committed is None
         stage.failing = ""
         assert await stage.driver.certify(stage.node, certificate()) == stage.driver.committed
+
+
+async def test_a_needed_voter_whose_answer_fails_is_asked_again_in_the_same_term():
+    async with staged(0, [1]) as stage, asyncio.timeout(10):
+        stage.puppets[1].failures = 2
+        assert (await stage.driver.certify(stage.node, certificate())).signatures.keys() == {peer(0), peer(1)}
+        assert stage.puppets[1].failures == 0 and stage.driver.leadership == Leadership(1, 0)
 
 
 async def test_a_cancelled_request_gives_up_its_state_but_not_its_vote():

@@ -364,6 +364,7 @@ class Links(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """All arrives in the end, and nothing is kept."""
+        self.flow((50, 50), (50, 50))  # a packet that was withdrawn still has its abort to send
         while any(node.sending for node in self.nodes) or any(self.flight):
             for side in (0, 1):
                 self.leave(side, 50)
@@ -375,6 +376,15 @@ class Links(RuleBasedStateMachine):
             assert (end.writer.queued, end.reader.reserved) == (0, 0)
             node.clock.run()  # what was withdrawn while a link broke
             assert (node.transfers.reserved, node.spare(0)) == (0, MEMORY)
+
+
+def test_a_packet_that_is_withdrawn_on_its_way_frees_its_memory() -> None:
+    links = Links()
+    links.send(side=0, sizes=(1_300_001,), head=0)
+    links.flow((1, 1), (1, 1))
+    links.withdraw(side=0, which=0)
+    assert links.ends[1].reader.reserved > 1_300_000
+    links.teardown()
 
 
 TestLinks = Links.TestCase

@@ -99,7 +99,10 @@ class LeaderSeats(SeatAllocator):
         return SeatAnswer(seat)
 
     def _choose(self, node: Node, wanted: int | None, first: int, taken: Collection[int]) -> int:
-        """The wanted seat, or a free one with the part of a common data set that the fewest linked nodes have."""
+        """The wanted seat, or a free one with the part of a common data set that the fewest linked nodes have.
+
+        Among such parts, one comes first that has had the fewest nodes: after a restart, not all are linked yet.
+        """
         used = {*taken, *self._holders, *self.members.reserved}
         if wanted in used:
             raise CourseError(f"seat {wanted} is taken; leave --seat out to get a free one")
@@ -108,8 +111,9 @@ class LeaderSeats(SeatAllocator):
         starting = (seat for seat, holder in self._holders.items() if seat != self.own_seat and self.linked(holder))
         here = {self.own_seat, *starting, *(peer.seat for peer in node.peers)}
         shared = Counter(self.parts.index(seat) for seat in here if seat in self.parts)
+        given = Counter(self.parts.index(seat) for seat in used if seat in self.parts)
         free = islice((seat for seat in count(first) if seat not in used), len(self.parts))
-        return min(free, key=lambda seat: shared[self.parts.index(seat)])
+        return min(free, key=lambda seat: (shared[self.parts.index(seat)], given[self.parts.index(seat)]))
 
 
 def _is_empty(answer: SeatAnswer) -> bool:

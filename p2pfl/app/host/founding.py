@@ -19,7 +19,6 @@ from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import draft_of
 from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.first_model import first_of_client, stored_first
-from p2pfl.app.host.joining.leader_seats import LeaderSeats
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, store_course
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, JointPreparation, Offer
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun, begun, left_behind
@@ -187,9 +186,12 @@ class Founder:
         kept, node, mark, n = _kept_seats(config), self.node, opened.mark, build_topology(config).n
         named, ids = {member.name: member.seat for member in kept}, {each.seat: each.id for each in kept if each.id}
         signing = None if mark.grant is None else node.transport.signer  # None: the seats are not signed
-        by_all = partial(LeaderSeats, author=course.hub, parts=holders_of(config))
-        by_hub = partial(SeatAllocator, gone=self.options.gone, removed=lambda peer_id: node.peer(peer_id).removed)
-        return (by_all if config.shape.all_give_seats else by_hub)(
+        make = partial(SeatAllocator, gone=self.options.gone, removed=lambda peer_id: node.peer(peer_id).removed)
+        if config.shape.all_give_seats:
+            from p2pfl.app.host.joining.leader_seats import LeaderSeats  # noqa: PLC0415 - loads the consensus
+
+            make = partial(LeaderSeats, author=course.hub, parts=holders_of(config))
+        return make(
             course.hash, n, mark.seat, named, node.members, opened.journal, ids=ids, run_name=course.run,
             signer=signing, linked=lambda peer_id: node.peer(peer_id).connected, is_open=config.topology.open,
         )  # fmt: skip

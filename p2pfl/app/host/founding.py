@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -186,6 +187,7 @@ class Founder:
         kept, node, mark, n = _kept_seats(config), self.node, opened.mark, build_topology(config).n
         named, ids = {member.name: member.seat for member in kept}, {each.seat: each.id for each in kept if each.id}
         signing = None if mark.grant is None else node.transport.signer  # None: the seats are not signed
+        make: Callable[..., SeatAllocator]
         make = partial(SeatAllocator, gone=self.options.gone, removed=lambda peer_id: node.peer(peer_id).removed)
         if config.shape.all_give_seats:
             from p2pfl.app.host.joining.leader_seats import LeaderSeats  # noqa: PLC0415 - loads the consensus

@@ -169,7 +169,7 @@ async def test_an_application_trains_on_its_new_data_until_it_stops(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    [name if name in ("adpsgd", "ditto") else pytest.param(name, marks=pytest.mark.slow) for name in WITHOUT_END],
+    [name if name in ("adpsgd", "ditto") else pytest.param(name, marks=pytest.mark.full) for name in WITHOUT_END],
 )
 def test_roles_keep_nothing_for_each_round(name):
     model = {"name": "tests.rounds.kit:Normalised" if name == "fedbn" else "mlp"}

@@ -50,6 +50,8 @@ class AlgorithmEntry(NamedTuple):
     corrects: bool = False  # whether it adds a term to every gradient
     counts_steps: bool = False  # whether it calculates with the learning rate and the number of local steps
     has_controls: bool = False  # whether the server adds up changes of control variates, which must arrive in full
+    fractions: tuple[float, float] = (0.0, 0.0)  # in gossip: what top-k and random-k must send, if more than usual
+    compresses_models: bool = False  # in gossip: whether [compress.up] thins out whole models, and not their changes
     no_own_code: str = ""
     """Why it cannot train with a site's own code; empty if it can."""
     revision: int = 1
@@ -138,7 +140,8 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "gradtrack": _gossip("gradtrack"),
     "qgm": _gossip("qgm", corrects=True, counts_steps=True),
     "dfedavgm": _gossip("dfedavgm", audited=True),
-    "gossip-diloco": _gossip("gossip_diloco", receivers="all"),
+    # As with a server, random-k has to send each weight several times in a run.
+    "gossip-diloco": _gossip("gossip_diloco", receivers="all", fractions=(0.0, 0.25)),
     "epidemic": _gossip("epidemic", mixes=False, defended=True),
     "gossip-learning": _gossip("gossip_learning", mixes=False, defended=True),
     "pens": _gossip(
@@ -153,10 +156,12 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "teleportation": _gossip(
         "teleportation", mixes=False, no_rule="one node averages for each position, and no rule binds that node"
     ),
-    "choco": _gossip("choco"),
+    # Nodes mix at full speed only if a message carries three quarters of a vector's square; see consensus_step.py.
+    "choco": _gossip("choco", fractions=(0.25, 0.75)),
     "powergossip": _gossip("powergossip"),
     "jwins": _gossip("jwins"),
-    "deepsqueeze": _gossip("deepsqueeze"),
+    # A neighbour is pulled towards the initial model wherever a number is left out.
+    "deepsqueeze": _gossip("deepsqueeze", fractions=(0.5, 0.95), compresses_models=True),
     "vertical-logistic": _vertical("logistic", "linear parts"),
     "vertical-boost": _vertical("boosting", "tree parts"),
     "vertical-forest": _vertical("forest", "tree parts"),

@@ -113,7 +113,7 @@ class CourseShape:
         spec = given if isinstance(given, CompressSpec) else msgspec.convert(given, CompressSpec)
         if self.flow == "server":
             return spec.for_server(has_momentum=self.settings.has_server_momentum)
-        return spec.for_gossip(self.algorithm)
+        return spec.for_gossip(*self.entry.fractions)
 
     @property
     def is_flower_app(self) -> bool:

@@ -19,14 +19,6 @@ __all__ = ["USUAL_FRACTION", "CompressSpec", "DownSpec", "UpSpec"]
 
 USUAL_FRACTION = 0.01
 """What top-k and random-k send, unless the course sets a fraction or `CompressSpec` chooses one for it."""
-_NEEDED_IN_GOSSIP = {
-    # Nodes mix at full speed only if a message carries three quarters of a vector's square; see consensus_step.py.
-    "choco": {"top-k": 0.25, "random-k": 0.75},
-    # Messages hold whole models, so a neighbour is pulled towards the initial model wherever a number is left out.
-    "deepsqueeze": {"top-k": 0.5, "random-k": 0.95},
-    # As with a server, each weight has to be sent several times in a run.
-    "gossip-diloco": {"random-k": 0.25},
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,9 +176,9 @@ class CompressSpec:
         down = self.down.fraction or _needed_down(self.down)
         return CompressSpec(replace(self.up, fraction=up), replace(self.down, fraction=down))
 
-    def for_gossip(self, algorithm: str) -> CompressSpec:
-        """The table with a fraction if it sets none and this gossip algorithm needs more than the usual one."""
-        needed = _NEEDED_IN_GOSSIP.get(algorithm, {}).get(self.up.select, 0.0)
+    def for_gossip(self, top_k: float, random_k: float) -> CompressSpec:
+        """The table with a fraction if it sets none, and a gossip algorithm needs one of these; 0: the usual one."""
+        needed = {"top-k": top_k, "random-k": random_k}.get(self.up.select, 0.0)
         return replace(self, up=replace(self.up, fraction=self.up.fraction or needed))
 
 

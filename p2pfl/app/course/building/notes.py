@@ -48,7 +48,7 @@ def compression_notes(config: Config[Any]) -> list[str]:
 
 def _model_notes(config: Config[Any]) -> list[str]:
     """A note if random-k is to thin out whole models."""
-    way = "up" if config.shape.algorithm == "deepsqueeze" else "down"
+    way = "up" if config.shape.entry.compresses_models else "down"
     spec = getattr(config.shape.compression, way)
     if spec.select != "random-k":
         return []

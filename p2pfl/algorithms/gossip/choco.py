@@ -30,6 +30,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.learn.compression.entropy import ByteCount, codec
+from p2pfl.learn.compression.fractions import CHOCO_FRACTIONS
 from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor, below, prefixed
 from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, require_fixed, symmetric
@@ -101,7 +102,7 @@ class Replicated(Adapt):
 
 def _steps(context: SeatContext) -> Replicated:
     settings = context.settings
-    up = context.compress.for_gossip(settings.name).up
+    up = context.compress.for_gossip(*CHOCO_FRACTIONS).up
     require_fixed(context)
     return Replicated(
         context.learner, up, settings.gamma or step_of_differences(up), settings.restart_every, context.tally

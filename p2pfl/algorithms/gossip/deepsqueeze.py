@@ -27,6 +27,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.learn.compression.entropy import ByteCount, codec
+from p2pfl.learn.compression.fractions import DEEPSQUEEZE_FRACTIONS
 from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, below, prefixed
 from p2pfl.rounds.gossip.assemble import OWN_FORMAT, WITH_FEEDBACK, gossip_algorithm
@@ -89,7 +90,7 @@ class Squeezing(Adapt):
 
 
 def _steps(context: SeatContext) -> Squeezing:
-    up = context.compress.for_gossip(context.settings.name).up
+    up = context.compress.for_gossip(*DEEPSQUEEZE_FRACTIONS).up
     gamma = context.settings.gamma or step_of_models(up)
     return Squeezing(context.learner, up, gamma, context.tally)
 

@@ -32,6 +32,7 @@ from torch import Tensor
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.bounds import bounded
 from p2pfl.errors import require
+from p2pfl.learn.compression.fractions import DILOCO_FRACTIONS
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
@@ -141,7 +142,7 @@ def _fragments(context: SeatContext) -> Fragments | None:
         fewest, needed = min(map(graph.degree, range(graph.n))), needed_changes(context.settings.robust) - 1
         few = f"course.robust.byzantine is {liars}, so each node needs {needed} neighbours, but one has {fewest}"
         require(fewest >= needed, f"{few}; lower it, or take a topology with more links")
-    up = context.compress.for_gossip(context.settings.name).up
+    up = context.compress.for_gossip(*DILOCO_FRACTIONS).up
     return Fragments(context.learner.model, context.settings.fragments, up)
 
 

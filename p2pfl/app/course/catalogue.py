@@ -10,6 +10,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
+from p2pfl.learn.compression.fractions import CHOCO_FRACTIONS, DEEPSQUEEZE_FRACTIONS, DILOCO_FRACTIONS
 from p2pfl.learn.import_path import load_instance
 
 if TYPE_CHECKING:
@@ -140,8 +141,7 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "gradtrack": _gossip("gradtrack"),
     "qgm": _gossip("qgm", corrects=True, counts_steps=True),
     "dfedavgm": _gossip("dfedavgm", audited=True),
-    # As with a server, random-k has to send each weight several times in a run.
-    "gossip-diloco": _gossip("gossip_diloco", receivers="all", fractions=(0.0, 0.25)),
+    "gossip-diloco": _gossip("gossip_diloco", receivers="all", fractions=DILOCO_FRACTIONS),
     "epidemic": _gossip("epidemic", mixes=False, defended=True),
     "gossip-learning": _gossip("gossip_learning", mixes=False, defended=True),
     "pens": _gossip(
@@ -156,12 +156,10 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "teleportation": _gossip(
         "teleportation", mixes=False, no_rule="one node averages for each position, and no rule binds that node"
     ),
-    # Nodes mix at full speed only if a message carries three quarters of a vector's square; see consensus_step.py.
-    "choco": _gossip("choco", fractions=(0.25, 0.75)),
+    "choco": _gossip("choco", fractions=CHOCO_FRACTIONS),
     "powergossip": _gossip("powergossip"),
     "jwins": _gossip("jwins"),
-    # A neighbour is pulled towards the initial model wherever a number is left out.
-    "deepsqueeze": _gossip("deepsqueeze", fractions=(0.5, 0.95), compresses_models=True),
+    "deepsqueeze": _gossip("deepsqueeze", fractions=DEEPSQUEEZE_FRACTIONS, compresses_models=True),
     "vertical-logistic": _vertical("logistic", "linear parts"),
     "vertical-boost": _vertical("boosting", "tree parts"),
     "vertical-forest": _vertical("forest", "tree parts"),

@@ -1,4 +1,4 @@
-"""What the consensus asks its driver to do; see group/consensus.py."""
+"""The actions that the consensus asks of its driver; see group/consensus.py."""
 
 from __future__ import annotations
 

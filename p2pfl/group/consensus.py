@@ -143,12 +143,12 @@ class Consensus:
 
     @property
     def lacking_voters(self) -> int:
-        """How many more voters must link for a quorum."""
+        """The number of voters that must still link for a quorum."""
         return max(0, self.quorum - self.votes(self.own) - len(self.linked_voters))
 
     @property
     def lacking_signatures(self) -> int:
-        """How many more signatures this leader's proposal needs; 0 without one."""
+        """The number of signatures that this leader's proposal still needs; 0 without one."""
         return 0 if self._proposal is None else self.quorum - len(self._proposal.count.signatures)
 
     @property

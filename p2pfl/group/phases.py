@@ -1,4 +1,4 @@
-"""What a member remembers while it looks for a leader, campaigns or leads. A restart forgets all of it."""
+"""The state of a member while it looks for a leader, campaigns or leads. A restart forgets all of it."""
 
 from __future__ import annotations
 

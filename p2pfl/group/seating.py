@@ -56,7 +56,7 @@ class Seating:
         self.early = {peer: seat for peer, seat in self.early.items() if seat not in committed.seats.values()}
 
     def next_lineup(self, committed: Lineup, linked: Collection[Claim], answered: Collection[Claim]) -> Lineup:
-        """What the next certificate names. `linked`: the other members; `answered`: those whose consensus runs."""
+        """The next certificate's lineup. `linked`: the other members; `answered`: those whose consensus runs."""
         own = {self._own.id: self._own.seat}
         voters = committed.voters or own
         seats = dict(committed.seats or own)

@@ -39,7 +39,7 @@ class SentItem(msgspec.Struct, kw_only=True):
 
 
 def kind_of(body: Body) -> str:
-    """What a message reveals, in words. Empty for one that tells nothing of data."""
+    """Say in words what a message reveals. Empty for one that tells nothing of data."""
     if body.reveals is None:
         return f"message {body.tag}"
     empty = body.reveals in (Reveals.MIXED_MODEL, Reveals.UPDATE) and not body.buffers

@@ -129,7 +129,7 @@ def as_tensors(arrays: Mapping[str, Array]) -> Tensors:
 
 @dataclass(frozen=True, slots=True)
 class ArrayType:
-    """What the annotation of a field says about its array."""
+    """The library, dtypes and dimensions that the annotation of a field allows for its array."""
 
     is_torch: bool = False
     scalars: tuple[type, ...] = (object,)

@@ -94,7 +94,7 @@ async def said(process):
 
 
 async def last_words(hosts):
-    """What all hosts print last. It must be the same, and none may have warned of more than a wait."""
+    """The last output of the hosts. It must be the same, and none may have warned of more than a wait."""
     (first, *others) = [await said(host) for host in hosts]
     assert others == [first] * len(others)
     for host in hosts:

@@ -23,7 +23,7 @@ def value(certificate):
 
 
 class Ledger:
-    """What all members have saved and said, and the invariants over it. It uses none of the product's rules."""
+    """A record of the members' writes and messages, with its invariants. It uses none of the product's rules."""
 
     def __init__(self, first_voters):
         self.first_voters = frozenset(Claim(peer(seat), seat) for seat in first_voters)

@@ -1,4 +1,4 @@
-"""What one driver does for its machine, among peers that are played by hand. Whole worlds: test_driver.py."""
+"""One driver serves its machine, among peers that are played by hand. Whole worlds: test_driver.py."""
 
 from __future__ import annotations
 

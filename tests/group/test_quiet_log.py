@@ -1,4 +1,4 @@
-"""What a group's own node prints when nobody has set up logging."""
+"""The output of a group's own node when nobody has set up logging."""
 
 from __future__ import annotations
 

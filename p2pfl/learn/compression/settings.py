@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 __all__ = ["USUAL_FRACTION", "CompressSpec", "DownSpec", "UpSpec"]
 
 USUAL_FRACTION = 0.01
-"""What top-k and random-k send, unless the course sets a fraction or `CompressSpec` chooses one for it."""
+"""The fraction that top-k and random-k send, unless the course sets one or `CompressSpec` chooses one."""
 
 
 @dataclass(frozen=True, slots=True)

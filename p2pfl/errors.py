@@ -26,6 +26,7 @@ P2pflError
 │   ├── UnknownRequest        the peer does not handle the request: its program may be older or newer
 │   └── MessageMismatch       the two programs define the request, or its reply, differently
 ├── CourseError               the course cannot continue
+│   ├── RequestOutdated       a peer asked for something that is past, as after a change of the leader
 │   ├── PeersLost             no other node could be reached for too long
 │   ├── NotAdmitted           this site was removed, or its invitation is refused
 │   ├── RunReplaced           the server of this client has started another run
@@ -163,8 +164,9 @@ class RemoteError(P2pflError):
 
     __str__ = _plain
 
-    def __init__(self, node: str, request: str, reason: str) -> None:
-        super().__init__(f"{node} failed at {request}: {reason}")
+    def __init__(self, node: str, request: str, reason: str, task: str = "") -> None:
+        what = f"to {task}" if task else f"at {request}"
+        super().__init__(f"{node} failed {what}: {reason}")
         self.node = plain(node)
         self.request = request
         self.reason = plain(reason)
@@ -186,6 +188,10 @@ class CourseError(P2pflError):
     """The course cannot continue."""
 
     __str__ = _plain
+
+
+class RequestOutdated(CourseError):
+    """A peer has asked for something that is past, as after a change of the leader. Nobody is at fault."""
 
 
 class PeersLost(CourseError):

@@ -19,7 +19,7 @@ from functools import partial
 from random import Random
 from typing import Any, TypeVar, cast
 
-from p2pfl.errors import ConfigError, CourseError, LinkClosed, P2pflError
+from p2pfl.errors import ConfigError, LinkClosed, P2pflError, RequestOutdated
 from p2pfl.group.actions import Action, Blame, Claim, Deposed, Fail, HoldState, Resolve, SaveVote, SendRequest, Ticket
 from p2pfl.group.consensus import Consensus
 from p2pfl.group.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
@@ -161,7 +161,7 @@ class ConsensusDriver:
         await self.asker(peer)
         await wait_while(peer.node, lambda: not self.is_leader(peer), _OBEY_SECONDS)
         if not self.is_leader(peer):
-            raise CourseError(f"{peer.label} is not the leader, as far as this node knows")
+            raise RequestOutdated(f"{peer.label} is not the leader, as far as this node knows")
 
     async def elected(self, node: Node) -> int:
         """Wait until this node leads, and return the term."""

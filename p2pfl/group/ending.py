@@ -24,7 +24,7 @@ class Concluded(Message, reveals=Reveals.NOTHING):
     """The sender has saved the end of the course."""
 
 
-class Conclude(Request[Concluded], reveals=Reveals.DIGESTS):
+class Conclude(Request[Concluded], reveals=Reveals.DIGESTS, task="take the last round"):
     """The course is over. `certificate` belongs to its last round."""
 
     certificate: Certificate

@@ -48,7 +48,7 @@ class Consult(Request[VoterState], reveals=Reveals.NOTHING):
         _check(self.term, self.rounds)
 
 
-class Follow(Request[VoterState], reveals=Reveals.DIGESTS):
+class Follow(Request[VoterState], reveals=Reveals.DIGESTS, task="catch up"):
     """The sender leads in this term. `committed` is the last committed round, if there is one."""
 
     term: int
@@ -68,7 +68,7 @@ class Promised(Message, reveals=Reveals.DIGESTS):
     refusal: Refusal | None = None
 
 
-class Stand(Request[Promised], reveals=Reveals.NOTHING):
+class Stand(Request[Promised], reveals=Reveals.NOTHING, task="vote"):
     """Asks the receiver to promise to follow the sender in this term. The sender knows `rounds` committed rounds."""
 
     term: int
@@ -85,7 +85,7 @@ class Endorsed(Message, reveals=Reveals.NOTHING):
     refusal: Refusal | None = None
 
 
-class Endorse(Request[Endorsed], reveals=Reveals.DIGESTS):
+class Endorse(Request[Endorsed], reveals=Reveals.DIGESTS, task="sign the round"):
     """Asks the receiver to sign this certificate of the next round."""
 
     certificate: Certificate

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 import msgspec
 import numpy as np
 
-from p2pfl.errors import CourseError, ImpossibleValue, LinkClosed, RemoteProtocolError
+from p2pfl.errors import ImpossibleValue, LinkClosed, RemoteProtocolError, RequestOutdated
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
@@ -123,7 +123,7 @@ class StateDescribed(Message, reveals=Reveals.DIGESTS):
     step: RoundStep | None
 
 
-class DescribeState(Request[StateDescribed], reveals=Reveals.NOTHING):
+class DescribeState(Request[StateDescribed], reveals=Reveals.NOTHING, task="send the state of the run"):
     """Asks for the manifest of the state with this hash, which the receiver proposes or knows to be committed."""
 
     hash: str
@@ -135,7 +135,7 @@ class Fetched(Message, reveals=Reveals.COMMON_MODEL):
     params: Tensors
 
 
-class Fetch(Request[Fetched], reveals=Reveals.NOTHING):
+class Fetch(Request[Fetched], reveals=Reveals.NOTHING, task="send the state of the run"):
     """Asks for a tensor of a state, or for a round's mean."""
 
     entry: TensorHash
@@ -209,7 +209,7 @@ class Replica:
 
     def __getitem__(self, digest: str) -> Snapshot:
         if digest not in self._held:
-            raise CourseError("this node does not have the state of that round")
+            raise RequestOutdated("this node does not have the state of that round")
         return self._held[digest]
 
     def _tensors(self) -> dict[TensorHash, Any]:
@@ -307,5 +307,5 @@ class Replica:
     async def give(self, request: Fetch, peer: Peer) -> Fetched:
         await self._keeper.consensus.asker(peer)
         if (tensor := self._tensors().get(entry := request.entry)) is None:
-            raise CourseError("this node no longer has the requested tensor")
+            raise RequestOutdated("this node no longer has the requested tensor")
         return Fetched(Tensors((TensorSpec("params", entry.dtype, entry.shape),), (self._arrays.raw(tensor).data,)))

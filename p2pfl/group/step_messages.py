@@ -87,7 +87,7 @@ class MemberKeys(Message, tag="group/keys", reveals=Reveals.NOTHING):
     signature: str
 
 
-class BeginSum(Request[MemberKeys], tag="group/begin", reveals=Reveals.NOTHING):
+class BeginSum(Request[MemberKeys], tag="group/begin", reveals=Reveals.NOTHING, task="join the sum"):
     """Put the value of this call into a new session; sums/masked/messages.py has the further stages."""
 
     session: str
@@ -108,7 +108,7 @@ class FirstTree(Message, tag="group/first", reveals=Reveals.FIRST_MODEL):
     content: FlatBytes
 
 
-class FetchTree(Request[PlainTree | FirstTree], tag="group/fetch", reveals=Reveals.NOTHING):
+class FetchTree(Request[PlainTree | FirstTree], tag="group/fetch", reveals=Reveals.NOTHING, task="send its values"):
     """Asks for the value of this call, without a mask."""
 
     call: str

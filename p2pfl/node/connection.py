@@ -63,6 +63,7 @@ class _Ask(NamedTuple):
     """An open request of this node."""
 
     tag: str
+    task: str
     replies: tuple[type[Message], ...]
     sink: Sink
     since: float
@@ -183,7 +184,7 @@ class Connection:
         except MessageError:
             self.session.withdrawn(number)
             raise
-        self._asks[number] = _Ask(body.tag, replies, sink, self.loop.time(), packet)
+        self._asks[number] = _Ask(body.tag, body.task, replies, sink, self.loop.time(), packet)
         return number
 
     def cancel(self, number: int) -> None:
@@ -197,12 +198,12 @@ class Connection:
         else:
             self.link.send(self.session.cancel(number))
 
-    def open_asks(self) -> list[tuple[str, float]]:
-        """The tags of requests without a reply so far, and when each was sent.
+    def open_asks(self) -> list[tuple[str, str, float]]:
+        """The tags and tasks of requests without a reply so far, and when each was sent.
 
         Streams are left out: their readers report.
         """
-        return [(request.tag, request.since) for request in self._asks.values() if request.replies is not STREAMED]
+        return [(each.tag, each.task, each.since) for each in self._asks.values() if each.replies is not STREAMED]
 
     def held_back(self) -> Iterator[tuple[str, float]]:
         """The reasons why messages to the peer must wait, and since when."""
@@ -276,7 +277,7 @@ class Connection:
         asks, self._asks = self._asks, {}
         for request in asks.values():
             broken = isinstance(error, RemoteProtocolError)
-            request.sink(RemoteError(self.peer.label, request.tag, str(error)) if broken else error)
+            request.sink(RemoteError(self.peer.label, request.tag, str(error), request.task) if broken else error)
         if isinstance(error, RemoteProtocolError) and not self._condemned:
             self.peer.strike(str(error))
 
@@ -301,7 +302,7 @@ class Connection:
     def _answer(self, number: int, answer: Message | str, failure: type[RemoteError] = RemoteError) -> None:
         """Pass on the reply to a request, or the reason why it failed."""
         request = self._asks.pop(number)
-        request.sink(failure(self.peer.label, request.tag, answer) if isinstance(answer, str) else answer)
+        request.sink(failure(self.peer.label, request.tag, answer, request.task) if isinstance(answer, str) else answer)
         self.ask_turns.go_on()
 
     # -- handling --------------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from p2pfl.errors import (
     RemoteError,
     RemoteProtocolError,
     RemoteUnready,
+    RequestOutdated,
     UnknownRequest,
 )
 from p2pfl.node.events import BudgetSpent, Event, HandlerFailed
@@ -25,7 +26,7 @@ from p2pfl.node.flow.streams import Sender, Streams
 from p2pfl.text import plain
 from p2pfl.wire.codec import Body, Incoming, MismatchError, announced, decode, encode
 from p2pfl.wire.fields import has_tensors
-from p2pfl.wire.message import Message, ReplyTypes, Request, Vocabulary, answer_of, handlers_of
+from p2pfl.wire.message import Message, ReplyTypes, Request, Vocabulary, answer_of, handlers_of, task_in
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, schema_bytes
 
@@ -257,11 +258,19 @@ class Dispatch:
             if not self._spent:
                 self._emit(BudgetSpent(str(error)))
             self._spent = True
+        elif isinstance(error, RequestOutdated):
+            log.debug("%s came too late: %s", entry.kind.tag, reason)
         elif (ending := peer.line_ending()) is not None:
-            refusal = isinstance(error, CourseError)  # its message is enough, without a traceback
-            log.error("handler of %s failed: %s%s", entry.kind.tag, reason, ending, exc_info=None if refusal else error)
-            self._emit(HandlerFailed(peer.id, entry.kind.tag, reason + ending))
+            task = task_in(entry.kind)
+            what = f"this node failed to {task}" if task else f"handler of {entry.kind.tag} failed"
+            log.error("%s: %s%s", what, reason, ending, exc_info=None if _says_all(error) else error)
+            self._emit(HandlerFailed(peer.id, entry.kind.tag, reason + ending, task=task))
         for_peers = isinstance(error, (CourseError, LinkError)) and not isinstance(error, PrivacySpent)
         if isinstance(error, self.private) and not for_peers:
             reason = f"{type(error).__name__}; the log of that node has the details"
         return HandlerError(reason)
+
+
+def _says_all(error: Exception) -> bool:
+    """Whether a traceback would add nothing. It does if the user's own code has caused the error."""
+    return isinstance(error, CourseError) or (isinstance(error, ComputeError) and error.__cause__ is None)

@@ -164,14 +164,18 @@ class MessageIgnored(Trouble):
 class HandlerFailed(Trouble):
     """A handler of this node raised an error. On hosts, the peer may get only the kind of `reason`.
 
-    The log has the traceback, except for a CourseError.
+    The log has the traceback, unless p2pfl has raised the error on purpose and its sentence says all.
     """
 
     peer: str
     message: str
     reason: str
+    task: str = field(default="", kw_only=True, repr=False)
+    """Words for the request; empty for a user's own, which `message` names."""
 
     def __str__(self) -> str:
+        if self.task:
+            return f"this node failed to {self.task}, which {self.peer[:10]} had asked for: {self.reason}"
         return f"{self.message} of {self.peer[:10]} failed here: {self.reason}"
 
 

@@ -104,15 +104,16 @@ class Waits:
 
     def now(self) -> list[tuple[str, float]]:
         """Everything that is waited for now, and since when on the loop's clock."""
-        asked: dict[str, tuple[list[str], float]] = {}
+        asked: dict[tuple[str, str], tuple[list[str], float]] = {}
         held: list[tuple[str, float]] = []
         for peer in self._peers:
             for connection in peer.connections:
-                for tag, since in connection.open_asks():
-                    names, first = asked.get(tag, ([], since))
-                    asked[tag] = ([*names, peer.name], min(first, since))
+                for tag, task, since in connection.open_asks():
+                    kind = ("" if task else tag, task)
+                    names, first = asked.get(kind, ([], since))
+                    asked[kind] = ([*names, peer.name], min(first, since))
                 held.extend((f"{peer.name} {why}", since) for why, since in connection.held_back())
-        answers = [(f"answers to {tag} from {_some(names)}", since) for tag, (names, since) in asked.items()]
+        answers = [(_answers(*kind, names), since) for kind, (names, since) in asked.items()]
         return [*self._declared.values(), *held, *answers]
 
     def _report(self, period: float) -> None:
@@ -144,6 +145,11 @@ class Patience:
         if len(self._told) > _MAX_WAITS:
             del self._told[next(iter(self._told))]
         return True
+
+
+def _answers(tag: str, task: str, names: Sequence[str]) -> str:
+    """Words for the open requests of one kind. Only a user's own requests have no task."""
+    return f"{_some([*dict.fromkeys(names)])} to {task}" if task else f"answers to {tag} from {_some(names)}"
 
 
 def _some(names: Sequence[str], most: int = 5) -> str:

@@ -27,7 +27,7 @@ class Update(Message, reveals=Reveals.UPDATE):
         _check_count(self.num_examples)
 
 
-class Train(Request[Update], reveals=Reveals.COMMON_MODEL):
+class Train(Request[Update], reveals=Reveals.COMMON_MODEL, task="finish training"):
     """Train on your examples, starting from this model. Rounds count from 0."""
 
     round: int
@@ -59,7 +59,7 @@ class Score(Message, reveals=Reveals.METRICS):
             raise ImpossibleValue(f"{odd!r} is not a seat")
 
 
-class Evaluate(Request[Score], reveals=Reveals.EVALUATED_MODEL):
+class Evaluate(Request[Score], reveals=Reveals.EVALUATED_MODEL, task="evaluate the model"):
     """Evaluate this model on your own held-out examples, or on all of yours if you hold none out."""
 
     round: int
@@ -71,7 +71,7 @@ class Finished(Message, reveals=Reveals.NOTHING):
     """The client has received the model."""
 
 
-class Finish(Request[Finished], reveals=Reveals.FINAL_MODEL):
+class Finish(Request[Finished], reveals=Reveals.FINAL_MODEL, task="take the final model"):
     """The course is over. `params` is its result."""
 
     rounds: int

@@ -175,7 +175,7 @@ class _CallReplies(Replies[ReplyT]):
         session = Session(0.0)
         session.ask(self._encoded)
         if isinstance(failed := session.receive(packet, 0.0), Failed):
-            self.settle(peer, failed.failure(peer.label, self._encoded.tag, failed.reason))
+            self.settle(peer, failed.failure(peer.label, self._encoded.tag, failed.reason, self._encoded.task))
 
     def _decoded(self, peer: Peer, content: Incoming) -> Message | RemoteError:
         dispatch = self._calls.node.dispatch
@@ -183,7 +183,7 @@ class _CallReplies(Replies[ReplyT]):
             reply = dispatch.checked(self._kinds, content)
         except RemoteProtocolError as error:
             peer.strike(str(error))
-            return RemoteError(peer.label, self._encoded.tag, str(error))
+            return RemoteError(peer.label, self._encoded.tag, str(error), self._encoded.task)
         if dispatch.tap is not None:
             dispatch.tap.received(peer.id, content)
         return reply

@@ -27,7 +27,7 @@ import orjson
 from p2pfl.errors import ImpossibleValue, MessageError, RemoteProtocolError
 from p2pfl.wire.arrays import UNNAMED, Array, UnfitArrayError, array_type, as_tensors, is_array, named_arrays
 from p2pfl.wire.fields import WIRE_TYPES, has_arrays, is_fixed, is_recursive
-from p2pfl.wire.message import Message, reveals_of
+from p2pfl.wire.message import Message, reveals_of, task_in
 from p2pfl.wire.packet import Body, Incoming, Packet
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, describe, parse, schema_bytes
 
@@ -79,10 +79,11 @@ def encode(message: Message) -> Body:
     except (TypeError, RecursionError) as error:
         raise MessageError(f"{message.tag} is nested too deeply: {error}") from error
     reveals = reveals_of(type(message))
+    task = task_in(type(message))
     if bytes in map(type, buffers):
         long = [at for at, buffer in enumerate(buffers) if type(buffer) is bytes]
-        return Body(message.tag, json, tuple(map(memoryview, buffers)), long, reveals)
-    return Body(message.tag, json, tuple(buffers), (), reveals)  # type: ignore[arg-type]  # it has no bytes
+        return Body(message.tag, json, tuple(map(memoryview, buffers)), long, reveals, task)
+    return Body(message.tag, json, tuple(buffers), (), reveals, task)  # type: ignore[arg-type]  # it has no bytes
 
 
 def decode(kind: type[MessageT], incoming: Incoming) -> MessageT:

@@ -48,7 +48,7 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "Message", "ReplyTypes", "Request", "Statement", "Stream", "Vocabulary", "answer_of", "handled_by",
-    "handlers_of", "replies_to", "reveals_of", "statement",
+    "handlers_of", "replies_to", "reveals_of", "statement", "task_in",
 ]  # fmt: skip
 
 RoleT = TypeVar("RoleT")
@@ -69,18 +69,22 @@ class Message:
 
     The tag on the wire is the class's name, or the one in `class Update(Message, tag="update/2")`.
     The keyword `reveals` declares what it can tell of its sender's data; see Reveals.
+    The keyword `task` says what a request asks for, as in "waiting for north to finish training".
     """
 
     tag: ClassVar[str]
     _reveals: ClassVar[Reveals | None] = None
+    _task: ClassVar[str] = ""
     _is_asked: ClassVar[Literal[False]]  # only for type checkers: see Statement
 
-    def __init_subclass__(cls, *, tag: str | None = None, reveals: Reveals | None = None) -> None:
+    def __init_subclass__(cls, *, tag: str | None = None, reveals: Reveals | None = None, task: str = "") -> None:
         super().__init_subclass__()
         if "tag" in inspect.get_annotations(cls):
             raise MessageError(f"{cls.__name__} has a field named tag, which every message type has already; rename it")
         cls.tag = tag or cls.__name__
         cls._reveals = reveals  # not inherited, because a subclass may have more fields
+        is_internal = cls.__module__.startswith("p2pfl.")  # its name would tell a user nothing
+        cls._task = task or ("answer" if is_internal else "")
         own = set(vars(cls))
         dataclass(frozen=True)(cls)
         add_array_methods(cls, own)
@@ -193,6 +197,11 @@ class Request(Message, Generic[ReplyT]):
 def reveals_of(kind: type[Message]) -> Reveals | None:
     """The declaration of a message type; None if it has none."""
     return kind._reveals
+
+
+def task_in(kind: type[Message]) -> str:
+    """The words for what a request asks for, such as "finish training"; empty if its tag stands for them."""
+    return kind._task
 
 
 def _mark(method: Callable[..., object], kind: type[Message]) -> None:

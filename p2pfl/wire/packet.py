@@ -33,7 +33,7 @@ class Incoming:
 class Body:
     """An encoded message. It can be sent to any number of peers."""
 
-    __slots__ = ("_content", "_tail", "buffers", "bulk", "json", "long", "reveals", "tag")
+    __slots__ = ("_content", "_tail", "buffers", "bulk", "json", "long", "reveals", "tag", "task")
 
     def __init__(
         self,
@@ -42,9 +42,11 @@ class Body:
         buffers: tuple[memoryview, ...],
         long: Sequence[int] = (),
         reveals: Reveals | None = None,
+        task: str = "",
     ) -> None:
-        """`long`: as for Incoming. `reveals`: the declaration of its type, which is not sent."""
+        """`long`: as for Incoming. `reveals`, `task`: the declarations of its type, which are not sent."""
         self.reveals = reveals
+        self.task = task
         self.tag = tag
         self.json = json
         self.buffers = buffers

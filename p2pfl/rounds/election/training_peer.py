@@ -15,7 +15,14 @@ from functools import partial
 
 from torch import Tensor
 
-from p2pfl.errors import ConfigError, CourseError, JournalError, P2pflError, PeersLost, RemoteProtocolError
+from p2pfl.errors import (
+    ConfigError,
+    JournalError,
+    P2pflError,
+    PeersLost,
+    RemoteProtocolError,
+    RequestOutdated,
+)
 from p2pfl.group.driver import Deposed
 from p2pfl.group.ending import Conclude, Concluded, peer_at, tell_end, was_linked
 from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, StateDiffers, TensorHash
@@ -284,7 +291,7 @@ class TrainingPeer:
 
     async def model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
         if self.consensus.committed is not None and round <= self.consensus.committed.round:
-            raise CourseError(f"round {round + 1} is already committed")
+            raise RequestOutdated(f"round {round + 1} is already committed")
         if not (hashes := hash_in(sent)):
             return sent
         if self._leading is not None and (own := self._leading.sent) is not None:
@@ -302,7 +309,7 @@ class TrainingPeer:
     async def fetch_model(self, request: FetchModel, peer: Peer) -> Fetched:
         await self.consensus.asker(peer)
         if self._leading is None or (sent := self._leading.sent) is None:
-            raise CourseError("this node leads no round")
+            raise RequestOutdated("this node leads no round")
         return Fetched(sent)
 
     def withhold(self, vector: Vector, digest: str) -> Tensors:

@@ -23,7 +23,7 @@ class Keys(Message, reveals=Reveals.NOTHING):
     """Among peers: the fewest members of a sum that the client accepts. The leader waits for so many."""
 
 
-class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL):
+class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL, task="finish training"):
     """Train from this model, and then take part in a session that adds up the updates. Rounds count from 0."""
 
     session: str
@@ -34,7 +34,7 @@ class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL):
     """As in Train."""
 
 
-class EvaluateHidden(Request[SumKey], reveals=Reveals.EVALUATED_MODEL):
+class EvaluateHidden(Request[SumKey], reveals=Reveals.EVALUATED_MODEL, task="evaluate the model"):
     """Evaluate this model, keep the metrics, and send a key for their sum."""
 
     round: int
@@ -43,7 +43,7 @@ class EvaluateHidden(Request[SumKey], reveals=Reveals.EVALUATED_MODEL):
     """The number of clients that get this request, or 0. A client that needs more declines, and the others go on."""
 
 
-class AddMetrics(Request[MaskedSummand], reveals=Reveals.NOTHING):
+class AddMetrics(Request[MaskedSummand], reveals=Reveals.NOTHING, task="send masked metrics"):
     """The keys of the clients that have evaluated, sorted by id. Send the totals of your metrics under their masks."""
 
     adverts: list[SignedKey]

@@ -20,7 +20,7 @@ class Shares(Message, reveals=Reveals.NOTHING):
     signature: str
 
 
-class Share(Request[Shares], reveals=Reveals.NOTHING):
+class Share(Request[Shares], reveals=Reveals.NOTHING, task="exchange keys"):
     """The complete list of the session's members: ids, keys and signatures."""
 
     session: str
@@ -33,7 +33,7 @@ class MaskedExtents(Message, reveals=Reveals.MASKED_EXTENTS):
     summand: bytes
 
 
-class MeasureExtents(Request[MaskedExtents], reveals=Reveals.NOTHING):
+class MeasureExtents(Request[MaskedExtents], reveals=Reveals.NOTHING, task="help to scale the sum"):
     """Send the extents of your update, for a sum over these members of the list.
 
     `adverts`: the list, in a session that has not sent it with an earlier request.
@@ -51,7 +51,7 @@ class Masked(Message, reveals=Reveals.MASKED_UPDATE):
     signature: str
 
 
-class Mask(Request[Masked], reveals=Reveals.RANGES):
+class Mask(Request[Masked], reveals=Reveals.RANGES, task="send a masked update"):
     """The clients that have shared, as numbers in the list, and the shares that your neighbours have sealed for you."""
 
     session: str
@@ -67,7 +67,7 @@ class Confirmation(Message, reveals=Reveals.NOTHING):
     signature: str
 
 
-class Confirm(Request[Confirmation], reveals=Reveals.NOTHING):
+class Confirm(Request[Confirmation], reveals=Reveals.NOTHING, task="confirm who is in the sum"):
     """The clients that have sent a masked update (the survivors). Sign this list."""
 
     session: str
@@ -83,7 +83,7 @@ class Seeds(Message, reveals=Reveals.NOTHING):
     signature: str
 
 
-class Reveal(Request[Seeds], reveals=Reveals.NOTHING):
+class Reveal(Request[Seeds], reveals=Reveals.NOTHING, task="help to unmask the sum"):
     """The clients that have sent a masked update, and the confirmations of your neighbours."""
 
     session: str

@@ -21,7 +21,7 @@ from typing import Protocol
 
 import numpy as np
 
-from p2pfl.errors import CourseError, ImpossibleValue, P2pflError, RemoteProtocolError
+from p2pfl.errors import ImpossibleValue, P2pflError, RemoteProtocolError, RequestOutdated
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload
@@ -60,7 +60,7 @@ class MaskedSlice(Message, reveals=Reveals.MASKED_UPDATE):
     entries: Tensors
 
 
-class FetchSlice(Request[PlainSlice | MaskedSlice], reveals=Reveals.NOTHING):
+class FetchSlice(Request[PlainSlice | MaskedSlice], reveals=Reveals.NOTHING, task="send a slice"):
     """Asks for a slice of the receiver's update, or for the slice of the sum that it has added."""
 
     slice: Slice
@@ -76,7 +76,7 @@ class SliceAdded(Message, reveals=Reveals.DIGESTS):
     hash: str
 
 
-class AddSlice(Request[SliceAdded], reveals=Reveals.DIGESTS):
+class AddSlice(Request[SliceAdded], reveals=Reveals.DIGESTS, task="add up a slice"):
     """Fetch these entries of these updates, and add them in this order."""
 
     addends: list[Addend]
@@ -217,7 +217,7 @@ class Slicer:
         for digest, first, vector in filter(None, (self._update, *self._sums)):
             if digest == wanted.hash and first <= wanted.start < wanted.stop <= first + len(vector):
                 return vector[wanted.start - first : wanted.stop - first]
-        raise CourseError("this node does not have that slice")
+        raise RequestOutdated("this node does not have that slice")
 
     async def _await_turn(self, peer: Peer) -> None:
         """Serve the seats above our own first. So each peer begins with another, and no downlink gets all at once."""

@@ -424,7 +424,7 @@ class Breaks(Server):
 @pytest.mark.parametrize(
     ("role", "of", "said"),
     [
-        (NeverAnswersAgain, Trainer, "the run does not end; nodes wait: seat 0: answers to Train from seat 1"),
+        (NeverAnswersAgain, Trainer, "the run does not end; nodes wait: seat 0: seat 1 to finish training"),
         (GivesUp, Server, "seat 0 stopped before the course was over"),
         (Breaks, Server, "the run failed with LookupError: lost"),
     ],

@@ -157,7 +157,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
         return replace(self.data or DataSchema(), features=tuple(self.columns), classes=tuple(self.classes))
 
 
-class FetchCourse(Request[CourseText], reveals=Reveals.NOTHING):
+class FetchCourse(Request[CourseText], reveals=Reveals.NOTHING, task="send the course"):
     """Send me the course. `placeholders`: I can match withheld values to my own."""
 
     placeholders: bool = False

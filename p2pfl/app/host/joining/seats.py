@@ -68,7 +68,7 @@ class SeatAnswer(Message, tag="Seated", reveals=Reveals.NODE):
     an older p2pfl began."""
 
 
-class Join(Request[SeatAnswer], reveals=Reveals.NODE):
+class Join(Request[SeatAnswer], reveals=Reveals.NODE, task="give this node a seat"):
     """Give me a seat. `hash`: of the course as I have read it; `seat`: the seat that I want, if any."""
 
     hash: str

@@ -225,6 +225,7 @@ MOVED = {
     "privacy.floors:Floors": "privacy.minimums:SiteMinimums",
     "algorithms.server.fedopt:{Memory,adagrad,adam,momentum_sgd,yogi}": "rounds.server.wrappers.optimized:*",
     "rounds.gossip.assemble:mixing": "algorithms:gossip_algorithm",
+    "rounds.private_training:StepsUsed": "privacy.account:PlanUsed",
     "rounds.secure.masked_server:MetricsMissing": "rounds.secure.scores_server:*",
     "rounds.secure.masked_server:Play": "rounds.secure.masked_server:SessionState",
     "rounds.secure.masked_server:SessionState": "sums.masked.leader:SumSession",

@@ -11,9 +11,13 @@ from p2pfl.privacy.plan import Plan
 from p2pfl.privacy.pld import Steps
 from p2pfl.privacy.spent import Spent
 
-__all__ = ["Account"]
+__all__ = ["Account", "PlanUsed"]
 
 _ROUNDING = 1 - 1e-9
+
+
+class PlanUsed(PrivacySpent):
+    """The node has spent all that the course has planned for it in this run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +25,7 @@ class Account:
     """Charges the rounds of one node. `run` is the same at all nodes of a run. The ledger has the host's own limit.
 
     A server releases models that clients have contributed to. It has `owner` false, and continues after clients have
-    reached their limit of participations.
+    reached their limit of participations. Apart from that, no run costs a node more than `plan.total`.
     """
 
     ledger: PrivacyLedger
@@ -72,4 +76,17 @@ class Account:
         if tree and math.fsum(charge.mu_squared for charge in paid) < plan.total.mu_squared * _ROUNDING:
             before = 0  # an earlier run with this name paid for less noise; others may have chosen the name
         cost = cost or plan.cost(round, before)
+        if not tree and (self.owner or not limited):
+            self._require_planned(round, cost)
         self.ledger.charge(self.run, round, cost, plan.spec.epsilon_max, plan.delta, self.person)
+
+    def _require_planned(self, round: int, cost: Spent) -> None:
+        """Keep the course's epsilon. The ledger decides, since restarts and repeated rounds add charges to a run."""
+        total, delta = self.plan.total, self.plan.delta
+        after = self.ledger.spent_on(self.run) + cost
+        if not after.is_within(total, delta):
+            raise PlanUsed(
+                f"the privacy budget is spent: round {round + 1} would make epsilon {after.epsilon(delta):.4g} in "
+                f"this run, and the course has planned {total.epsilon(delta):.4g}; every training counts, also one "
+                "that a restart or a repeated round has made useless"
+            )

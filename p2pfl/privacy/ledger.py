@@ -111,6 +111,10 @@ class PrivacyLedger:
         """The charges of this node in one run."""
         return [each for each in self.charges if each.run == run and self._is_own(run, each.run, each.seat)]
 
+    def spent_on(self, run: str) -> Spent:
+        """The sum of the charges of this node in one run."""
+        return sum((self._nodes.get((run, seat), Spent()) for seat in {None, self._own_seat}), Spent())
+
     def counted(self, run: str) -> int:
         """The number of charges that `spent_in` adds up."""
         return sum(self._is_own(run, each.run, each.seat) for each in self.charges)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from itertools import zip_longest
 
 from p2pfl.privacy import pld, rdp
 from p2pfl.privacy.gaussian import epsilon_of
 
 __all__ = ["Spent"]
+
+_ROUNDING = 1 + 1e-9  # tolerance for a sum of many costs that should exactly reach a limit
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +44,23 @@ class Spent:
     def __mul__(self, times: int) -> Spent:
         steps = tuple(each._replace(times=times * each.times) for each in self.steps)
         return Spent(times * self.mu_squared, tuple(times * cost for cost in self.curve), steps)
+
+    def is_within(self, limit: Spent, delta: float) -> bool:
+        """Whether this costs no more than `limit`, except for rounding.
+
+        >>> (Spent(0.1) * 3).is_within(Spent(0.3), 1e-5), Spent(0.31).is_within(Spent(0.3), 1e-5)
+        (True, False)
+        """
+        return self._is_part_of(limit) or self.epsilon(delta) <= limit.epsilon(delta) * _ROUNDING
+
+    def _is_part_of(self, whole: Spent) -> bool:
+        """Whether each term is at most that of `whole`. This spares most comparisons the slow search for epsilon."""
+        times = {(each.rate, each.multiplier): each.times for each in whole.steps}
+        return (
+            self.mu_squared <= whole.mu_squared * _ROUNDING
+            and all(own <= most * _ROUNDING for own, most in zip_longest(self.curve, whole.curve, fillvalue=0.0))
+            and all(each.times <= times.get((each.rate, each.multiplier), 0) for each in self.steps)
+        )
 
     def epsilon(self, delta: float) -> float:
         """The epsilon for a delta in (0, 1)."""

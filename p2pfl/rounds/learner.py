@@ -199,10 +199,19 @@ class Learner:
         newer = self.newer.get(self.seat) if self.newer else None
         if isinstance(self.shard, SealedShard) and (self.private is None or task is not None):
             refuse_read("a training outside of the secure sum" if task is None else "a task of its own")
-        shard, limit = unsealed((newer and newer.shard) or self.training_shard).at(round), spec.limit_seconds
+        shard = unsealed((newer and newer.shard) or self.training_shard).at(round)
         private = None if self.private is None else self.private.charged(shard, spec, round, seed)
         arguments = params, self.model, shard, spec, seed, round, drift, memory
         job = FitJob(*arguments, task=task, private=private, by_step_length=self.by_step_length)
+        try:
+            return await self._fitted(job, spec)
+        except ComputeError:
+            if self.private is not None:
+                self.private.failed(shard, spec)
+            raise
+
+    async def _fitted(self, job: FitJob, spec: TrainSpec) -> FitResult:
+        limit = spec.limit_seconds
         watchdog = asyncio.timeout(limit) if limit else None
         try:
             training = self.speed.run(self.compute, job) if spec.within_seconds else self.compute.run(job)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NoReturn, cast
 
 from p2pfl.data.dataset import Shard
-from p2pfl.errors import ConfigError, PrivacySpent
+from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.private import PrivateSteps
@@ -15,11 +15,7 @@ from p2pfl.privacy.noise import source_of
 if TYPE_CHECKING:
     from p2pfl.privacy.account import Account
 
-__all__ = ["PrivateTraining", "SealedShard", "StepsUsed", "refuse_read", "sealed", "unsealed"]
-
-
-class StepsUsed(PrivacySpent):
-    """The node has taken all steps for which its noise was planned."""
+__all__ = ["PrivateTraining", "SealedShard", "refuse_read", "sealed", "unsealed"]
 
 
 def refuse_read(how: str) -> NoReturn:
@@ -63,36 +59,35 @@ class PrivateTraining:
     """Gives out the steps of DP-SGD, and only after they are paid for."""
 
     account: Account
-    taken: int = 0  # steps of this process; the ledger may have more, whose result a crash has lost
+    _unused: list[tuple[float, int]] = field(default_factory=list)  # rate and steps of trainings that have failed
 
     def charged(self, shard: Shard, train: TrainSpec, round: int, seed: int) -> PrivateSteps:
         """Charge one training in a round (from 0). After PrivacySpent or JournalError, it must not take place.
 
         `seed` is that of the training; only `privacy.deterministic_noise` uses it.
         """
-        work, multiplier = Work.of(shard.stated, train), self.account.plan.multiplier
-        if work.steps:
-            self._require_planned(work.steps)
-            multiplier = self.account.charge_steps(round, work.size / shard.stated, work.steps)
-            self.taken += work.steps
-        return self._steps(shard, multiplier, seed)
+        rate, steps = _sampled(shard, train)
+        if (rate, steps) in self._unused:
+            self._unused.remove((rate, steps))
+        elif steps:
+            self.account.charge_steps(round, rate, steps)
+        return self._steps(shard, self.account.plan.multiplier, seed)
 
-    def _require_planned(self, steps: int) -> None:
-        """Keep the course's epsilon, however often an algorithm trains. The account checks privacy.participations."""
-        plan = self.account.plan
-        planned = plan.participations * (plan.sampling.steps if plan.sampling else 0)
-        if not plan.spec.participations and self.taken + steps > planned:
-            raise StepsUsed(
-                f"this node has taken {self.taken} of the {planned} steps that [privacy] has planned, and cannot take "
-                f"{steps} more; an algorithm that trains twice in a round must divide the steps of [train]"
-            )
+    def failed(self, shard: Shard, train: TrainSpec) -> None:
+        """Let the next training use the charge of one that gave no result, so that retries use up no budget."""
+        self._unused.append(_sampled(shard, train))
 
-    def charged_sum(self, shard: Shard, round: int, seed: int) -> PrivateSteps:
-        """Charge one clipped sum of all examples, like `charged`. A secure sum must add its noise."""
-        self.account.charge(round)
+    def noiseless(self, shard: Shard, seed: int) -> PrivateSteps:
+        """One clipped sum of all examples. The caller must charge it, and a secure sum must add its noise."""
         return self._steps(shard, 0.0, seed)
 
     def _steps(self, shard: Shard, multiplier: float, seed: int) -> PrivateSteps:
         spec = self.account.plan.spec
         key = source_of(True, seed, "private steps").draw(32) if spec.deterministic_noise else None
         return PrivateSteps(spec.clip, multiplier, key, shard.persons, shard.stated)
+
+
+def _sampled(shard: Shard, train: TrainSpec) -> tuple[float, int]:
+    """The probability that a step of this training draws an example, and the number of its steps."""
+    work = Work.of(shard.stated, train)
+    return (work.size / shard.stated if work.steps else 0.0), work.steps

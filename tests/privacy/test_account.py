@@ -1,9 +1,11 @@
+from pathlib import Path
+
 import pytest
 
 from p2pfl.errors import PrivacySpent
-from p2pfl.privacy.account import Account
+from p2pfl.privacy.account import Account, PlanUsed
 from p2pfl.privacy.ledger import Limit, PrivacyLedger
-from p2pfl.privacy.plan import Plan, plan_of
+from p2pfl.privacy.plan import Plan, Sampling, example_plan, plan_of
 from p2pfl.privacy.spec import PrivacySpec
 
 
@@ -17,6 +19,29 @@ def test_a_round_that_is_played_again_is_paid_for_again() -> None:
     for round in (0, 1, 1, 2):
         account.charge(round)
     assert account.ledger.spent.mu_squared == 1.0
+
+
+@pytest.mark.parametrize("owner", [True, False])
+@pytest.mark.parametrize("unit", ["node", "example"])
+def test_the_epsilon_of_a_course_holds_across_restarts(unit: str, owner: bool, tmp_path: Path) -> None:
+    spec = PrivacySpec("ldp", epsilon=3.0, unit=unit)
+    plan = example_plan(spec, 4, 3, Sampling(100, 50, 2)) if spec.per_example else plan_of(spec, 4, [(1.0,) * 3])[0]
+    for round in (0, 1, 1):
+        with PrivacyLedger("data", tmp_path / "ledger", seat=1) as ledger:
+            Account(ledger, plan, "run", owner).charge(round)
+    with PrivacyLedger("data", tmp_path / "ledger", seat=1) as ledger:
+        with pytest.raises(PlanUsed):
+            Account(ledger, plan, "run", owner).charge(2)
+        assert ledger.spent.epsilon(plan.delta) == pytest.approx(3.0, rel=0.01)
+        Account(ledger, plan, "another run", owner).charge(0)
+
+
+def test_a_round_that_costs_more_than_others_is_not_repeated_beyond_the_plan() -> None:
+    (plan,) = plan_of(PrivacySpec("decor", epsilon=3.0), 4, [(3.0, 1.0, 1.0)])
+    account = Account(PrivacyLedger("data"), plan, "run")
+    account.charge(0)
+    with pytest.raises(PlanUsed):
+        account.charge(0)
 
 
 def test_runs_with_the_same_data_share_a_budget() -> None:

@@ -20,7 +20,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
-from p2pfl.errors import ConfigError, PrivacySpent
+from p2pfl.errors import ComputeError, ConfigError, PrivacySpent
 from p2pfl.learn.bare_model import BareModel, first_of
 from p2pfl.learn.training.private import Clipper
 from p2pfl.privacy.host_ledgers import USUAL_DATA
@@ -183,6 +183,27 @@ def test_an_own_algorithm_pays_for_each_of_its_trainings() -> None:
 def test_an_own_algorithm_cannot_read_examples_in_another_way(read) -> None:
     with pytest.raises(ConfigError, match=r"privacy\.unit"):
         simulate_own(read)
+
+
+async def test_a_training_that_failed_pays_for_the_next_one() -> None:
+    setup, compute = setup_of(), Inline()
+    learner = setup.context(1, compute).learner
+    with patch.object(Inline, "run", side_effect=MemoryError):
+        for _ in range(3):
+            with pytest.raises(ComputeError):
+                await learner.fit(setup.model.initial, 0)
+    for round in range(2):
+        await learner.fit(setup.model.initial, round)
+    assert len(setup.budgets.accounts[1].ledger.charges) == 2
+    with pytest.raises(PrivacySpent):
+        await learner.fit(setup.model.initial, 1)
+
+
+def test_each_simulation_of_a_course_has_the_whole_budget() -> None:
+    setup = setup_of()
+    for _ in range(2):
+        assert [each.participants for each in simulate(setup).rounds] == [4, 4]
+    assert charges(setup) == [4] * 4
 
 
 async def test_each_training_is_charged_and_has_noise_of_its_own() -> None:

@@ -82,6 +82,12 @@ class Budgets:
             self.accounts[seat] = account
         return self.accounts[seat]
 
+    def begin_again(self) -> None:
+        """Let the charges so far count as those of an earlier run, for another simulation of the same course."""
+        for seat, account in self.accounts.items():
+            if account.ledger.of(account.run):
+                self.accounts[seat] = replace(account, run=f"after {len(account.ledger.charges)} charges")
+
     def close(self) -> None:
         """Close the ledgers."""
         for account in self.accounts.values():

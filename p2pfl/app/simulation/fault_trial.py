@@ -233,7 +233,7 @@ class Trial:
             central=self.privacy.mode == "cdp", strategy=self._strategy, clients=self._clients,
             keeps_mean=self._keeps_mean, is_open=self.opening is not None, in_steps=self.privacy.in_steps,
             voters=tuple(range(self.n if self.opening is None else 1)) if self._elects else (), resilience=resilience,
-            outside_sums=frozenset([0] if only_votes else []),
+            outside_sums=frozenset([0] if only_votes else []), planned=self._planned,
         )  # fmt: skip
         return check(evidence, self.invariants), history
 
@@ -251,7 +251,7 @@ class Trial:
 
         def roles(seat: int, device: Compute) -> tuple[object, ...]:
             journal = Journal(WatchedDisk(disks[seat], seat, history), _RUN)
-            trains = partial(history.trains, seat, in_steps=self.privacy.in_steps)
+            trains = partial(history.trains, seat)
             return self._roles(seat, Tracer(device, seat, self._seats, trains), journal, accounts.get(seat))
 
         network = NetworkSpec(latency_ms=30.0, latency_spread=0.5, jitter=0.5)
@@ -295,6 +295,13 @@ class Trial:
         seats = self.course.holders(self.topology.union, self.settings)
         samplings = {seat: sampling_of(self._shards[seat], TrainSpec()) for seat in seats}
         return budgets_of(Config(self.settings, privacy=self.privacy), self.topology, seats, self.numel, samplings)
+
+    @cached_property
+    def _planned(self) -> dict[int, float]:
+        """The epsilon of the course, by seat. With privacy.participations, that of a server has no such limit."""
+        plans = {} if self._budgets is None else {seat: self._budgets.plan(seat) for seat in range(self._seats)}
+        limited = [seat for seat in plans if seat in self._shards or not self.privacy.participations]
+        return {seat: plans[seat].total.epsilon(plans[seat].delta) for seat in limited}
 
     def _accounts(self, budgets: Budgets, history: History) -> Iterator[tuple[int, Account]]:
         """The privacy account of every seat. It survives restarts of the seat's process."""

@@ -149,6 +149,8 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     """
     check_end(setup.config)
     reached, training = start or Checkpoint(), None
+    if setup.budgets is not None and not reached.standing.round:
+        setup.budgets.begin_again()
     if not setup.algorithm.of_tables:
         from p2pfl.app.simulation.training import SimulatedTraining  # noqa: PLC0415 - loads torch
 

@@ -22,12 +22,12 @@ from p2pfl.node.events import CourseEnded, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
+from p2pfl.privacy.account import PlanUsed
 from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import CatchUp, Lead, NeighbourRounds, Pull, Pulled, WentOnAlone, links
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.private_training import StepsUsed
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -55,7 +55,7 @@ class GossipTraining:
         self.fails = False
         """Whether the last training failed."""
         self._succeeded = False
-        self._failure: ComputeError | StepsUsed | None = None
+        self._failure: ComputeError | PlanUsed | None = None
 
     async def fit(self, node: Node, learner: Learner, params: Tensor, round: int) -> FitResult | None:
         """Train; see Learner.fit. None if it fails; this is reported."""
@@ -69,9 +69,9 @@ class GossipTraining:
         """Wait for a training. None if it fails; this is reported."""
         try:
             fitted = await training
-        except (ComputeError, StepsUsed) as error:
+        except (ComputeError, PlanUsed) as error:
             self._failure, self.fails = error, True
-            if not (self.repeats and isinstance(error, StepsUsed)):  # a node that waits for others then only mixes
+            if not (self.repeats and isinstance(error, PlanUsed)):  # a node that waits for others then only mixes
                 node.emit(UpdateMissing.because(round + 1, node.name, error))
             return None
         self._succeeded, self.fails = True, False

@@ -33,7 +33,7 @@ from p2pfl.learn.noise.clipping import clipped, gaussian
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.account import Account
+from p2pfl.privacy.account import Account, PlanUsed
 from p2pfl.privacy.noise import Keyed, Source, source_of
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -143,13 +143,17 @@ class Noisy(Adapt):
         self._sigma = account.plan.multiplier * spec.clip
         self._correlated = self._sigma * spec.correlated
         self._source = source_of(spec.deterministic_noise, learner.seed, "noise", learner.seat)
-        self._charged = -1  # the last round that was charged
+        self._charged = -1  # the last round that was charged, or that has no training
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        self._account.charge(round)
-        self._charged = round
         if self._pairing is not None:
             await self._pairing.agree(self._schedule.at(round).neighbors(self._seat))
+        try:
+            self._account.charge(round)
+        except PlanUsed:  # the node goes on untrained, which is free, and its neighbours need its part of the noise
+            self._charged = round
+            raise
+        self._charged = round
         return await super().fit(learner, params, round)
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:

@@ -78,6 +78,8 @@ class Evidence:
     """The faults that secure sums survive. The number of shares that give a secret follows from them."""
     outside_sums: frozenset[int] = frozenset()
     """With secure sums, the voters that do not train."""
+    planned: Mapping[int, float] = field(default_factory=dict)
+    """The epsilon that the course has planned, by seat."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,38 +235,58 @@ def paid_for(evidence: Evidence) -> Iterator[Violation]:
 
     Releases are the updates of a client, masked or not, its models in gossip and, with central noise, the models of the
     server. A release that is sent again is equal to the last bit, and is charged only once. With DP-SGD, each training
-    is a release, and nothing else is.
+    is a release, and nothing else is. A gossip node that a restart has left without a budget sends untrained models.
     """
-    paid: dict[int, list[Charged]] = {}
-    released: dict[int, set[str]] = {}
-    initial, trainings = model_hash(evidence.initial), Counter[int]()
+    yield from _within_limits(evidence)
+    yield from _trainings_paid(evidence) if evidence.in_steps else _releases_paid(evidence)
+
+
+def _within_limits(evidence: Evidence) -> Iterator[Violation]:
+    spent: dict[int, float] = {}
+    for entry, charge in evidence.history.of(Charged):
+        seat = entry.seat
+        if charge.before < spent.get(seat, 0.0) * (1 - _TOLERANCE):
+            yield Violation("I5", f"the ledger of seat {seat} has decreased to epsilon {charge.before:.4g}", (entry,))
+        for most in filter(None, (charge.most, evidence.planned.get(seat))):
+            if charge.after > most * (1 + _TOLERANCE):
+                sentence = f"seat {seat} has spent epsilon {charge.after:.4g}; its limit is {most:.4g}"
+                yield Violation("I5", sentence, (entry,))
+        spent[seat] = charge.after
+
+
+def _trainings_paid(evidence: Evidence) -> Iterator[Violation]:
+    unused = Counter[int]()  # charges, by seat
     for entry in evidence.history.entries:
-        seat, what = entry.seat, entry.what
-        if isinstance(what, Charged):
-            before = paid.setdefault(seat, [])
-            if before and what.before < before[-1].after * (1 - _TOLERANCE):
-                yield Violation("I5", f"the ledger of seat {seat} has decreased to epsilon {what.before:.4g}", (entry,))
-            if what.most and what.after > what.most * (1 + _TOLERANCE):
-                yield Violation(
-                    "I5", f"seat {seat} has spent epsilon {what.after:.4g}; its limit is {what.most:g}", (entry,)
-                )
-            before.append(what)
-        elif isinstance(what, TrainingBegun):
-            trainings[seat] += 1
-            if not what.private or trainings[seat] > len(paid.get(seat, ())):
-                yield Violation("I5", f"seat {seat} has trained without noise, or before it was charged", (entry,))
-        elif evidence.in_steps:
-            continue
-        elif isinstance(what, Sent) and (what.tag in _RELEASES or (evidence.central and seat in evidence.leading)):
-            there = released.setdefault(seat, set())
-            there.update(what.hashes)
-            there.discard(initial)
-            if len(there) > (count := len(paid.get(seat, ()))):
-                yield Violation(
-                    "I5",
-                    f"seat {seat} has made {len(there)} releases, but its ledger was charged for {count}",
-                    (entry,),
-                )
+        if isinstance(entry.what, Charged):
+            unused[entry.seat] += 1
+        elif isinstance(entry.what, TrainingBegun):
+            unused[entry.seat] -= 1
+            if not entry.what.private or unused[entry.seat] < 0:
+                sentence = f"seat {entry.seat} has trained without noise, or before it was charged"
+                yield Violation("I5", sentence, (entry,))
+
+
+def _releases_paid(evidence: Evidence) -> Iterator[Violation]:
+    paid, initial = Counter[int](), model_hash(evidence.initial)
+    released: dict[int, set[str]] = {}
+    trained: dict[int, set[int]] = {}  # by restarted seat, the rounds that it has trained in since
+    for entry in evidence.history.entries:
+        seat = entry.seat
+        match entry.what:
+            case Charged():
+                paid[seat] += 1
+            case Injected(Crash(seat=killed), True):
+                trained[killed] = set()
+            case TrainingBegun(round) if seat in trained:
+                trained[seat].add(round)
+            case Sent(tag=Model.tag, round=sent_in) if seat in trained and sent_in not in trained[seat]:
+                pass
+            case Sent(tag=tag, hashes=hashes) if tag in _RELEASES or (evidence.central and seat in evidence.leading):
+                there = released.setdefault(seat, set())
+                there.update(set(hashes) - {initial})
+                if len(there) > paid[seat]:
+                    few = f"seat {seat} has made {len(there)} releases, but its ledger was charged for {paid[seat]}"
+                    yield Violation("I5", few, (entry,))
 
 
 def revealed_once(evidence: Evidence) -> Iterator[Violation]:

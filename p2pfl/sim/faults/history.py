@@ -90,7 +90,7 @@ class Wrote:
 
 @dataclass(frozen=True, slots=True)
 class TrainingBegun:
-    """A training has begun in a course with DP-SGD. `private`: whether it takes private steps, as it must."""
+    """A training has begun. `private`: whether it takes the private steps of DP-SGD."""
 
     round: int
     private: bool
@@ -137,7 +137,7 @@ class HistoryEntry:
     def __str__(self) -> str:
         who = "        " if self.seat == NOBODY else f"seat {self.seat:3d}"
         what = str(self.what)
-        if (peer := getattr(self.what, "peer", "")).startswith(_SEAT):  # shortened, all ids would look equal
+        if (peer := getattr(self.what, "peer", "")).startswith(_SEAT) and seat_of(peer) >= 0:  # ids all begin alike
             what = what.replace(peer[:10], f"seat {seat_of(peer)}")
         return f"{self.seconds:9.3f} s  {who}  {what}"
 
@@ -210,11 +210,10 @@ class History:
         sent = Sent(link.remote, kind, content.tag, number, round if isinstance(round, int) else None, hashes)
         self.add(seat_of(link.local), sent)
 
-    def trains(self, seat: int, job: FitJob, *, in_steps: bool = True) -> None:
-        """Record a training. A Tracer calls this. `in_steps`: whether the course trains by DP-SGD."""
+    def trains(self, seat: int, job: FitJob) -> None:
+        """Record a training. A Tracer calls this."""
         self._starts[seat] = model_hash(job.params)
-        if in_steps:
-            self.add(seat, TrainingBegun(job.round, job.private is not None))
+        self.add(seat, TrainingBegun(job.round, job.private is not None))
 
     def fault(self, fault: Fault, begins: bool) -> None:
         """Record the begin or the end of a fault. `haunt` calls this."""

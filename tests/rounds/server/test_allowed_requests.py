@@ -72,6 +72,6 @@ async def test_a_round_that_is_repeated_with_other_models_cannot_exceed_the_epsi
     async with client(setup) as peer:
         for shift in (0, 0, 1):  # the same request gets the same update
             await peer.ask(Train(0, learner.tensors(setup.model.initial + shift)))
-        with pytest.raises(RemoteError, match="PrivacySpent"):
+        with pytest.raises(RemoteError, match="the privacy budget is spent"):
             await peer.ask(Train(0, learner.tensors(setup.model.initial + 2)))
     assert setup.report().epsilon == pytest.approx(1.0, rel=1e-3)

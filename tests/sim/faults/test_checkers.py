@@ -297,6 +297,16 @@ def test_i5_sees_a_limit_that_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> No
     assert "seat 1 has spent epsilon" in violations and "its limit is 4" in violations
 
 
+@pytest.mark.parametrize(("course", "unit"), [(FEDAVG, "example"), (DPSGD, "example"), (DPSGD, "node")])
+def test_i5_sees_a_restart_that_exceeds_the_epsilon_of_the_course(
+    course: Algorithm, unit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subject, in_training = private("ldp", course=course, unit=unit), Crash(0.3, 0.35, 1)
+    assert not found(subject, in_training, seed=1)
+    monkeypatch.setattr(Account, "_require_planned", lambda *given: None)
+    assert "seat 1 has spent epsilon" in sentences(found(subject, in_training, seed=1))
+
+
 def _watched(charge: Callable[..., None]) -> Callable[..., None]:
     """A charge that a history is told of, as it is of an honest one."""
 

@@ -31,7 +31,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from p2pfl.errors import ConfigError, PrivacySpent, RemoteProtocolError, require
+from p2pfl.errors import ConfigError, RemoteProtocolError, require
 from p2pfl.learn.model import Model
 from p2pfl.learn.noise.clipping import clipped, gaussian, is_within, next_bound, update_multiplier
 from p2pfl.learn.noise.tree import Tree
@@ -57,8 +57,7 @@ def noised(strategy: Strategy, context: SeatContext) -> Strategy:
     if context.privacy.plain:
         return strategy
     if context.privacy.in_steps:
-        rounds = context.settings.client_rounds(context.topology.union, context.seat)
-        return replace(strategy, local=lambda: _Rationed(strategy.local(), rounds))
+        return replace(strategy, local=lambda: _Charged(strategy.local()))
     check_model(context.learner.model, context.privacy.mode)
     shape = _Shape(strategy, context)
     local = _Summing if context.privacy.per_example else _Clipping
@@ -97,7 +96,6 @@ class _Shape:
         model, spec = context.learner.model, context.privacy
         self.spec = spec
         self.account: Account = context.account
-        self.rounds: int = context.settings.rounds
         self.adaptive = spec.quantile > 0
         self.down = Payload(model, **strategy.down.sizes, **{_BOUND: 1}) if self.adaptive else strategy.down
         self.up = Payload(model, **strategy.up.sizes, within=1) if self.adaptive else strategy.up
@@ -118,32 +116,17 @@ class _Shape:
             self.multiplier = update_multiplier(self.multiplier, self.count_sigma)
 
 
-class _Rationed(WrappedTraining):
-    """The client's half of a course with noise: it makes no more updates than the course has rounds."""
+class _Charged(WrappedTraining):
+    """The client's half of a course with noise. Its account refuses more updates than the course has planned."""
 
     stateful = True  # an update is made and charged only once, even if the server asks again
 
-    def __init__(self, inner: Training, rounds: int) -> None:
-        super().__init__(inner)
-        self._rounds = rounds
-        self._updates = 0  # of this process; the ledger may have more, which a crash has kept from being sent
 
-    async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
-        self._require_round()
-        self._updates += 1  # DP-SGD is charged even if the training fails
-        return await self._inner.train(learner, received, round)
-
-    def _require_round(self) -> None:
-        """A server that repeats a round with other models must not get more updates than the course has."""
-        if self._updates >= self._rounds:
-            raise PrivacySpent(f"this client has made {self._updates} updates, as many as the course has rounds")
-
-
-class _Clipping(_Rationed):
+class _Clipping(_Charged):
     """The client's half: clips the update, and adds noise in the mode `ldp`."""
 
     def __init__(self, inner: Training, shape: _Shape) -> None:
-        super().__init__(inner, shape.rounds)
+        super().__init__(inner)
         self._shape = shape
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
@@ -152,16 +135,11 @@ class _Clipping(_Rationed):
         trained = await self._inner.train(learner, received, round)
         difference = trained.vector - shape.reference(received)
         update = clipped(difference, bound)
-        self._charge(round)
+        shape.account.charge(round)
         if shape.spec.mode == "ldp":
             update += gaussian(shape.source, shape.numel, shape.multiplier * bound)
         within = [torch.tensor([0.5 if is_within(difference, bound) else -0.5])] if shape.adaptive else []
         return Trained(torch.cat([update.float(), *within]), num_examples=1, loss=math.nan)
-
-    def _charge(self, round: int) -> None:
-        self._require_round()
-        self._shape.account.charge(round)
-        self._updates += 1
 
     def _opened(self, received: Tensor) -> tuple[Tensor, float]:
         """Split a received vector into the model part and the clipping bound of the round."""
@@ -173,19 +151,19 @@ class _Clipping(_Rationed):
         return received[:-1], bound
 
 
-class _Summing(_Rationed):
+class _Summing(_Charged):
     """The client's half of `ddp` for single examples. The secure sum adds the noise to its clipped gradients."""
 
     def __init__(self, inner: Training, shape: _Shape) -> None:
-        super().__init__(inner, shape.rounds)
+        super().__init__(inner)
         self._private = PrivateTraining(shape.account)
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
-        self._require_round()
         shard = unsealed(learner.training_shard).at(round)
-        steps = self._private.charged_sum(shard, round, seed_of(learner.seed, "sum", round, learner.seat))
-        self._updates += 1
-        return Trained(await learner.clipped_sum(received, shard, steps), shard.stated, math.nan)
+        steps = self._private.noiseless(shard, seed_of(learner.seed, "sum", round, learner.seat))
+        total = await learner.clipped_sum(received, shard, steps)
+        self._private.account.charge(round)  # only now, so that a sum that was never computed costs nothing
+        return Trained(total, shard.stated, math.nan)
 
 
 class _Noising(WrappedAveraging):

@@ -352,8 +352,8 @@ def test_who_has_spent_its_budget_gives_no_share() -> None:
     for seat in range(1, 5):
         paying = setup.budgets.account(seat, setup.shards[seat], "")
         with suppress(PrivacySpent):
-            for round in itertools.count():
-                paying.charge(round)
+            for run in itertools.count():
+                replace(paying, run=f"earlier {run}").charge(0)
     told: list[str] = []
     with pytest.raises(CourseError, match="none of 2 rounds brought an update"):
         simulate(setup, told=lambda at, seat, event: told.append(str(event)) if _missing(event) else None)
@@ -512,7 +512,6 @@ async def _audit(spec: PrivacySpec) -> float:
     scores: dict[bool, list[float]] = {True: [], False: []}
     settings = replace(SETTINGS, rounds=ROUNDS)
     step = torch.zeros(NUMEL)
-    client, at = fixed(spec, step, settings=settings, n=NUMEL + 1)
     leader, _ = fixed(spec, step, settings=settings, n=NUMEL + 1, seat=0)
     central = leader.central()
     for round in range(ROUNDS):
@@ -520,6 +519,7 @@ async def _audit(spec: PrivacySpec) -> float:
         own, total = [], torch.zeros(NUMEL)
         for canary, coin in enumerate(coins):
             step.zero_()[canary] = 100.0 * coin
+            client, at = fixed(spec, step, settings=settings)  # another client, with a budget of its own
             sent = (await client.local().train(at.learner, nothing, round)).vector
             own.append(float(sent[canary]))
             total += sent

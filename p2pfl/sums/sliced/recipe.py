@@ -11,7 +11,18 @@ from p2pfl.offload import unhurried
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
 
-__all__ = ["Recipe", "Slice"]
+__all__ = ["Addend", "Recipe", "Slice"]
+
+
+@dataclass(frozen=True, slots=True)
+class Addend:
+    """An update that the peer in this seat keeps. A masked one has its weight inside."""
+
+    seat: int
+    hash: str
+    weight: float = 1.0
+    sender: str = ""
+    """The id that signs the checksums of its slices. `Slicing` fills it in."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +33,8 @@ class Slice:
     hash: str
     start: int
     stop: int
+    addends: str = ""
+    """For a slice of a sum, the `addends_hash` of its updates."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import accumulate, pairwise
 from statistics import median
 
@@ -12,8 +14,9 @@ from p2pfl.errors import P2pflError
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.seats import seat_of
-from p2pfl.sums.sliced.recipe import Slice
-from p2pfl.sums.sliced.slicer import Addend, AddSlice, SliceAdded, Slicer, SlicesAdded
+from p2pfl.sums.sliced.checksums import addends_hash
+from p2pfl.sums.sliced.recipe import Addend, Slice
+from p2pfl.sums.sliced.slicer import AddSlice, SliceAdded, Slicer, SlicesAdded
 from p2pfl.sums.vectors import Vector
 
 __all__ = ["SLICED_FROM", "Slicing"]
@@ -23,10 +26,19 @@ SLICED_FROM = 1 << 18
 _ALIGNED = 64  # slices begin at multiples of this, so that vectorised sums round as they do over a whole update
 _LEAST_SHARE = 1 / 16  # of a usual slice; a slow peer keeps so much, so that its speed is still measured
 _LOST = "its slices did not reach the peers that add them"
+_WITNESSES = 2  # adders that get garbled slices of a sender; with one, the fault may be the adder's own
+
+
+def _id_at(node: Node, seat: int) -> str:
+    """The id of the node in a seat; empty if that has left, and its update cannot be fetched."""
+    if seat == node.seat:
+        return node.id
+    member = node.members.at(seat)
+    return "" if member is None else member.id
 
 
 class Slicing:
-    """Assigns the slices of a leader's sums. A peer that is slow gets a smaller one, and one behind a relay none."""
+    """Assigns the slices of a leader's sums. A slow peer gets a smaller one; a relayed or broken one, none."""
 
     accompanies = True  # another role ends the node
 
@@ -42,9 +54,12 @@ class Slicing:
         After a failure, the same updates are added again without the peer at fault. At last the leader adds alone.
         """
         own = seat_of(node)
+        addends = [replace(each, sender=_id_at(node, each.seat)) for each in addends]
         unfit: set[int] = set()
+        garbled: set[tuple[int, int]] = set()  # owners and senders
         while addends:
-            asks = self._cut(list(addends), sorted(self._owners(node, addends) - unfit) or [own])
+            owners = sorted(self._owners(node, addends) - unfit - self._slicer.broken)
+            asks = self._cut(list(addends), owners or [own])
             answers = await self._ask(node, asks)
             missed = {
                 (owner, addend.seat)
@@ -52,20 +67,34 @@ class Slicing:
                 for addend, seconds in zip(addends, answer.seconds, strict=True)
                 if seconds is None
             }
-            lost = {seat for owner, seat in missed if owner == own or (seat != own and node.at(seat) is None)}
-            failed = (asks.keys() - answers.keys()) | {owner for owner, seat in missed if seat not in lost}
+            garbled |= {(owner, seat) for owner, answer in answers.items() for seat in answer.garbled}
+            witnesses = Counter(seat for _, seat in garbled)
+            lost = {seat for owner, seat in missed if owner in (own, seat) or (seat != own and node.at(seat) is None)}
+            lost |= {each.seat for each in addends if witnesses[each.seat] >= _WITNESSES}
+            excused = {owner for owner, seat in missed | garbled if seat in lost}
+            failed = {owner for owner in asks if owner not in answers or not (answers[owner].hash or owner in excused)}
+            failed |= {owner for owner, seat in missed if seat not in lost}
             if not lost and not failed:
                 self._adapt(addends, answers)
-                self.slices = tuple(Slice(seat, answers[seat].hash, ask.start, ask.stop) for seat, ask in asks.items())
-                await node.tell_all(self._slicer.peers.members(), SlicesAdded(self.slices))
-                if not isinstance(whole := await self._slicer.whole(node, self.slices), list):
+                if not isinstance(whole := await self._whole(node, asks, answers), list):
                     return whole, {each.seat for each in addends}
                 failed = set(whole)
+            if not owners and not lost:  # the leader has failed alone
+                break
             for member in filter(None, map(node.members.at, sorted(lost))):
                 node.emit(UpdateMissing(round + 1, node.peer(member.id).name, _LOST, "lost"))
-            unfit |= failed - {own}
+            unfit |= failed
             addends = [each for each in addends if each.seat not in lost]
         return None, set()
+
+    async def _whole(self, node: Node, asks: dict[int, AddSlice], answers: dict[int, SliceAdded]) -> Vector | list[int]:
+        """Let all peers fetch and check the slices; see Slicer.whole."""
+        self.slices = tuple(
+            Slice(seat, answers[seat].hash, ask.start, ask.stop, addends_hash(ask.addends))
+            for seat, ask in asks.items()
+        )
+        await node.tell_all(self._slicer.peers.members(), SlicesAdded(self.slices))
+        return await self._slicer.whole(node, self.slices)
 
     def _owners(self, node: Node, addends: Sequence[Addend]) -> set[int]:
         """The seats that need no relay. If all of the leader's links have one, it is the leader that needs it."""

@@ -1,14 +1,17 @@
 """Sums by slices give the bits of a server, whoever dies, lies or is slow."""
 
 import asyncio
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.replica import Replica, StateDiffers
-from p2pfl.node.events import AggregationFailed, PeerMisbehaved, RoundEnded
+from p2pfl.node.events import AggregationFailed, PeerMisbehaved, RoundEnded, UpdateMissing
 from p2pfl.rounds.election import sliced
+from p2pfl.sums.sliced.checksums import addends_hash, checksum
+from p2pfl.sums.sliced.events import SliceWrong, UpdateDamaged
 from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import peers
 from tests.rounds.election.test_elected import EACH
@@ -95,14 +98,112 @@ def test_an_owner_that_gives_another_slice_than_it_has_named_is_noticed_and_pass
     async def lie(self, node, request):
         answer = await add(self, node, request)
         if node.seat == 2:
-            digest, start, total = self._sums.pop()
-            self._sums.append((digest, start, total + np.ones_like(total)))
+            added, part = self._sums.pop()
+            self._sums.append((added, part._replace(entries=part.entries + np.ones_like(part.entries))))
         return answer
 
     monkeypatch.setattr(Slicer, "add", lie)
     run = peers(n=5, privacy=privacy, rounds=1).run()
     assert {event.peer for event in run.told(PeerMisbehaved)} == {run.world.peer_id(2)}
     assert {run.model(seat) for seat in range(5)} == {honest.model(0)}
+
+
+def flipped(entries, bit=30):
+    wrong = entries.copy()
+    wrong.view(np.uint32)[3] ^= np.uint32(1 << bit)
+    return wrong
+
+
+def break_adders(monkeypatch, *seats):
+    add = Slicer._sum
+
+    def faulty(self, *arguments):
+        total = add(self, *arguments)
+        return flipped(total) if self.peers._node.seat in seats else total
+
+    monkeypatch.setattr(Slicer, "_sum", faulty)
+
+
+@both
+@pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
+def test_all_name_a_broken_adder_and_others_add_its_slice_in_the_same_sum(monkeypatch, privacy, seat):
+    honest = peers(n=4, privacy=privacy, rounds=2).run()
+    break_adders(monkeypatch, seat)
+    sizes = sizes_by_seat(monkeypatch)
+    run = peers(n=4, privacy=privacy, rounds=2).run()
+    assert [[event.seat for event in run.told(SliceWrong, at)] for at in range(4)] == [[seat]] * 4
+    assert len(run.troubles) == 4 and len(sizes[seat]) == 1
+    assert {run.model(at) for at in range(4)} == {honest.model(0)}
+
+
+def test_a_sum_that_every_peer_adds_wrongly_is_given_up(monkeypatch):
+    async def total(*arguments):
+        totals.append(await real(*arguments))
+        monkeypatch.setattr(Slicer, "_sum", add)
+        return totals[-1]
+
+    add = Slicer._sum
+    real = sliced.Slicing.total
+    totals = []
+    break_adders(monkeypatch, 0, 1, 2)
+    monkeypatch.setattr(sliced.Slicing, "total", total)
+    assert peers(n=3, rounds=2).run().told(RoundEnded)[-1].participants == 3
+    assert totals[0] == (None, set())
+
+
+@pytest.mark.parametrize("trick", ["changes a checksum", "leaves an update out"])
+def test_an_adder_cannot_make_the_checksums_fit_its_sum(monkeypatch, trick):
+    add = Slicer.add
+
+    async def cheat(self, node, request):
+        if node.seat != 2:
+            return await add(self, node, request)
+        answer = await add(self, node, replace(request, addends=request.addends[1:]))
+        added, part = self._sums.pop()
+        if trick == "changes a checksum":
+            zero = replace(part.checksums[0], sums=checksum(np.zeros_like(part.entries)))
+            part = part._replace(addends=request.addends, checksums=[zero, *part.checksums])
+        self._sums.append((replace(added, addends=addends_hash(request.addends)), part))
+        return replace(answer, seconds=[0.0, *answer.seconds])
+
+    monkeypatch.setattr(Slicer, "add", cheat)
+    run = peers(n=4, privacy="secagg", rounds=1).run()
+    assert {event.seat for event in run.told(SliceWrong)} == {2}
+    assert [event.participants for event in run.told(RoundEnded)] == [4]
+
+
+@both
+@pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
+def test_an_update_that_changes_in_its_senders_memory_is_left_out_and_no_adder_is_named(monkeypatch, privacy, seat):
+    withhold = Slicer.withhold
+
+    def decay(self, vector, digest):
+        sent = withhold(self, vector, digest)
+        if self.peers._node.seat == seat and not run.told(RoundEnded):
+            self._update.vector = vector.copy()
+            self._update.vector.view(np.uint32)[-100] ^= 1
+        return sent
+
+    monkeypatch.setattr(Slicer, "withhold", decay)
+    run = peers(n=5, privacy=privacy, rounds=2)
+    run.run()
+    assert [event.participants for event in run.told(RoundEnded)] == [4, 5]
+    assert len(run.told(UpdateDamaged, seat)) == len(run.told(UpdateDamaged)) == 1 and not run.told(SliceWrong)
+
+
+@pytest.mark.parametrize(("end", "participants"), [("sender", 4), ("adder", 5)])
+def test_garbled_slices_cost_an_update_only_if_two_adders_get_them(monkeypatch, end, participants):
+    fetch = Slicer._fetch
+
+    async def garble(self, node, wanted):
+        part = await fetch(self, node, wanted)
+        is_hit = wanted.seat == 2 if end == "sender" else node.seat == 0
+        return part._replace(entries=flipped(part.entries)) if is_hit and not wanted.addends else part
+
+    monkeypatch.setattr(Slicer, "_fetch", garble)
+    run = peers(n=5, privacy="secagg", rounds=1).run()
+    assert [event.participants for event in run.told(RoundEnded)] == [participants]
+    assert len(run.told(UpdateMissing)) == 5 - participants and not run.told(SliceWrong)
 
 
 def test_a_slow_peer_gets_a_smaller_slice_and_the_bits_stay(monkeypatch):

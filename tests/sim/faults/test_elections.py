@@ -178,6 +178,7 @@ def test_i14_sees_a_state_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("slices")
 def test_i1_sees_an_update_that_counts_twice_in_a_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     add = sliced.mean_of_slices
+    monkeypatch.setattr("p2pfl.sums.sliced.slicer.adds_up", lambda *_: True)
     monkeypatch.setattr(
         sliced, "mean_of_slices", lambda parts, addends: add([*parts, parts[1]], [*addends, addends[1]])
     )

@@ -287,6 +287,10 @@ class Consensus:
         seating.give(peer_id, seat)
         return seat
 
+    def readmit(self, ticket: Ticket, term: int, accepted: Certificate | None) -> None:
+        """End this member's abstention; see group/readmission.py. Fails with the error of a write."""
+        self._steps.append((ticket, self._readmit(term, accepted)))
+
     def withdraw(self, ticket: Ticket) -> None:
         """Drop a request or a call for which nobody waits any more. A step that has begun goes on."""
         self._steps = deque(step for step in self._steps if step[0] != ticket)
@@ -381,6 +385,10 @@ class Consensus:
         self._follow(leader, certificate.term, certificate.round)
         return Endorsed(self._signer.sign(certificate.statement))
 
+    def _readmit(self, term: int, accepted: Certificate | None) -> _Step:
+        yield from self._save(self.voter.readmitted(term, accepted))
+        return self._state()
+
     def _learn(self, source: Claim, certificate: Certificate) -> _Step:
         voter = self.voter.learn(certificate)
         if voter != self.voter and self._is_certified(certificate):
@@ -450,7 +458,7 @@ class Consensus:
         consult = Consult(self.voter.term, self.voter.rounds)
         self._actions += [SendRequest(member, consult) for member in self._linked if member not in search.consulted]
         search.consulted = frozenset(self._linked)
-        if self.lacking_voters or not self.votes(self.own):
+        if self.lacking_voters or self.voter.abstains or not self.votes(self.own):
             search.since = math.inf
         else:
             search.since = min(search.since, self._now)

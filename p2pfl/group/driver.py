@@ -219,6 +219,15 @@ class ConsensusDriver:
         return self._machine.give_seat(peer_id, choose)
 
     @property
+    def voter(self) -> Voter:
+        """This node's saved votes."""
+        return self._machine.voter
+
+    async def readmit(self, term: int, accepted: Certificate | None) -> None:
+        """See Consensus.readmit. Raises JournalError."""
+        await self._call(VoterState, self._machine.readmit, term, accepted)
+
+    @property
     def has_changes(self) -> bool:
         """Whether the next round of this leader would change the seats or the voters."""
         self._look()

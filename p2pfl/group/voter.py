@@ -42,6 +42,7 @@ class Voter:
     # the last endorsed certificate, without signatures; None once its round is committed
     accepted: Certificate | None = None
     committed: Certificate | None = None  # the last round known to be committed, with the signatures of a quorum
+    abstains: bool = False  # it has lost the record of its votes, and only learns; see group/readmission.py
 
     @property
     def rounds(self) -> int:
@@ -54,6 +55,8 @@ class Voter:
         With its promise, the voter leaves all lower terms and follows nobody else in this one. The promise is sent with
         `accepted`.
         """
+        if self.abstains:
+            return self, self._abstention(rounds)
         if rounds < self.rounds:
             return self, self.refusal(f"{self.rounds} rounds are committed, but the candidate knows {rounds}", rounds)
         if term < self.term or (term == self.term and seat != self.promised):
@@ -67,6 +70,8 @@ class Voter:
         term, round = certificate.term, certificate.round
         if certificate.run != self.run:
             return self, self.refusal(f"this voter belongs to run {self.run}", round)
+        if self.abstains:
+            return self, self._abstention(round)
         if not self.follows(term, seat):
             return self, self.refusal(f"term {self.term} is promised to seat {self.promised}", round)
         if round != self.rounds:
@@ -91,6 +96,15 @@ class Voter:
         """Refuse a request from a node that knows `known` committed rounds."""
         return Refusal(reason, self.term, self.rounds, self.committed if self.rounds > known else None)
 
+    def _abstention(self, known: int) -> Refusal:
+        """A refusal without a term, since a leader gives up if a voter refuses in the leader's own."""
+        return replace(self.refusal("this voter has lost the record of its votes", known), term=0)
+
+    def readmitted(self, term: int, accepted: Certificate | None) -> Voter:
+        """Vote again, in no lower term than this one. `accepted`: what the voter may have endorsed."""
+        is_undecided = accepted is not None and accepted.round == self.rounds
+        return replace(self, term=term, accepted=accepted if is_undecided else None, abstains=False)
+
     def follows(self, term: int, seat: int) -> bool:
         """Whether the voter accepts this seat as the leader of a term. Each term has only one leader."""
         if term == self.term:
@@ -110,6 +124,11 @@ class Voter:
         """The initial state: the first term is promised to this seat, which leads in it."""
         return cls(run, promised=leader, leader=leader)
 
+    @classmethod
+    def forgetful(cls, run: str) -> Voter:
+        """The state of a voter that has lost its earlier one."""
+        return cls(run, promised=_NOBODY, leader=None, abstains=True)
+
     def state(self) -> Mapping[str, int | str]:
         """The state, in the form that a journal stores."""
         return {
@@ -118,6 +137,7 @@ class Voter:
             "leader": _NOBODY if self.leader is None else self.leader,
             "accepted": _text(self.accepted),
             "committed": _text(self.committed),
+            **({"abstains": 1} if self.abstains else {}),
         }
 
     @classmethod
@@ -126,7 +146,8 @@ class Voter:
         try:
             term, promised, leader = int(state["term"]), int(state["promised"]), int(state["leader"])
             accepted, committed = _certificate(state["accepted"]), _certificate(state["committed"])
-            return cls(run, term, promised, None if leader == _NOBODY else leader, accepted, committed)
+            abstains = bool(state.get("abstains"))
+            return cls(run, term, promised, None if leader == _NOBODY else leader, accepted, committed, abstains)
         except (KeyError, ValueError, msgspec.DecodeError) as error:
             raise JournalError(f"the saved state of this voter is damaged: {error!r}") from error
 

@@ -166,3 +166,12 @@ def test_two_quorums_share_a_voter_and_a_minority_is_none(n):
     quorum = majority(n)
     assert 2 * quorum > n >= quorum
     assert n - quorum < quorum
+
+
+def test_a_voter_that_has_forgotten_its_votes_abstains_until_it_is_readmitted_in_a_term():
+    voter = Voter.restored(RUN, Voter.forgetful(RUN).state())
+    proposal = replace(certificate(), term=3)
+    assert voter.stand(3, 1, 0)[1] is not None and voter.endorse(proposal, 1)[1] is not None
+    voter = voter.readmitted(3, None)
+    assert voter.endorse(replace(proposal, term=2), 1)[1] is not None and voter.stand(3, 1, 0)[1] is not None
+    assert voter.endorse(proposal, 1)[1] is None

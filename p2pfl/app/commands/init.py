@@ -90,7 +90,10 @@ _OF_NOISE = (
     Decision("train.lr", 0.5, "The learning rate. Lower it if the loss jumps."),
 )
 _WITH_NOISE = tuple(name for name, entry in CATALOGUE.items() if entry.noisy)  # of the methods on tables
-_PEERS = Decision("topology.family", "full", "There is no server: each site adds the sums itself.")
+_WAIT_FOR_ALL = "sums wait for every site: if one is down, the others go on once it is started again"
+_PEERS = Decision(
+    "topology.family", "full", f"There is no server: each site adds the sums itself.\nExact {_WAIT_FOR_ALL}."
+)
 _ELECTED = Decision("course.coordinator", "elect", "There is no server. If the leader dies, the peers elect another.")
 _ALL_TRAIN = Decision("course.server_trains", True, "Every peer trains, also the one that starts the course.")
 _MASKED = Decision(
@@ -152,7 +155,8 @@ class InitOptions:
     endless: bool = False
     """Train until the nodes are stopped."""
     peers: bool = False
-    """Work without a server: all sites train one model by secure sums, and any of them may die."""
+    """Work without a server: all sites train one model by secure sums, and any of them may die. The exact sums of a
+    method on tables wait for every site."""
     epsilon: float | None = None
     """Protect each row or person by differential privacy with this epsilon, such as 3; smaller is safer."""
     policy: bool = False
@@ -190,6 +194,7 @@ def init_command(arguments: list[str]) -> int:
     notes = [
         *(f"{each.field} = {toml_value(each.value)}" for each in told if each.reason),
         *notes,
+        *[f"exact {_WAIT_FOR_ALL}"] * setup.config.shape.all_add,
         *_privacy_notes(settings, setup),
     ]
     sys.stdout.write("".join(f"note: {one_line(note)}\n" for note in notes))

@@ -77,9 +77,10 @@ class Enrolment:
             if self.listed is not None:
                 await self.listed.forget_vote()
             setup, allocator = enrolled.setup, self.founder.seat_allocator
-            if setup.config.shape.is_hubless or setup.config.shape.settings.is_elected:  # no link may need the author
+            shape = setup.config.shape
+            if shape.is_hubless or shape.settings.is_elected or shape.all_add:  # no link may need the author
                 await open_port(self.node, self.options, enrolled.kept.journal, self.display.line)
-            if setup.config.shape.is_hubless:
+            if shape.is_hubless:
                 self._admit_newcomers(enrolled)
             elif allocator and not (setup.algorithm.of_tables or setup.parts) and setup.model.layout.numel:
                 self._serve_first_model(setup, lambda peer: allocator.seat_of(peer) is not None)

@@ -98,6 +98,13 @@ def test_peers_elect_their_server_and_all_train(here, capsys, data, more, name, 
     assert main(["simulate", "course.toml", "--course.no-endless", "--course.rounds", "2"]) == 0
 
 
+@pytest.mark.parametrize("peers", [[], ["--peers"]])
+def test_peers_of_a_method_on_tables_are_told_that_sums_wait_for_all(here, capsys, peers):
+    (here / "people.csv").write_text(PEOPLE + PEOPLE.partition("\n")[2].replace(",5", ",25") * 3)
+    assert main(["init", "--algorithm", "statistics", "--data", "people.csv", *peers]) == 0
+    assert ("exact sums wait for every site" in capsys.readouterr().out) == bool(peers)
+
+
 def test_a_gossip_algorithm_stays_gossip_among_peers(here):
     assert main(["init", "a", "--peers", "--algorithm", "dpsgd"]) == main(["init", "b", "--algorithm", "dpsgd"]) == 0
     assert (here / "a/course.toml").read_text() == (here / "b/course.toml").read_text()

@@ -61,6 +61,7 @@ class SeatContext:
     least: int = field(default=0, kw_only=True)  # the nodes with which an open course begins; 0: it is closed
     data: DataSpec = field(default_factory=DataSpec, kw_only=True)  # the table [data]
     is_dealt: bool = field(default=False, kw_only=True)  # whether the rows of all seats come from one source
+    always_slices: bool = field(default=False, kw_only=True)  # whether peers add even small updates by slices
 
     def __post_init__(self) -> None:
         """Make the learner train by DP-SGD if the course says so. Raises ConfigError for a model that cannot."""

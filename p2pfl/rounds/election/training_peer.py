@@ -137,7 +137,8 @@ class TrainingPeer:
         settings, secrecy, numel = self._settings, self._parts.secrecy, self._parts.strategy.up.numel
         is_added_as_sent = type(self._parts.strategy.up).vector is Payload.vector  # unlike a compressed update
         is_a_mean = is_added_as_sent and settings.robust.plain and not settings.diagnose
-        if numel < sliced.SLICED_FROM or not is_a_mean or settings.privacy not in ("plain", SECAGG, CONSISTENT):
+        is_small = numel < sliced.SLICED_FROM and not self._context.always_slices
+        if is_small or not is_a_mean or settings.privacy not in ("plain", SECAGG, CONSISTENT):
             return None
         if secrecy is None:
             return Slicer(self.consensus, numel, "f32", settings.deadline_seconds, sliced.mean_of_slices)

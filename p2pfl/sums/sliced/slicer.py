@@ -180,7 +180,7 @@ class Slicer:
         self.peers = peers
         self.deadline_seconds = deadline_seconds
         self._dtype = dtype
-        self._combine = combine
+        self.combine = combine
         self._update: KeptUpdate | None = None
         self._sums: deque[tuple[Slice, _Part]] = deque(maxlen=2)  # a slow peer may ask for that of the last round
         self._gathered = 0  # the number of whole sums
@@ -217,7 +217,7 @@ class Slicer:
 
     def _sum(self, parts: list[Vector], addends: list[Addend]) -> Vector:
         """One slice of the sum."""
-        return self._combine(parts, addends)
+        return self.combine(parts, addends)
 
     async def whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
         """The sum that consists of these slices, or the seats that have not delivered a right one."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -24,15 +24,13 @@ __all__ = ["KeptUpdate", "SignedChecksum", "addends_hash", "adds_up", "checksum"
 _COLUMNS = 1021  # a prime, so that errors at the strides of memory fall into different columns
 _ROWS_AT_ONCE = 128  # they fit into a cache
 _FEWEST_LANES = 4
-_MOST_LANES = 64
+_MOST_LANES = 32  # the checksums of all senders travel in one message
 _ENTRIES_IN_A_LANE = 1 << 14  # the fewer, the smaller the tolerance for floats
 _BLOCK = 1024  # entries of a kept update with one control sum
-_FLOAT = np.finfo(np.float32)
 _FURTHER_ROUNDINGS = 4  # besides one for each addend: of a weight, a product, the total weight and the quotient
 
 
-@dataclass(frozen=True, slots=True)
-class SignedChecksum:
+class SignedChecksum(NamedTuple):
     """The `checksum` of a slice of an update, and its sender's signature of `checksum_statement`."""
 
     sums: bytes
@@ -47,7 +45,7 @@ def checksum_statement(update: str, start: int, stop: int, sums: bytes) -> bytes
 def addends_hash(addends: Sequence[Addend]) -> str:
     """A short name for the updates of a sum, with their senders and weights."""
     listed = [(each.seat, each.hash, float(each.weight), each.sender) for each in addends]
-    return hashlib.blake2b(msgspec.json.encode(listed), digest_size=16).hexdigest()
+    return hashlib.blake2b(msgspec.json.encode(listed), digest_size=8).hexdigest()
 
 
 def checksum(entries: Vector) -> bytes:
@@ -83,12 +81,13 @@ def adds_up(total: Vector, checksums: Sequence[bytes], weights: Sequence[float])
         return bool(words.sum(axis=0, dtype=total.dtype).tobytes() == found)
     floats = np.frombuffer(b"".join(checksums), "<f8").reshape(len(checksums), 2, -1)
     weight = sum(weights)
+    limits = np.finfo(total.dtype)
     with np.errstate(invalid="ignore", over="ignore"):
         expected, magnitude = np.average(floats, axis=0, weights=weights)
         roundings = len(weights) + _FURTHER_ROUNDINGS
-        underflow = len(total) * float(_FLOAT.tiny) * (1 + 1 / weight)
-        tolerance = roundings * (float(_FLOAT.eps) * magnitude + underflow)
-        may_overflow = magnitude * weight > float(_FLOAT.max) / 2  # at an honest adder too
+        underflow = len(total) * float(limits.tiny) * (1 + 1 / weight)
+        tolerance = roundings * (float(limits.eps) * magnitude + underflow)
+        may_overflow = magnitude * weight > float(limits.max) / 2  # at an honest adder too
         error = np.abs(np.frombuffer(found, "<f8")[: len(expected)] - expected)
         return bool(np.all((error <= tolerance) | may_overflow))
 

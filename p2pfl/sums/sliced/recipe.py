@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
@@ -14,8 +15,7 @@ from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
 __all__ = ["Addend", "Recipe", "Slice"]
 
 
-@dataclass(frozen=True, slots=True)
-class Addend:
+class Addend(NamedTuple):
     """An update that the peer in this seat keeps. A masked one has its weight inside."""
 
     seat: int

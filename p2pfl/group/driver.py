@@ -31,14 +31,17 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.seats import seated
 from p2pfl.node.waiting import missing_seats
 from p2pfl.wire.codec import MismatchError
+from p2pfl.wire.message import Message, Request
 
-__all__ = ["ConsensusDriver", "Deposed", "Hold", "Keep"]
+__all__ = ["Ask", "ConsensusDriver", "Deposed", "Hold", "Keep"]
 
 log = logging.getLogger(__name__)
 
 ResultT = TypeVar("ResultT")
+AnswerT = TypeVar("AnswerT", bound=Message)
 _OBEY_SECONDS = 5.0  # to learn about a new leader that already sends requests
 _SEATING_SECONDS = 2.0  # for the record with a newcomer's seat, which may arrive after its first request
+_NO_SEAT = -1  # of a node that has left the run
 
 Keep = Callable[[Mapping[str, int | str]], Awaitable[None]]
 """Saves a voter's state so that it survives a crash. Raises JournalError if that fails; no answer is then sent."""
@@ -48,6 +51,9 @@ Hold = Callable[[Certificate, Peer | None], Coroutine[Any, Any, None]]
 argument is a peer that has the state; None: the state is already here, or no linked node has it. Raises a P2pflError if
 the state is not available or must not be endorsed. The node answers no other vote in the meantime.
 """
+
+Ask = Callable[[Request[Any]], Awaitable[Any]]
+"""Sends a request to one node, and returns its answer."""
 
 
 class ConsensusDriver:
@@ -75,6 +81,8 @@ class ConsensusDriver:
         voter = Voter.first(run, min(voters)) if restored is None else Voter.restored(run, restored)
         draw = Random(f"election/{run}/{seat}").random
         self._machine = Consensus(voter, seat, voters, draw, is_open=is_open, seats_early=seats_early)
+        self.informed: set[str] = set()
+        """The ids of the members that have told the end of the run, or have been told it."""
         self._keep = keep
         self._hold = hold
         self._begun = asyncio.Event()
@@ -83,6 +91,8 @@ class ConsensusDriver:
         self._looked = -1  # the node's count of changes when the machine last got its links
         self._asks: dict[asyncio.Task[Any], SendRequest] = {}
         self._alarm: asyncio.TimerHandle | None = None
+        self._former: dict[str, Ask] = {}  # by id; see `learn_from_former`
+        self._former_voters: Collection[Claim] = ()
 
     async def run(self, node: Node) -> None:
         """Keep links to the other members, follow the leader, and campaign when there is none.
@@ -253,6 +263,26 @@ class ConsensusDriver:
     async def learn(self, certificate: Certificate, peer: Peer) -> None:
         """Record a committed round that a member reports. Raises a P2pflError if it does not deliver the state."""
         await self._call(VoterState, self._machine.learn, await self._claim(peer), certificate)
+        self.informed.add(peer.id)
+
+    async def learn_from_former(
+        self, certificate: Certificate, peer: Peer, ask: Ask, voters: Collection[Claim]
+    ) -> None:
+        """Like `learn`, with the same checks, from a node that has left the run. `ask` stands for its `Peer.ask`.
+
+        `voters`: those of a closed group, as the caller has verified them; they too may have left.
+        """
+        self._former[peer.id] = ask
+        self._former_voters = voters
+        self._looked = -1
+        try:
+            await self._call(VoterState, self._machine.learn, Claim(peer.id, _NO_SEAT), certificate)
+        finally:
+            del self._former[peer.id]
+
+    async def ask(self, peer: Peer, request: Request[AnswerT]) -> AnswerT:
+        """Ask a peer for a part of a round that it has reported."""
+        return cast(AnswerT, await self._former.get(peer.id, peer.ask)(request))
 
     async def propose(
         self, node: Node, aggregate_hash: str, state: str, contributions: Iterable[Contribution] = ()
@@ -344,7 +374,9 @@ class ConsensusDriver:
         records = {seat: node.members.at(seat) for seat in self._other_seats()}
         known = [Claim(record.id, seat) for seat, record in records.items() if record is not None]
         leadership = self.leadership
-        self._machine.connect((member for member in known if node.at(member.seat) is not None), known)
+        linked = [member for member in known if node.at(member.seat) is not None]
+        known += (voter for voter in self._former_voters if voter.seat in records and records[voter.seat] is None)
+        self._machine.connect(linked, known)
         if self.leadership != leadership:
             node.notify_change()
 

@@ -52,6 +52,7 @@ async def tell_end(node: Node, consensus: ConsensusDriver, seconds: float, nbyte
             async with asyncio.timeout(seconds + nbytes * len(untold) / _SLOWEST), asking as replies:
                 async for peer, _ in replies:
                     told.add(peer)
+                    consensus.informed.add(peer.id)
         voters = (peer_at(node, seat) for seat in consensus.voters if seat != node.seat)
         others = (*voters, *consensus.members())  # a newcomer does not vote yet, and may still be starting
         if began is None or all(away_since(peer, began) + seconds <= clock() for peer in others):

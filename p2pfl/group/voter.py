@@ -11,8 +11,10 @@ import msgspec
 from p2pfl.errors import JournalError
 from p2pfl.journal.certificate import Certificate
 
-__all__ = ["Refusal", "Voter"]
+__all__ = ["VOTE", "Refusal", "Voter"]
 
+VOTE = "vote"
+"""The name of a voter's state in its journal."""
 _NOBODY = -1
 _MAX_TERMS_AHEAD = 1_000_000
 """A voter ignores terms that are further above its own, so that a single message cannot use up all terms."""

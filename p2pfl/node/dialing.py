@@ -105,6 +105,10 @@ class Dialler:
         if member.addresses or isinstance(self._node.transport, Tunnelling):
             self._want(member.id, addresses, member.id, heard=True)
 
+    def wants(self, address: str) -> bool:
+        """Whether `want_address` has been called for this address."""
+        return address in self._addresses
+
     def hurry(self) -> None:
         """Dial all addresses again at once that have not answered yet, because their nodes may have started."""
         now = asyncio.get_running_loop().time()

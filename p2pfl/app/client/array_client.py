@@ -30,6 +30,7 @@ from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.host.running import RunResult, print_saved_report, report, run_roles
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import SiteOptions
+from p2pfl.app.host.voters.handover import offer_results
 from p2pfl.app.runs.divergence import TrainingWatch
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.tracker_processes import tracked
@@ -132,6 +133,7 @@ class ArrayClient:
         with closing(self._joiner.files), ExitStack() as held:
             async with AsyncExitStack() as up:
                 node = await up.enter_async_context(self._process.up())
+                await offer_results(node, self._options)
                 left = begun(self._options, node.id)
                 if self._has_course or (_has_torch() and has_first(left)):
                     return await (await self._with_roles(left)).run(up.pop_all())

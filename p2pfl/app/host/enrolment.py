@@ -11,33 +11,42 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import orjson
 
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import Config, course_hash, stored_course
+from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
+from p2pfl.app.course.identity import differences
 from p2pfl.app.course.permission import bare_part, host_part
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import first_model, withheld_start
 from p2pfl.app.host.founding import Founder
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.first_model import FirstModelServer, has_first, stored_first
-from p2pfl.app.host.joining.offers import CourseText
+from p2pfl.app.host.joining.offers import CourseText, stored_text
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import StoredRun, begun, concluded
 from p2pfl.app.host.joining.steps import Offered
 from p2pfl.app.host.joining_sites import joining_site
-from p2pfl.app.host.listed_hosts import ListedHosts
+from p2pfl.app.host.listed_hosts import STILL_RUNNING, ListedHosts
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun, load_training
 from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
+from p2pfl.app.host.service.site_access import appoint_managers
 from p2pfl.app.host.site_data import SiteData
 from p2pfl.app.host.source_files import SourceServer, sources_of
+from p2pfl.app.host.voters.handover import add_archive, offer_results
+from p2pfl.app.host.voters.stored_runs import binding_run
 from p2pfl.app.terminal.console import Display
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 from p2pfl.node.node import Node
+
+if TYPE_CHECKING:
+    from p2pfl.app.host.voters.lost_run import LostRun
 
 __all__ = ["Enrolled", "Enrolment"]
 
@@ -73,6 +82,7 @@ class Enrolment:
         If it fails or is cancelled, it leaves nothing open. Otherwise the caller closes the result.
         """
         try:
+            await offer_results(self.node, self.options)
             enrolled = await self._enrol()
             if self.listed is not None:
                 await self.listed.forget_vote()
@@ -80,6 +90,8 @@ class Enrolment:
             shape = setup.config.shape
             if shape.is_hubless or shape.settings.is_elected or shape.all_add:  # no link may need the author
                 await open_port(self.node, self.options, enrolled.kept.journal, self.display.line)
+            if shape.settings.is_elected:
+                add_archive(self.node, self.options)
             if shape.is_hubless:
                 self._admit_newcomers(enrolled)
             elif allocator and not (setup.algorithm.of_tables or setup.parts) and setup.model.layout.numel:
@@ -90,8 +102,18 @@ class Enrolment:
         return enrolled
 
     def unless_outvoted(self) -> AbstractAsyncContextManager[None]:
-        """Raise RunReplaced in the block if most listed hosts are in another run than this node."""
-        return interrupted_by() if self.listed is None else interrupted_by(self.listed.outvoted)
+        """Raise RunReplaced in the block if most listed hosts, or this author's members, are in another run."""
+        if self.listed is not None:
+            return interrupted_by(self.listed.outvoted)
+        return interrupted_by() if (lost := self._lost_run()) is None else interrupted_by(lost.found_later)
+
+    def _lost_run(self) -> LostRun | None:
+        """The search for a run whose folder is lost, if this node may be the author of an elected one."""
+        if self.config is None or self.options.fresh or not self.config.shape.settings.is_elected:
+            return None
+        from p2pfl.app.host.voters.lost_run import LostRun  # noqa: PLC0415 - loads the consensus
+
+        return LostRun(self.founder, self.config)
 
     async def completed(self, enrolled: Enrolled) -> Enrolled:
         """Exchange FedGCN's sums with the other hosts, if the course has them. Raises UserError, CourseError."""
@@ -123,12 +145,17 @@ class Enrolment:
                 say(f"others join with: {command}")
 
     async def _enrol(self) -> Enrolled:
-        if self.config is not None and not self.options.peers:
-            return await self.founder.found(self.config)
         own_hash = None if self.config is None else course_hash(self.config)
+        if (binding := await asyncio.to_thread(binding_run, self.options, self.node.id)) is not None:
+            self._refuse_other_course(binding)
+        if self.config is not None and not self.options.peers:
+            await self._restore_lost_run()
+            return await self.founder.found(self.config)
         if (over := await asyncio.to_thread(concluded, self.options, self.node.id, own_hash)) is not None:
             return await self._conclude(over)
         left = begun(self.options, self.node.id, own_hash)
+        if left is not None and left == binding:
+            return await self._resume_vote(left)
         # The others may have finished, or be lost for good. With a fixed server, only the server has committed rounds.
         has_rounds = left is not None and await asyncio.to_thread(left.journal.last) is not None
         try:
@@ -141,9 +168,46 @@ class Enrolment:
         if course is None:
             assert self.config is not None, "only a host with the course can found a run"
             return await self.founder.found(self.config)
-        await load_training(course.terms)
-        offered = Offered(course, begun(self.options, self.node.id, course.hash, course.run))
+        before = begun(self.options, self.node.id, course.hash, course.run)
+        if before is None and course.hub == self.node.id and course.terms.settings.is_elected:
+            require(self.config is not None, "this node began the run, and lacks its run folder; give it its --course")
+            if self.config is not None and await self._restore_lost_run():
+                return await self.founder.found(self.config)
+            raise ConfigError(STILL_RUNNING)
+        if left is not None and before is None:
+            self.display.line(f"note: the hub has begun another run, so this node leaves {left.path} unfinished")
+        return await self._join(Offered(course, before))
+
+    async def _join(self, offered: Offered) -> Enrolled:
+        await load_training(offered.course.terms)
         return await self.opener.join(offered, partial(joining_site, self.opener))
+
+    async def _resume_vote(self, left: StoredRun) -> Enrolled:
+        """Resume an elected run, whatever peers offer. Its members then tell whether it lives or has ended."""
+        course = stored_text(left.journal)
+        if course is None or course.hub == self.node.id:
+            return await self.founder.found(self._stored(left))
+        appoint_managers(self.node, course.hub, course.text, course.run)
+        return await self._join(Offered(course, left))
+
+    async def _restore_lost_run(self) -> bool:
+        """Make a folder for the run that this author's members go on with. False: they show none."""
+        if (lost := self._lost_run()) is None or (living := await lost.at_start()) is None:
+            return False
+        await lost.restore(living)
+        return True
+
+    def _refuse_other_course(self, binding: StoredRun) -> None:
+        """Raise ConfigError if this host's course file would make it leave a run in which it votes."""
+        if self.config is None or binding.mark.course == course_hash(self.config):
+            return
+        if binding.mark.may_be_at(self.options.peers) and (self.options.peers or not binding.mark.peers):
+            said = differences(binding.course, orjson.loads(orjson.dumps(to_mapping(self.config))))
+            raise ConfigError(
+                f"{binding.path} has an unfinished run among peers, whose course is different "
+                f"({said or 'another version of p2pfl began it'}); restore that to resume it, or start all its nodes "
+                "with --fresh to leave it"
+            )
 
     async def _offered_course(self, left: StoredRun | None) -> CourseText | None:
         """Wait until a peer offers the course; None if the listed hosts have made this one their hub."""

@@ -16,6 +16,7 @@ from p2pfl.app.host.joining.offers import stored_text
 from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.host.joining.steps import Offered
 from p2pfl.app.host.own_port import listen_as_listed
+from p2pfl.app.host.voters.stored_runs import has_rounds
 from p2pfl.app.runs.run_folder import reported_runs
 from p2pfl.errors import ConfigError, RunReplaced, require
 from p2pfl.group.founding import SETTLE_SECONDS, Founding
@@ -23,7 +24,12 @@ from p2pfl.group.host_list import HostList
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.owned import make_owned_folder
 
-__all__ = ["ListedHosts"]
+__all__ = ["STILL_RUNNING", "ListedHosts"]
+
+STILL_RUNNING = (
+    "other hosts are still in a run that this node has begun; resume it with its run folder and without --fresh, or "
+    "stop all hosts and start them with --fresh"
+)
 
 
 class ListedHosts:
@@ -64,13 +70,21 @@ class ListedHosts:
         if self._options.runs.is_dir():
             await self._disk.delete(Founding.file_name(self._hosts))
 
-    async def outvoted(self) -> RunReplaced:
-        """Wait until most listed hosts are in another run. They may have finished this one while this node was away."""
+    async def outvoted(self) -> RunReplaced | None:
+        """Wait until most listed hosts are in another run. They may have finished this one while this node was away.
+
+        A voter with committed rounds stays in its run, and gets the result from them.
+        """
         while True:
             own, theirs = self._node.members.own.run, self._hosts.run_of_majority
             if own and theirs and own != theirs and self._hosts.position is not None:
-                return RunReplaced("most of the listed hosts have begun another run")
+                return None if self._has_voted() else RunReplaced("most of the listed hosts have begun another run")
             await self._node.change()
+
+    def _has_voted(self) -> bool:
+        kept = self._joiner.kept
+        is_elected = self._config.shape.settings.is_elected
+        return is_elected and kept is not None and has_rounds(StoredRun(kept.folder.path, kept.mark))
 
     async def _resume(self, left: StoredRun) -> Offered | None:
         hosts = self._hosts
@@ -137,11 +151,8 @@ class ListedHosts:
             await self._peer_in_run(finished)
         offered = await self._joiner.offer(None, chosen=True, is_wanted=lambda run: run not in finished)
         needs_its_hub = offered.before is None and not offered.course.terms.is_hubless
-        require(
-            not (needs_its_hub and offered.course.hub == node.id),
-            "other hosts are still in a run that this node has begun; resume it with its run folder and without "
-            "--fresh, or stop all hosts and start them with --fresh",
-        )
+        may_return = offered.course.terms.settings.is_elected and not self._options.fresh  # see LostRun
+        require(may_return or not (needs_its_hub and offered.course.hub == node.id), STILL_RUNNING)
         return offered
 
     async def _peer_in_run(self, finished: set[str]) -> None:

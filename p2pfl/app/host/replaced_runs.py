@@ -19,6 +19,7 @@ __all__ = ["following"]
 
 log = logging.getLogger("p2pfl.app")
 _STRANGER_SECONDS = 15.0  # a wrong node that has the server's address for a moment shall not end its clients
+_RETURN_SECONDS = 20.0  # for a hub that has lost its folder to find this run, or for one that has finished it to say so
 
 
 @runtime_checkable
@@ -66,7 +67,9 @@ class _Follower:
             anew = "" if present == self.leader else f", with the new identity {present[:10]}"
             return RunReplaced(f"the server has begun another run and left this one{anew}")
         if self.seat is None:
-            log.warning("the hub has begun another run; this one goes on without it; to join, use --fresh")
+            await asyncio.sleep(_RETURN_SECONDS)
+            if (known := self.node.members.get(present)) is not None and known.run not in ("", self.run):
+                log.warning("the hub has begun another run; this one goes on without it; to join, use --fresh")
         return None
 
     async def displaced(self) -> PeersLost | None:

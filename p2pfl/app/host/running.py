@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Protocol, runtime_checkable
 
@@ -90,7 +90,8 @@ async def run_roles(
     all_roles = tuple(roles)
     courses = [role.course for role in all_roles if isinstance(role, CourseServer)]
     hubless = [course for course in courses if course.terms.is_hubless]
-    served = () if any(course.terms.settings.is_elected for course in courses) else all_roles  # or by whoever leads
+    is_elected = any(course.terms.settings.is_elected for course in courses)
+    served = () if is_elected else all_roles  # or by whoever leads
     if kept.mark.grant is None and node.transport.signer is not None and not hubless:
         display.line(
             "WARNING: an older p2pfl began this run, so its seats are not signed; start a safer run with --fresh"
@@ -101,7 +102,8 @@ async def run_roles(
     try:
         with remembering(node, kept.mark, kept.folder):
             author = hubless[0].hub if hubless else ""
-            async with following(node, kept.mark.run, kept.journal, served, author):
+            as_voter = _voting(node, kept, all_roles, display) if is_elected else nullcontext()
+            async with following(node, kept.mark.run, kept.journal, served, author), as_voter:
                 await (_run_until_left(node, all_roles) if hubless else node.run())
     except asyncio.CancelledError:
         if stopped is not None and kept.folder.is_endless:
@@ -111,6 +113,12 @@ async def run_roles(
         for round in sorted(recording.reported):  # rounds that another node has ended
             kept.folder.metrics(**asdict(RoundEnded(round, 1, recording.of_training(round))))
     return recording.result(began)
+
+
+def _voting(node: Node, kept: OpenRun, roles: Sequence[object], display: Display) -> AbstractAsyncContextManager[None]:
+    from p2pfl.app.host.voters.voting import voting  # noqa: PLC0415 - loads the consensus
+
+    return voting(node, kept.journal, roles, display.line)
 
 
 async def _run_until_left(node: Node, roles: Iterable[object]) -> None:

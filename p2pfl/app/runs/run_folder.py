@@ -61,7 +61,7 @@ from p2pfl.text import one_line
 
 __all__ = [
     "RunFolder", "RunMark", "all_unfinished", "finished_trials", "name_aside", "read_mark", "reported_runs",
-    "reserved", "set_aside", "unfinished", "write_mark",
+    "reserved", "runs_of", "set_aside", "unfinished", "write_mark",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.app")
@@ -93,6 +93,7 @@ class RunMark:
     trial: int = 0  # its number, from 1
     is_last_trial: bool = False
     former_tiers: bool = True  # whether it trains in the tiers of 0.2.0, as a run does whose run.json lacks this field
+    lost_votes: bool = False  # whether this seat of a closed elected course may have voted before this folder was made
 
     @property
     def is_first(self) -> bool:
@@ -148,6 +149,12 @@ def reported_runs(base: Path, peer: str) -> set[str]:
     """The names of the runs that a node has ended with a report."""
     marks = (read_mark(path) for path in _folders(base) if (path / REPORT).exists())
     return {mark.run for mark in marks if mark and mark.ended and mark.peer == peer}
+
+
+def runs_of(base: Path, peer: str) -> list[tuple[Path, RunMark]]:
+    """Find the folders of all runs of a node, newest first."""
+    marks = ((path, read_mark(path)) for path in sorted(_folders(base), key=_age))
+    return [(path, mark) for path, mark in marks if mark and mark.peer == peer]
 
 
 def all_unfinished(base: Path, peer: str | None, name: str = "") -> Iterator[tuple[Path, RunMark]]:

@@ -31,6 +31,7 @@ from p2pfl.app.host.relay_command import RelayNode
 from p2pfl.app.host.service.duplicate_identity import TwinGuard
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.source_files import SourceServer
+from p2pfl.app.host.voters.archive import RunArchive
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.status.disks import DiskReports
@@ -45,6 +46,7 @@ from p2pfl.group.admission import Admitter
 from p2pfl.group.caller import GroupCaller
 from p2pfl.group.commits import Commits
 from p2pfl.group.founding import Founding
+from p2pfl.group.readmission import Readmission
 from p2pfl.group.steps import StepLeader
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
@@ -102,6 +104,7 @@ OF_EVERY_HOST = (
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see app/studies
 OF_A_GROUP = (Admitter, Commits, GroupCaller, StepLeader)  # no course has them; see group/test_site.py
+OF_A_VOTER = (Readmission, RunArchive)
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
@@ -170,6 +173,7 @@ def roles_of(setup):
     """The classes of all roles that a host can have in a course."""
     played = {type(role) for seat in range(setup.topology.n) for role in setup.roles(seat, Inline())}
     played |= {ArrayTrainer} if accepts_own_code(setup) else set()
+    played |= set(OF_A_VOTER) if setup.config.shape.settings.is_elected else set()
     return {*played, *OF_EVERY_HOST, *OF_THE_HUB, PredictingPassiveParty if setup.parts else FirstModelServer}
 
 

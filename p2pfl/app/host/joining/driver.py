@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeVar
 
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import host_trains, store_host_train
 from p2pfl.app.host.joining.offers import CourseText, ask_hub, ask_member, contacts, fetch_offer, store_course
 from p2pfl.app.host.joining.policy_check import PolicyCheck
-from p2pfl.app.host.joining.resume import OpenRun, RunFiles, StoredRun, begin, begun, resume_run
+from p2pfl.app.host.joining.resume import OpenRun, RunFiles, StoredRun, begin, begun, forget_votes, resume_run
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.site.rules import Breach
@@ -70,7 +70,8 @@ class Joiner:
     def __init__(self, policy: PolicyCheck) -> None:
         self.policy, self.node, self.options, self.display = policy, policy.node, policy.options, policy.display
         self.files = RunFiles()
-        self._kept: OpenRun | None = None
+        self.kept: OpenRun | None = None
+        """The folder of the run, once it is open."""
 
     async def offer(
         self,
@@ -97,8 +98,8 @@ class Joiner:
                 site = read(offered)
                 ready = await site.load(await self._seated(offered, site))
             except PolicyError:
-                if is_new and self._kept is not None:
-                    self._kept.folder.end()  # the hub gives the seat to another node
+                if is_new and self.kept is not None:
+                    self.kept.folder.end()  # the hub gives the seat to another node
                 raise
         await store_course(ready.kept.journal, ready.courier.course)
         return ready
@@ -142,16 +143,18 @@ class Joiner:
                 held.enter_context((kept := resume_run(self.display, before)).folder)
                 return kept
             mark = RunMark(course.run, course.hash, self.node.id, seat, grant=grant, former_tiers=False)
+            mark = replace(mark, lost_votes=seated.lost_votes)
             held.enter_context((kept := begin(self.options, self.policy.marked(mark), tables)).folder)
             store_host_train(kept.folder.path, seat, train)
             if sealed:
                 seal_code(kept.folder.path, tables)
             return kept
 
-        if self._kept is None:
-            self._kept = await self.files.open(opened)
-            self.policy.sent.open(self._kept.folder)  # before any data leave
-        return self._kept
+        if self.kept is None:
+            self.kept = await self.files.open(opened)
+            self.policy.sent.open(self.kept.folder)  # before any data leave
+            await forget_votes(self.kept)
+        return self.kept
 
 
 def _check_host_train(before: StoredRun, own: HostTrain) -> None:

@@ -51,8 +51,6 @@ class LeaderSeats(SeatAllocator):
 
     @Join.handler
     async def join(self, request: Join, peer: Peer) -> SeatAnswer:
-        if peer.id == self.author:  # it would take itself for the only voter again
-            return SeatAnswer(None, "this node began the run, and lacks its run folder; join with another --identity")
         if objection := self._objection(request):
             return SeatAnswer(None, objection)
         answer = await self._ask_leader(peer.node, GiveSeat(peer.id, request.seat))

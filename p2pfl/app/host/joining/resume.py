@@ -35,7 +35,8 @@ from p2pfl.journal.ledger import Ledger
 from p2pfl.rounds.server.update_cache import UPDATE
 
 __all__ = [
-    "OpenRun", "RunFiles", "StoredRun", "begin", "begun", "concluded", "interrupted", "left_behind", "resume_run",
+    "OpenRun", "RunFiles", "StoredRun", "begin", "begun", "concluded", "forget_votes", "interrupted", "left_behind",
+    "resume_run",
 ]  # fmt: skip
 
 OpenT = TypeVar("OpenT")
@@ -177,6 +178,15 @@ def begin(options: ProcessOptions, mark: RunMark, course: Mapping[str, Any]) -> 
         folder.close()
         raise
     return OpenRun(mark, folder, Journal(Folder(folder.path), mark.run, Ledger(folder.path, endless=folder.is_endless)))
+
+
+async def forget_votes(kept: OpenRun) -> None:
+    """Make the voter of a new folder abstain, if its seat may have voted before. Raises JournalError."""
+    if kept.mark.lost_votes:
+        from p2pfl.group.voter import VOTE, Voter  # noqa: PLC0415 - only nodes that vote need it
+
+        if VOTE not in kept.journal.names():
+            await kept.journal.keep(VOTE, Voter.forgetful(kept.mark.run).state())
 
 
 def resume_run(display: Display, before: StoredRun) -> OpenRun:

@@ -19,7 +19,10 @@ from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["Decline", "Join", "OwnSeat", "SeatAllocator", "SeatAnswer", "SiteDeclined", "claim_seat", "hub_seat"]
+__all__ = [
+    "Decline", "Join", "OwnSeat", "SeatAllocator", "SeatAnswer", "SiteDeclined", "claim_seat", "hub_seat",
+    "store_holders",
+]  # fmt: skip
 
 _MAX_NAMED = 3
 _MAX_SEAT = 2**31 - 1
@@ -58,6 +61,11 @@ def claim_seat(run: str, peer_id: str, wanted: int | None, taken: Collection[int
     return OwnSeat(wanted, None)
 
 
+async def store_holders(journal: Journal, holders: Mapping[int, str], last: int = 0) -> None:
+    """Store the ids that have seats, for the SeatAllocator of a restart. `last`: the number of the last grant."""
+    await journal.keep(_SEATS, {**{str(seat): holder for seat, holder in holders.items()}, _LAST: last})
+
+
 class SeatAnswer(Message, tag="Seated", reveals=Reveals.NODE):
     """The answer to Join: a seat, or the reason for a refusal."""
 
@@ -66,6 +74,8 @@ class SeatAnswer(Message, tag="Seated", reveals=Reveals.NODE):
     grant: Grant | None = None
     """Proves the seat to all other nodes. None if seats are not signed: between nodes of one process, and in a run that
     an older p2pfl began."""
+    was_taken: bool = False
+    """Whether the seat has been given before. It may have voted then."""
 
 
 class Join(Request[SeatAnswer], reveals=Reveals.NODE, task="give this node a seat"):
@@ -133,8 +143,9 @@ class SeatAllocator:
         self._holders: dict[int, str] = {
             int(seat): str(holder)
             for seat, holder in kept.items()
-            if seat != _LAST and not str(holder).startswith(self.gone)
+            if seat != _LAST and holder and not str(holder).startswith(self.gone)
         }
+        self._vacated = {int(seat) for seat in kept if seat != _LAST} - self._holders.keys()
         self._holders[self.own_seat] = "this node"
 
     @Join.handler
@@ -151,10 +162,11 @@ class SeatAllocator:
         if refusal := self._why_not(seat, request.name, peer.id):
             return _refused(refusal if seat in self.named.values() else refusal + self._hint(request.name, seat))
         self.record(seat, request.train)
+        was_taken = seat in self._holders or seat in self._vacated
         self._holders[seat] = peer.id
         grant = self._grant(seat, peer.id)
         await self._save()
-        return SeatAnswer(seat, grant=grant)
+        return SeatAnswer(seat, grant=grant, was_taken=was_taken)
 
     def _objection(self, request: Join) -> str:
         """The reason why a node can have no seat at all; empty if it can."""
@@ -180,8 +192,7 @@ class SeatAllocator:
 
     async def _save(self) -> None:
         if self.journal is not None:
-            given = {str(seat): holder for seat, holder in self._holders.items()}
-            await self.journal.keep(_SEATS, {**given, _LAST: self._last})
+            await store_holders(self.journal, dict.fromkeys(self._vacated, "") | self._holders, self._last)
 
     def seat_of(self, peer_id: str) -> int | None:
         """The seat that this peer was given, if any."""

@@ -69,7 +69,7 @@ class Accepted:
             if not given:
                 unsigned = f"the hub {course.hub[:10]} gave seat {seat} without a valid signature"
                 raise CourseError(f"{unsigned}; install the same p2pfl on both hosts")
-        return Seated(course, OwnSeat(seat, grant))
+        return Seated(course, OwnSeat(seat, grant), lost_votes=answer.was_taken and course.terms.settings.is_elected)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +79,8 @@ class Seated:
     course: CourseText
     own: OwnSeat
     before: StoredRun | None = None
+    lost_votes: bool = False
+    """See RunMark."""
 
     def completed(self, course: CourseText) -> Seated:
         """Replace the draft. Raises RunReplaced unless `course` is the complete course of the same run."""

@@ -14,7 +14,7 @@ from p2pfl.app.runs.run_folder import RunFolder, RunMark, unfinished
 from p2pfl.errors import JournalError
 from p2pfl.node.node import Node
 
-__all__ = ["remembered", "remembering"]
+__all__ = ["remembered", "remembering", "with_addresses"]
 
 log = logging.getLogger("p2pfl.app")
 _MAX_ADDRESSES = 16
@@ -47,19 +47,30 @@ def remembering(node: Node, mark: RunMark, folder: RunFolder) -> Iterator[None]:
 
 async def _remember(node: Node, mark: RunMark, folder: RunFolder) -> None:
     while True:
-        found, stored = _addresses(node), _stored(mark)
-        if mark.grant is None:  # without a hub, former neighbours may be all that a restarted node can dial
-            former = [each for each in stored.items() if each[0] not in found]
-            found = dict([*found.items(), *former][:_MAX_ADDRESSES])
-        if [*found.items()] == [*stored.items()]:
+        current = with_addresses(node, mark)
+        if [*_stored(current).items()] == [*_stored(mark).items()]:
             await node.change()
             await asyncio.sleep(_PAUSE_SECONDS)
         else:
-            mark = replace(mark, addresses=tuple(found), owners=tuple(found.values()))
+            mark = current
             try:
                 await asyncio.to_thread(folder.mark, mark)
             except JournalError as error:  # the run works without them
                 log.warning("the addresses of other nodes cannot be stored: %s", error)
+
+
+def with_addresses(node: Node, mark: RunMark) -> RunMark:
+    """The mark with the addresses of the nodes that are known now.
+
+    Former ones stay while there is room: a node that restarts before it has met anybody has nothing else to dial.
+    """
+    found = _addresses(node)
+    known = {*found.values()} if mark.grant is not None else set()  # without a hub, a node knows only its neighbours
+    former = [
+        (address, owner) for address, owner in _stored(mark).items() if address not in found and owner not in known
+    ]
+    found = dict([*found.items(), *former][:_MAX_ADDRESSES])
+    return replace(mark, addresses=tuple(found), owners=tuple(found.values()))
 
 
 def _addresses(node: Node) -> dict[str, str]:

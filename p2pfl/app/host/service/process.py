@@ -222,7 +222,7 @@ def run_program(
                         break
                     options = replace(options, fresh=False)
                 except RunReplaced as replaced:
-                    _log.warning("%s; this node joins the new run", replaced)
+                    _log.warning("%s; this node joins that run", replaced)
                     options = replace(options, fresh=False)  # the new run must protect no less than this one
             if folder is not None:
                 at_last(folder.end)

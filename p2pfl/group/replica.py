@@ -32,7 +32,7 @@ from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
 __all__ = [
     "Fetched", "HeldState", "Keeper", "Manifest", "Replica", "RoundStep", "Snapshot", "StateArrays", "StateDiffers",
-    "TensorHash",
+    "TensorHash", "saved_state",
 ]  # fmt: skip
 
 _HELD = "held-"
@@ -190,6 +190,11 @@ class Keeper(Protocol):
         """It knows the members, and the certificates whose states must stay."""
 
 
+def saved_state(journal: Journal, digest: str) -> HeldState | None:
+    """The state with this hash that a replica has left in a journal; None if it is missing or damaged."""
+    return journal.kept(_HELD + digest)
+
+
 class Replica:
     """The role that keeps the states of the last rounds, and gives them to the other members."""
 
@@ -259,7 +264,7 @@ class Replica:
         return self[digest]
 
     async def _obtain(self, digest: str, peer: Peer) -> None:
-        described = await peer.ask(DescribeState(digest))
+        described = await self._keeper.consensus.ask(peer, DescribeState(digest))
         manifest, step = described.manifest, described.step
         if manifest.hash != digest:
             raise RemoteProtocolError("received another state than requested")
@@ -290,7 +295,7 @@ class Replica:
         spec = TensorSpec("params", entry.dtype, entry.shape)
         if spec.nbytes <= self._keeper.most_bytes:
             peer.node.expect(spec)
-        sent = (await peer.ask(Fetch(entry))).params
+        sent = (await self._keeper.consensus.ask(peer, Fetch(entry))).params
         if sent.schema == (spec,):
             raw = np.array(sent.buffers[0], np.uint8)
             if await hash_of(raw) == entry.hash:

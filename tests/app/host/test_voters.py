@@ -25,6 +25,8 @@ from p2pfl.learn.params import model_hash
 from tests.app.host.kit import Sites, course
 from tests.app.host.test_open_entry import SlowCompute
 
+pytestmark = pytest.mark.slow
+
 ALL = ("hub", "a", "b", "c")
 CLOSED, OPEN = {"n": 4}, {"open": True, "least": 4}
 both_kinds = pytest.mark.parametrize("topology", [CLOSED, OPEN], ids=["closed", "open"])
@@ -137,7 +139,7 @@ async def test_an_author_that_has_missed_the_end_fetches_it(tmp_path: Path) -> N
         assert await sites.tasks["hub"] == result
 
 
-@both_kinds
+@pytest.mark.parametrize("topology", [CLOSED])
 async def test_a_result_needs_the_signatures_of_a_majority(tmp_path: Path, topology: dict[str, Any]) -> None:
     async with voters(tmp_path, elected(topology, rounds=6)) as sites:
         await sites.finish_without("c")

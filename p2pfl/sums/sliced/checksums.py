@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -29,12 +28,8 @@ _ENTRIES_IN_A_LANE = 1 << 14  # the fewer, the smaller the tolerance for floats
 _BLOCK = 1024  # entries of a kept update with one control sum
 _FURTHER_ROUNDINGS = 4  # besides one for each addend: of a weight, a product, the total weight and the quotient
 
-
-class SignedChecksum(NamedTuple):
-    """The `checksum` of a slice of an update, and its sender's signature of `checksum_statement`."""
-
-    sums: bytes
-    signature: str
+SignedChecksum = tuple[bytes, str]
+"""The `checksum` of a slice of an update, and its sender's signature of `checksum_statement`."""
 
 
 def checksum_statement(update: str, start: int, stop: int, sums: bytes) -> bytes:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import numpy as np
 
@@ -15,7 +14,8 @@ from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
 __all__ = ["Addend", "Recipe", "Slice"]
 
 
-class Addend(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Addend:
     """An update that the peer in this seat keeps. A masked one has its weight inside."""
 
     seat: int

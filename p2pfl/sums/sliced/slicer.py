@@ -131,15 +131,17 @@ def _signer(node: Node) -> Signer:
 
 
 def _is_signed(node: Node, addend: Addend, wanted: Slice, signed: SignedChecksum) -> bool:
-    statement = checksum_statement(addend.hash, wanted.start, wanted.stop, signed.sums)
-    return _signer(node).verifies(addend.sender, statement, signed.signature)
+    sums, signature = signed
+    statement = checksum_statement(addend.hash, wanted.start, wanted.stop, sums)
+    return _signer(node).verifies(addend.sender, statement, signature)
 
 
 async def _is_intact(node: Node, addend: Addend, wanted: Slice, part: _Part) -> bool:
     """Whether a slice of an update matches the checksum that its sender has signed."""
     if len(part.checksums) != 1 or not _is_signed(node, addend, wanted, part.checksums[0]):
         return False
-    return await on_thread_if(len(part.entries) >= _LONG, checksum, part.entries) == part.checksums[0].sums
+    sums, _ = part.checksums[0]
+    return await on_thread_if(len(part.entries) >= _LONG, checksum, part.entries) == sums
 
 
 async def _is_right(node: Node, wanted: Slice, part: _Part) -> bool:
@@ -149,7 +151,7 @@ async def _is_right(node: Node, wanted: Slice, part: _Part) -> bool:
     pairs = zip(part.addends, part.checksums, strict=True)
     if not all(addend.weight > 0 and _is_signed(node, addend, wanted, signed) for addend, signed in pairs):
         return False
-    sums = [each.sums for each in part.checksums]
+    sums = [each for each, _ in part.checksums]
     weights = [each.weight for each in part.addends]
     return await on_thread_if(len(part.entries) >= _LONG, adds_up, part.entries, sums, weights)
 
@@ -304,7 +306,7 @@ class Slicer:
                 node.emit(UpdateDamaged())
             raise RequestOutdated("this node's update has changed in memory")
         signature = _signer(node).sign(checksum_statement(update.hash, wanted.start, wanted.stop, sums))
-        return _Part(update.vector[wanted.start : wanted.stop], [SignedChecksum(sums, signature)], [])
+        return _Part(update.vector[wanted.start : wanted.stop], [(sums, signature)], [])
 
     async def _await_turn(self, peer: Peer) -> None:
         """Serve the seats above our own first. So each peer begins with another, and no downlink gets all at once."""

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import accumulate, pairwise
 from statistics import median
 
@@ -53,7 +54,7 @@ class Slicing:
         After a failure, the same updates are added again without the peer at fault. At last the leader adds alone.
         """
         own = seat_of(node)
-        addends = [each._replace(sender=_id_at(node, each.seat)) for each in addends]
+        addends = [replace(each, sender=_id_at(node, each.seat)) for each in addends]
         unfit: set[int] = set()
         garbled: set[tuple[int, int]] = set()  # owners and senders
         while addends:

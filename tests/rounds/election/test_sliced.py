@@ -161,7 +161,7 @@ def test_an_adder_cannot_make_the_checksums_fit_its_sum(monkeypatch, trick):
         answer = await add(self, node, replace(request, addends=request.addends[1:]))
         added, part = self._sums.pop()
         if trick == "changes a checksum":
-            zero = part.checksums[0]._replace(sums=checksum(np.zeros_like(part.entries)))
+            zero = checksum(np.zeros_like(part.entries)), part.checksums[0][1]
             part = part._replace(addends=request.addends, checksums=[zero, *part.checksums])
         self._sums.append((replace(added, addends=addends_hash(request.addends)), part))
         return replace(answer, seconds=[0.0, *answer.seconds])

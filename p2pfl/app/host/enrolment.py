@@ -46,7 +46,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.node.node import Node
 
 if TYPE_CHECKING:
-    from p2pfl.app.host.voters.lost_run import LostRun
+    from p2pfl.app.host.lost_run import LostRun
 
 __all__ = ["Enrolled", "Enrolment"]
 
@@ -111,7 +111,7 @@ class Enrolment:
         """The search for a run whose folder is lost, if this node may be the author of an elected one."""
         if self.config is None or self.options.fresh or not self.config.shape.settings.is_elected:
             return None
-        from p2pfl.app.host.voters.lost_run import LostRun  # noqa: PLC0415 - loads the consensus
+        from p2pfl.app.host.lost_run import LostRun  # noqa: PLC0415 - loads the consensus
 
         return LostRun(self.founder, self.config)
 

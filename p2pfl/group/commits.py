@@ -12,6 +12,7 @@ from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.ending import Conclude, Concluded
 from p2pfl.group.replica import HeldState, Replica, RoundStep, Snapshot
 from p2pfl.group.results import ByteArrays, GroupState
+from p2pfl.group.voter import VOTE
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
@@ -31,7 +32,7 @@ __all__ = ["FOUNDER", "Commits", "TreeSum"]
 
 FOUNDER = 0
 """The seat of the founder, who is the only voter of the first round."""
-_VOTE = "vote"
+_LEFT = "left"  # in the journal
 _RESILIENCE = Resilience(adversaries=0.05, dropouts=0.1, active=False)  # the defaults of a course
 _LONG = 1 << 18  # words of a sum that is worked on in a thread
 
@@ -77,7 +78,7 @@ class Commits:
 
     def _vote(self) -> HeldState | None:
         try:
-            return None if self._journal is None else self._journal.intact(_VOTE)
+            return None if self._journal is None else self._journal.intact(VOTE)
         except JournalError as error:
             raise JournalError(
                 f"folder has a damaged vote ({error}); delete the folder, and this host joins as a new member"
@@ -85,13 +86,24 @@ class Commits:
 
     async def _keep_vote(self, vote: Mapping[str, int | str]) -> None:
         if self._journal is not None:
-            await self._journal.keep(_VOTE, vote)
+            await self._journal.keep(VOTE, vote)
 
     @property
     def is_current(self) -> bool:
         """Whether `state` is that of the last round that is known to be committed."""
         committed = self.consensus.committed
         return committed is None or committed.state == self._hash
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether this member's program came to its end in the present state, before a restart."""
+        left = None if self._journal is None else self._journal.kept(_LEFT)
+        return left is not None and self.is_current and left["version"] == self.state.version
+
+    async def note_finish(self) -> None:
+        """See `has_finished`. Raises JournalError."""
+        if self._journal is not None and self.state.version:
+            await self._journal.keep(_LEFT, {"version": self.state.version})
 
     async def catch_up(self, node: Node) -> None:
         """Adopt the last committed round. If its saved state is damaged, any member gives it again."""

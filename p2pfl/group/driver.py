@@ -198,6 +198,12 @@ class ConsensusDriver:
         return self._machine.voters
 
     @property
+    def lacks_quorum(self) -> bool:
+        """Whether too few voters are linked to commit a round."""
+        self._look()
+        return self._machine.lacking_voters > 0
+
+    @property
     def seats(self) -> Mapping[str, int]:
         """The seats that the last committed round names, by id."""
         return self._machine.lineup.seats

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
@@ -10,12 +11,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from p2pfl.errors import ConfigError, InvalidTree, P2pflError, UserError, require
+from p2pfl.errors import ConfigError, InvalidTree, JournalError, P2pflError, UserError, require
 from p2pfl.group.admission import Admitter
 from p2pfl.group.call import GroupCall
 from p2pfl.group.caller import GroupCaller
 from p2pfl.group.commits import Commits
 from p2pfl.group.ending import tell_end
+from p2pfl.group.founding import SETTLE_SECONDS
 from p2pfl.group.host_list import HostList
 from p2pfl.group.results import StepResult
 from p2pfl.group.site import GroupOptions, GroupSite, open_site
@@ -29,6 +31,8 @@ from p2pfl.sums.trees.encoding import TreeAddend, check_values
 from p2pfl.sums.trees.flat import FlatTree
 
 __all__ = ["Group"]
+
+log = logging.getLogger(__name__)
 
 TreeT = TypeVar("TreeT")
 _LEAST_WEIGHT = 1e-12
@@ -245,7 +249,23 @@ class Group:
         admitter.consensus = commits.consensus
         self._began = asyncio.get_running_loop().time()
         with node.waiting("a majority of the group, and its leader"):
-            await self._until(lambda: caller.is_heard and node.id in commits.consensus.seats)
+            await self._hear_group()
+
+    async def _hear_group(self) -> None:
+        """Wait for a leader. A member that has finished does without one, if too few others are there to elect it."""
+        node = self._site.node
+        commits = self._commits
+        consensus = commits.consensus
+
+        def is_member() -> bool:
+            return self._caller.is_heard and node.id in consensus.seats
+
+        await wait_while(node, lambda: not commits.is_current, SETTLE_SECONDS)  # until its saved state is read
+        if not commits.has_finished:
+            await self._until(is_member)
+            return
+        await wait_while(node, lambda: not is_member(), SETTLE_SECONDS)
+        await self._until(lambda: is_member() or (consensus.lacks_quorum and commits.has_finished))
 
     async def _gather(self, hosts: HostList) -> None:
         """Hold back the first result for a while, until all listed hosts are members."""
@@ -301,6 +321,10 @@ class Group:
         await wait_while(node, lambda: steps.maker.is_busy, _LEAVING_SECONDS)
         nbytes = sum(len(result.content) for result in self._commits.state.results.values())
         await tell_end(node, self._commits.consensus, _LEAVING_SECONDS, nbytes, self._began)
+        try:
+            await self._commits.note_finish()
+        except JournalError as error:
+            log.warning("the next start needs a majority of the group to give the last result: %s", error)
 
     async def _stop(self) -> None:
         self._commits.consensus.adjourn()

@@ -132,6 +132,23 @@ async def test_all_resume_from_their_folders(tmp_path):
     assert await hosts.run(counting(6, seen=[None])) == [[6.0] * 3] * 3
 
 
+async def test_one_host_reads_its_finished_run_alone_but_not_an_interrupted_one(tmp_path):
+    hosts = Hosts(3, tmp_path)
+    await hosts.run(counting(2))
+    for number in range(3):
+        async with asyncio.timeout(30):
+            assert await hosts.start(number, counting(2)) == [2.0] * 3
+    seen = []
+    for number in range(3):
+        hosts.start(number, counting(9, seen))
+    await until(lambda: seen and seen[-1][1] == 4)
+    for number in range(3):
+        await hosts.kill(number)
+    done, _ = await asyncio.wait([hosts.start(1, counting(2))], timeout=60)
+    assert not done
+    await hosts.kill(1)
+
+
 async def test_a_node_that_keeps_its_identity_but_loses_its_folder_gets_a_new_seat(tmp_path):
     hosts = Hosts(3, tmp_path)
     seen = []

@@ -65,7 +65,7 @@ async def test_the_author_has_seat_0_and_only_with_its_run_folder(sites: Sites) 
         shutil.rmtree(sites.base / "hub")
         async with sites.node("hub") as hub:
             hub.dialler.want_address("a")
-            with pytest.raises(ConfigError, match="--identity"):
+            with pytest.raises(ConfigError, match="--fresh"):
                 await seat(sites, hub, "a")
 
 

@@ -43,6 +43,17 @@ async def test_seats_that_another_registrar_gave_come_last() -> None:
     assert [await seat(seat_allocator, who) for who in ("b", "new", "newer")] == [2, 1, 3]
 
 
+async def test_a_seat_that_may_have_voted_is_marked_even_for_the_successor_of_a_gone_node(tmp_path: Path) -> None:
+    async def was_taken(who: str, wanted: int, gone: tuple[str, ...] = ()) -> bool:
+        journal, members = Journal(Folder(tmp_path), "run"), Membership(Member("allocator", "", ()))
+        restarted = SeatAllocator("right", 4, 0, {}, members, journal, gone)
+        return (await restarted.join(Join("right", "", wanted), peer(who))).was_taken
+
+    assert [await was_taken("a", 1), await was_taken("a", 1)] == [False, True]
+    assert not await was_taken("b", 2, gone=("a",))
+    assert await was_taken("c", 1)
+
+
 async def test_all_seats_taken() -> None:
     seat_allocator = allocator(2)
     await seat(seat_allocator, "a")

@@ -11,13 +11,13 @@ __all__ = ["LeaderElected", "VotersChanged"]
 
 @dataclass(frozen=True, slots=True)
 class LeaderElected(Event):
-    """A node coordinates from now on, as far as this node knows."""
+    """A node leads from now on, as far as this node knows."""
 
     term: int
     seat: int
 
     def __str__(self) -> str:
-        return f"seat {self.seat} coordinates in term {self.term}"
+        return f"seat {self.seat} leads in term {self.term}"
 
 
 @dataclass(frozen=True, slots=True)

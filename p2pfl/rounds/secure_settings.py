@@ -81,7 +81,7 @@ def absence_notes(settings: Any, mode: str, *, is_open: bool = False) -> list[st
     counted = " and exactly the number of its examples" if course.weights == "examples" else ""
     cause = "topology.open is true" if is_open else "an elected course goes on after a death"
     changing = (
-        f"{cause}, so the difference between the sums before and after a client {'joins, ' * is_open}leaves or dies "
+        f"{cause}, so the difference between the sums before and after a site {'joins, ' * is_open}leaves or dies "
         f"can reveal nearly its update{counted}"
     )
     return [changing] * (is_open or course.is_elected) + [
@@ -97,7 +97,7 @@ def server_notes(settings: Any) -> list[str]:
     course = CommonSettings(settings)
     if course.privacy not in PRIVACY[1:] or not (course.server_trains or course.is_elected):
         return []
-    who = "the server is elected, so every peer" if course.is_elected else "course.server_trains is true, so the hub"
+    who = "the course has no server, so every peer" if course.is_elected else "course.server_trains is true, so the hub"
     return [
         f"{who} can subtract its own update from each secure sum; with three sites, it knows the sum of the other two"
     ]

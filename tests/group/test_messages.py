@@ -63,7 +63,7 @@ def test_a_certificate_of_four_hundred_voters_fits_a_head():
 
 
 def test_one_line_for_people():
-    assert str(LeaderElected(3, 2)) == "seat 2 coordinates in term 3"
+    assert str(LeaderElected(3, 2)) == "seat 2 leads in term 3"
 
 
 def test_the_largest_certificate_of_a_group_fits_a_head():

@@ -56,7 +56,7 @@ class EvaluationRequest:
     round: int
     seed: int
     weights: dict[str, Floats]
-    answer: asyncio.Future[tuple[int, Metrics]]
+    answer: asyncio.Future[tuple[int, Metrics] | Exception]
 
 
 Item = JoinedCourse | TrainingRequest | EvaluationRequest | RunFolder | Exception
@@ -187,6 +187,8 @@ class ClientThread:
         return weights, *await answer  # the user's thread has written the trained weights into these arrays
 
     async def _score(self, weights: dict[str, Floats], round: int, seed: int) -> tuple[int, Metrics]:
-        answer: asyncio.Future[tuple[int, Metrics]] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[tuple[int, Metrics] | Exception] = asyncio.get_running_loop().create_future()
         self._items.put_nowait(EvaluationRequest(round, seed, weights, answer))
-        return await answer
+        if isinstance(found := await answer, Exception):
+            raise found
+        return found

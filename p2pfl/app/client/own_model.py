@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +31,7 @@ class OwnModel:
     def __init__(self, model: nn.Module | MutableMapping[str, Any]) -> None:
         """Raises ConfigError if no course can train it."""
         self._module: OwnModule | None = None
+        self._layers: tuple[nn.Module, ...] = () if isinstance(model, MutableMapping) else tuple(model.modules())
         self.weights: OwnWeights
         if isinstance(model, MutableMapping):
             self.weights, self._read = OwnArrays(model), partial(_first_of, model)
@@ -67,6 +69,16 @@ class OwnModel:
         with self._changing:
             self._is_changed = True
         self.weights.load(weights)
+
+    @contextmanager
+    def keeping_mode(self) -> Iterator[None]:
+        """Undo `model.eval()` after the block, for a loop that does not call `model.train()` in each round."""
+        modes = [layer.training for layer in self._layers]
+        try:
+            yield
+        finally:
+            for layer, is_training in zip(self._layers, modes, strict=True):
+                layer.training = is_training
 
     def begin_training(self, correction: Correction | None) -> None:
         """Correct the optimizer's steps from now on, if the algorithm asks for it."""

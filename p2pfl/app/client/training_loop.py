@@ -58,8 +58,8 @@ def join(
 
     `peers`: one or more addresses of nodes of the course, or an invitation, or the path of a file with one.
     `model`: a torch module on any device, or a dict of numpy arrays. Each round begins with the course's weights in it.
-    `evaluate`: called with the model between rounds, if the course lets clients evaluate; it returns the number of
-    examples and the metrics by name. If it has a parameter `round`, it gets the number of the last round, from 1.
+    `evaluate`: called with the model between rounds, among peers or if the course lets clients evaluate; it returns the
+    number of examples and the metrics by name. If it has a parameter `round`, it gets that model's round, from 1.
     `options`: those of `p2pfl client`, such as `network_key="network.key"`. With `course="course.toml"` and `listen`,
     but no other peers, this script starts the course. With peers, it takes part only in the course of that file. If
     they include its own address, all sites can run the same script: they agree on which of them starts the course.
@@ -285,17 +285,30 @@ class Rounds:
             case TrainingRequest():
                 return self._begin(item)
             case EvaluationRequest():
-                assert self._evaluate is not None
-                self._model.load(item.weights)
-                with seeded(item.seed):
-                    found = self._evaluate(item.round + 1)
-                self._client.answer(item, _rating(found))
+                if self._known.shape.settings.is_elected:
+                    self._measure(item)
+                else:
+                    self._client.answer(item, self._rated(item))
             case RunFolder():
                 self._ended = item
                 self.load_result()
             case Exception():
                 raise as_keywords(item) if isinstance(item, P2pflError) else item
         return None
+
+    def _rated(self, request: EvaluationRequest) -> tuple[int, Metrics]:
+        assert self._evaluate is not None, "the client asks only then"
+        self._model.load(request.weights)
+        with seeded(request.seed):
+            return _rating(self._evaluate(request.round + 1))
+
+    def _measure(self, request: EvaluationRequest) -> None:
+        """Evaluate among peers, where that must neither end the training nor change it."""
+        try:
+            with self._model.keeping_mode():
+                self._client.answer(request, self._rated(request))
+        except Exception as error:  # noqa: BLE001 - the user's own function may raise anything; the node reports it
+            self._client.answer(request, error)
 
     def _begin(self, training: TrainingRequest) -> Round:
         def done(num_examples: int, metrics: Metrics) -> None:

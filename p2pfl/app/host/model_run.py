@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -30,9 +31,10 @@ from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.app.verdict.soundness import Soundness
 from p2pfl.compute.amending import Checkpointed, FormerTiers, SecretSeeds
+from p2pfl.compute.around import Watched
 from p2pfl.compute.array_functions import ArrayFunctions, ArrayResult
 from p2pfl.compute.attempts import Attempts
-from p2pfl.compute.job import Compute
+from p2pfl.compute.job import Compute, Job
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.compute.own_code import OwnCompute
 from p2pfl.learn.arrays import ArrayLayout
@@ -42,10 +44,13 @@ from p2pfl.node.events import Event, Observer, RoundEnded, RoundStarted
 from p2pfl.offload import HUGE, offload
 from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.rounds.durable import CheckpointFound
+from p2pfl.rounds.election.events import MeasuredLocally
+from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.client import Trainer
 
 if TYPE_CHECKING:
     from p2pfl.rounds.election.course_consensus import CourseConsensus
+    from p2pfl.rounds.election.local_meter import LocalMeter
 
 __all__ = ["ModelRun"]
 
@@ -62,6 +67,7 @@ class ModelRun(SeatRun):
         super().__post_init__()
         self._meter, self._attempts = FlopMeter(0.0 if self.code is None else None), Attempts()
         self._reported: dict[int, dict[str, float]] = {}
+        self._local: LocalMeter | None = None
         self._judge: Judge | None = None
         self._pooled: Pooled | None = None
         self._verdict: dict[str, Any] = {}
@@ -79,6 +85,10 @@ class ModelRun(SeatRun):
         self._keep_models()
 
     async def run(self, site: SiteData) -> RunResult:
+        async with nullcontext() if self._local is None else self._local.measuring():
+            return await self._run(site)
+
+    async def _run(self, site: SiteData) -> RunResult:
         setup, kept = self.setup, self.kept
         await self._enter()
         pool = MetricsPool(self.node, setup, kept.journal, self.options.rows, self.floors, self._consensus())
@@ -143,7 +153,32 @@ class ModelRun(SeatRun):
             compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))
         if secret := self._secret():
             compute = SecretSeeds(compute, secret)
+        if config.shape.settings.is_elected:
+            return self._measuring_roles(compute)
         return setup.roles(seat, compute, journal=kept.journal, floors=self.floors)
+
+    def _measuring_roles(self, compute: Compute) -> tuple[object, ...]:
+        """The roles of a peer that measures the common model on its own data."""
+        from p2pfl.rounds.election.local_meter import LocalMeter  # noqa: PLC0415 - few courses need it
+        from p2pfl.rounds.election.training_peer import TrainingPeer  # noqa: PLC0415 - the same
+
+        async def note(done: Sequence[tuple[Job[Any], Any]]) -> None:
+            for job, result in done:
+                meter.note_job(job, result)
+
+        roles = self.setup.roles(self.seat, Watched(compute, note), journal=self.kept.journal, floors=self.floors)
+        peer = next(role for role in roles if isinstance(role, TrainingPeer))
+        meter = self._local = LocalMeter(self.node, peer, self._local_learner(), self.setup.config.course)
+        return *roles, meter
+
+    def _local_learner(self) -> Learner | None:
+        config = self.setup.config
+        if config.shape.has_personal_models:
+            return None
+        learner = self.setup.learner(self.seat, self.compute)
+        if config.privacy.per_example:  # only DP-SGD reads these rows
+            return replace(learner, shard=None, validation=None, own_test=None)
+        return learner
 
     def _consensus(self) -> CourseConsensus | None:
         """The role that elects the leader, in a course that has one."""
@@ -171,6 +206,8 @@ class ModelRun(SeatRun):
                 self.node.emit(RoundEnded(round + 1, 1, result.metrics))
             else:
                 self._reported[round + 1] = result.metrics
+            if self._local is not None and score is None and result.loss is not None:  # else its curve stays empty
+                self.node.emit(MeasuredLocally(round + 1, {"train_loss": result.loss}))
 
         fit, score, hooks = (None, None, False) if code is None else (code.fit, code.score, code.hooks)
         functions = ArrayFunctions(fit, score, setup.layout, corrects=hooks)

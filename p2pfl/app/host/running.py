@@ -32,6 +32,7 @@ from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.durable import RoundCommitted
+from p2pfl.rounds.election.events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.sums.vectors import vector_hash
 
@@ -212,6 +213,8 @@ class _Recording(Observer):
             self.warning = event.reason
         if isinstance(event, ClientsEvaluated):
             self.folder.clients(event.round, event.clients)
+        if isinstance(event, MeasuredLocally):
+            self.folder.local(event.round, event.metrics)
         if isinstance(event, FinalModelMeasured):
             self.metrics = event.replacing(self.metrics)
         if isinstance(event, RoundEnded):

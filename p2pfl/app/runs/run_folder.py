@@ -5,6 +5,7 @@ runs/fedavg-1a2b3c-20260102-030405/
     course.seal          only for a course with code: proves that this user has started the course; see seal.py
     metrics.jsonl        one object per round
     clients.jsonl        one object per client and evaluation, if `metrics.clients` has `each`
+    local.jsonl          among peers on hosts: one object per measurement on this site's own data
     log.txt              one line per event, except those that only count a round
     status.json, sent.jsonl    hosts and `simulate --live`: the latest status, and what has left; see app/status
     checkpoint.safetensors    simulation only: the last checkpoint, from which `--resume` continues
@@ -66,13 +67,14 @@ __all__ = [
 
 log = logging.getLogger("p2pfl.app")
 _CLIENTS = "clients.jsonl"
+_LOCAL = "local.jsonl"
 _RECENT_BYTES = 1 << 19  # of each file of lines in an endless course
 _GLANCE_SECONDS = 0.2  # another process may lock a folder for a moment, to see whether it is in use
 _PASSING = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # temporary problems of a disk
 _OF_TRACKERS = ("tracker-*.json", "events.out.tfevents.*")  # see tracker_export.py
 _OF_A_RUN = (
     CHECKPOINT, MODEL, SEATS, INPUTS, *MARKS, REPORT, _CLIENTS, f"{LEDGER}*", "round-*", "kept-*", "models/*",
-    "adapter_*", f"{EXPORT}/*", STATUS, SENT, SEAL, HOSTS, *_OF_TRACKERS,
+    "adapter_*", f"{EXPORT}/*", STATUS, SENT, SEAL, HOSTS, _LOCAL, *_OF_TRACKERS,
 )  # fmt: skip
 
 
@@ -249,9 +251,10 @@ class RunFolder:
             rows = rows_of((path / "metrics.jsonl").read_bytes())
             folder.earlier = [row for row in rows if row["round"] <= rounds]
             folder._write("metrics.jsonl", _lines(folder.earlier))
-            if (path / _CLIENTS).exists():
-                rows = rows_of((path / _CLIENTS).read_bytes())
-                folder._write(_CLIENTS, _lines(row for row in rows if row["round"] <= rounds))
+            for name in (_CLIENTS, _LOCAL):
+                if (path / name).exists():
+                    rows = rows_of((path / name).read_bytes())
+                    folder._write(name, _lines(row for row in rows if row["round"] <= rounds))
             if prolonged is not None:
                 folder._write("course.json", orjson.dumps(prolonged, option=orjson.OPT_INDENT_2))
             if prolonged is not None or folder.is_endless:
@@ -268,6 +271,7 @@ class RunFolder:
         This comes first, so that files of a running process are never changed.
         """
         self._clients: Lines | None = None  # few runs have any
+        self._local: Lines | None = None
         self._log = self._opened(LOG, "a")
         try:
             lock_file(self._log, "exclusive")
@@ -309,6 +313,12 @@ class RunFolder:
             self._clients = self._opened(_CLIENTS, "a")
         for seat, metrics in found.items():
             self._clients.add(orjson.dumps({"round": round, "seat": seat, **metrics}).decode())
+
+    def local(self, round: int, metrics: Mapping[str, float]) -> None:
+        """Add a line to local.jsonl."""
+        if self._local is None:
+            self._local = self._opened(_LOCAL, "a")
+        self._local.add(orjson.dumps({"round": round, "metrics": metrics}).decode())
 
     def log(self, line: str, moment: float | None = None) -> None:
         """Add a line to log.txt, with the local date and time of `moment`, by default now."""

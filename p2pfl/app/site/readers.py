@@ -107,6 +107,7 @@ def _sums_seen(terms: Terms, who: str) -> str:
     trains = terms.settings.server_trains or is_elected
     cheating = _CHOSEN * (terms.noise_mode != "ddp") if is_elected else _LISTED
     seen = _SUMS[terms.sums].format(who=who, least=3 - trains, colluders=colluders, cheating=cheating).rstrip()
+    seen = seen.replace("clients", "peers") if is_elected else seen
     own = " It trains too and knows its own update: with three sites, it knows the sum of the other two."
     return seen + own * trains + f" {_INVITED}" * is_elected
 

@@ -16,13 +16,23 @@ from prometheus_client import ProcessCollector
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.site.readers import PrivacyAnswer, who_can_read
 from p2pfl.app.status.budget import budget_answer, budget_status, spent_epsilon
-from p2pfl.app.status.curve import expected_metric
+from p2pfl.app.status.census import PeerCensus
+from p2pfl.app.status.curve import MetricCurve, expected_metric
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.peers import MemberTable
 from p2pfl.app.status.rounds import RoundTracker, SeatHistory
 from p2pfl.app.status.sent import SentRecord
 from p2pfl.app.status.sentences import add_sentences
-from p2pfl.app.status.status import BudgetStatus, MachineStatus, MemberStatus, NodeStatus, PrivacyStatus, RunState
+from p2pfl.app.status.slow_peers import SlowPeers
+from p2pfl.app.status.status import (
+    BudgetStatus,
+    MachineStatus,
+    MemberStatus,
+    NodeStatus,
+    PeerSummary,
+    PrivacyStatus,
+    RunState,
+)
 from p2pfl.app.status.stored import SAVE_SECONDS, saved_status
 from p2pfl.app.status.troubles import TroubleList
 from p2pfl.capacity import ram_bytes
@@ -46,6 +56,7 @@ class StatusBoard:
         self.command = ""
         """What others type to join."""
         self._simulated = simulated
+        self._slow: SlowPeers | None = None
         self._table = MemberTable(self.tracker)
         self._troubles = TroubleList(self.tracker, self._table)
         self.sent = SentRecord(simulated=simulated)
@@ -68,6 +79,10 @@ class StatusBoard:
         tracker = self.tracker
         tracker.facts, self.folder = facts, folder
         tracker.node.add(self._troubles.disks)
+        tracker.curve = MetricCurve(is_local=facts.measures_here)
+        if facts.peers is not None and not self._simulated:  # a board must not change the traffic of a simulation
+            self._slow = facts.peers.slow
+            tracker.node.add(self._slow)
         self.sent.open(folder)
         if (before := saved_status(folder.path)) is not None:
             tracker.last_ended = before.last_round_ended
@@ -106,6 +121,8 @@ class StatusBoard:
         self.tracker.push(event)
         self._table.push(event)
         self._troubles.push(event)
+        if self._slow is not None:
+            self._slow.push(self.tracker.node, event)
         if isinstance(event, PeerLost) and not (
             self._simulated or self.tracker.reason or self.tracker.turnover.changes
         ):
@@ -166,7 +183,7 @@ class StatusBoard:
                 what for what, _ in tracker.node.waits() if what != "the end of the course"
             )  # as clients always do
             reason = next((f"it waits for {what}" for what in waits), "")
-        add_sentences(status, facts, gone, reason)
+        add_sentences(status, facts, gone, reason, tracker.census())
         return status
 
     def _values(self) -> NodeStatus:
@@ -190,9 +207,10 @@ class StatusBoard:
             needed=min(facts.rules.enough(len(facts.below)), len(tracker.asked)) if facts.rules and counted else None,
             coordinator=self._table.coordinator(),
             members=self._table.members(),
+            peers=_summary(tracker.census()),
             turnover=self._table.turnover(),
             spectral_gap=tracker.spectral_gap,
-            metric=tracker.curve.metric or expected_metric(facts.shape),
+            metric=tracker.curve.metric or ("loss" if facts.measures_here else expected_metric(facts.shape)),
             curve=[*tracker.curve.points],
             result=tracker.result,
             privacy=self._privacy(),
@@ -208,6 +226,8 @@ class StatusBoard:
         needed = " a sum" if tracker.facts.shape.settings.is_elected else "no rounds alone"
         if status.coordinator in gone or any(needed in what for what, _ in tracker.node.waits()):
             return "waiting"
+        if status.peers is not None:
+            return "waiting" if status.peers.may_fail < 0 or status.peers.leader is None else "running"
         if tracker.facts.is_open and status.view == "server" and not (gone or tracker.open):
             return "waiting" if status.time - (tracker.last_ended or 0) > _PAUSE_SECONDS else "running"
         if not gone:
@@ -252,3 +272,12 @@ class StatusBoard:
             memory_bytes=process.get("process_resident_memory_bytes"),
             memory_total_bytes=ram_bytes(),
         )
+
+
+def _summary(census: PeerCensus | None) -> PeerSummary | None:
+    if census is None:
+        return None
+    alive = len(census.alive)
+    return PeerSummary(
+        leader=census.leader, alive=alive, may_fail=census.may_fail, quorum=census.quorum, fewest=census.fewest
+    )

@@ -11,6 +11,7 @@ from p2pfl.app.site.readers import Viewpoint
 from p2pfl.rounds.endless import planned_rounds
 
 if TYPE_CHECKING:
+    from p2pfl.app.status.census import PeerWatch
     from p2pfl.privacy.account import Account
     from p2pfl.rounds.server.round_rules import RoundRules
     from p2pfl.topology.schedule import Schedule
@@ -41,6 +42,10 @@ class CourseFacts:
     rules: RoundRules | None = None
     account: Account | None = None
     mixing_weights: Callable[[], Mapping[int, float]] = dict
+    peers: PeerWatch | None = None
+    """Only in a course among peers."""
+    measures_here: bool = False
+    """Whether this peer measures the common model on its own data; see MeasuredLocally."""
 
     @classmethod
     def of_client(cls, tables: Mapping[str, Any], seat: int) -> CourseFacts:
@@ -89,7 +94,7 @@ class CourseFacts:
         return self.below if self.above is None else (self.above, *self.below)
 
     def follow(self, leader: int) -> None:
-        """Note that a server was elected."""
+        """Note the seat that leads."""
         if leader == self.seat:
             self.view, self.above, self.below = "server", None, [seat for seat in range(self.seats) if seat != leader]
         else:

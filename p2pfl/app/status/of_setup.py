@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import to_mapping
+from p2pfl.app.status.census import PeerCensus, PeerWatch
 from p2pfl.app.status.facts import CourseFacts
+from p2pfl.group.ending import peer_at, was_linked
+from p2pfl.node.node import Node
 from p2pfl.rounds.endless import planned_rounds
 from p2pfl.rounds.server.settings import FedAvgSettings
+
+if TYPE_CHECKING:
+    from p2pfl.rounds.election.training_peer import TrainingPeer
 
 __all__ = ["facts_of"]
 
@@ -30,6 +38,8 @@ def facts_of(setup: Setup, seat: int, roles: Iterable[object]) -> CourseFacts:
     )
     if facts.shape.settings.is_elected:
         facts.view = "client"  # until one is elected
+        if not setup.algorithm.of_tables:
+            _add_peers(facts, settings, roles)
     elif len(setup.algorithm.learners(graph)) == graph.n and not setup.parts:
         facts.view, facts.below = "gossip", () if facts.is_open else graph.senders(seat)
         for role in roles:
@@ -44,3 +54,31 @@ def facts_of(setup: Setup, seat: int, roles: Iterable[object]) -> CourseFacts:
     if facts.is_open:
         facts.seats, facts.learners, facts.below, facts.topology = 0, 0, (), None
     return facts
+
+
+def _add_peers(facts: CourseFacts, settings: FedAvgSettings, roles: Iterable[object]) -> None:
+    from p2pfl.rounds.election.local_meter import LocalMeter  # noqa: PLC0415 - loads torch
+    from p2pfl.rounds.election.training_peer import TrainingPeer  # noqa: PLC0415 - the same
+
+    for role in roles:
+        if isinstance(role, TrainingPeer):
+            facts.peers = PeerWatch(partial(_census, role, settings))
+        facts.measures_here |= isinstance(role, LocalMeter)
+
+
+def _census(peer: TrainingPeer, settings: FedAvgSettings, node: Node) -> PeerCensus:
+    consensus = peer.consensus
+    seats = (node.seat, *(each.seat for each in node.peers))
+    alive = frozenset(seat for seat in seats if seat is not None and (seat == node.seat or node.at(seat)))
+    voters = frozenset(consensus.voters)
+    contributions = () if consensus.committed is None else consensus.committed.contributions
+    return PeerCensus(
+        leader=None if consensus.leadership is None else consensus.leadership.seat,
+        voters=voters,
+        trainers=frozenset(seat for seat in voters | alive if seat or settings.server_trains),
+        alive=alive,
+        fewest=max(1, settings.min_clients, max(3, peer.fewest_in_a_sum) * (settings.privacy != "plain")),
+        is_masked=settings.privacy != "plain",
+        last_sum=frozenset(each.seat for each in contributions),
+        strangers=frozenset(seat for seat in voters - alive if not was_linked(peer_at(node, seat))),
+    )

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
 
+from p2pfl.app.status.census import PeerCensus
 from p2pfl.app.status.rounds import MAX_MEMBERS, RoundTracker, SeatHistory
 from p2pfl.app.status.status import MemberState, MemberStatus, Turnover
 from p2pfl.link.encrypted.sealed import SealedLink
@@ -52,7 +53,7 @@ class MemberTable:
     def coordinator(self) -> MemberStatus | None:
         """The node that gets this node's updates."""
         above = self._tracker.facts.above
-        if above is None:
+        if above is None or self._tracker.facts.peers is not None:
             return None
         member = self._member(above)
         member.state = "missing" if member.link == "none" else "idle"
@@ -63,6 +64,8 @@ class MemberTable:
         tracker, facts = self._tracker, self._tracker.facts
         if facts.view == "none":
             return [self._member(peer.seat) for peer in tracker.node.peers if peer.seat is not None]
+        if (census := tracker.census()) is not None:
+            return [self._peer(seat, census) for seat in sorted(census.seats)[:MAX_MEMBERS]]
         if facts.view == "client":
             linked = [peer.seat for peer in tracker.node.peers if peer.seat is not None and facts.shape.all_give_seats]
             seats = {*range(min(facts.seats, MAX_MEMBERS)), *linked, facts.seat} - {facts.above}
@@ -91,7 +94,7 @@ class MemberTable:
         came, left, lost, parted = (log.counts[kind] for kind in ("joined", "left", "lost", "parted"))
         totals = f"{came:,} came, {left:,} left, {lost:,} {'was' if lost == 1 else 'were'} lost"
         return Turnover(
-            title="neighbours" if facts.view == "gossip" else "clients",
+            title="neighbours" if facts.view == "gossip" else "other peers" if facts.peers else "clients",
             present=len(facts.below),
             totals=totals + (f", {parted:,} changed to others" if parted else ""),
             changes=[*log.changes],
@@ -119,6 +122,17 @@ class MemberTable:
         if absent or seat in tracker.failed:
             return "missing"
         return "training" if tracker.open and seat in tracker.asked else "idle"
+
+    def _peer(self, seat: int, census: PeerCensus) -> MemberStatus:
+        if seat == self._tracker.facts.seat:
+            member = self._own()
+        else:
+            member = self._member(seat)
+            member.state = self._state(seat, absent=seat not in census.alive)
+        member.leads = seat == census.leader
+        member.slow = seat in census.slow
+        member.left_out = seat in census.left_out
+        return member
 
     def _own(self) -> MemberStatus:
         tracker = self._tracker

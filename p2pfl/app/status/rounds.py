@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pfl.app.runs.method_results import result_entries, shown_result
+from p2pfl.app.status.census import PeerCensus, PeerWatch, seat_name
 from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews, TurnoverLog
@@ -20,6 +21,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
+from p2pfl.rounds.election.events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.wire.packet import Body, Incoming
@@ -82,12 +84,17 @@ class RoundTracker:
 
     def name(self, seat: int) -> str:
         """The name of the node in a seat."""
-        member = self.node.members.at(seat) or self.node.members.last_at(seat)
-        return member.name if member is not None and member.name else f"seat {seat}"
+        return seat_name(self.node, seat)
+
+    def census(self) -> PeerCensus | None:
+        """The peers now, in a course among peers."""
+        return None if self.facts.peers is None else self.facts.peers.census(self.node)
 
     def absent(self) -> list[int]:
         """The seats to which this node needs a link and has none."""
         node = self.node
+        if (census := self.census()) is not None:
+            return sorted(census.seats - census.alive)
         needed = (seat for seat in self.facts.partners if not node.members.on_call(seat) and seat not in self.through)
         return [seat for seat in needed if node.at(seat) is None]
 
@@ -124,8 +131,13 @@ class RoundTracker:
 
     def measure(self, round: int, metrics: Mapping[str, float]) -> None:
         """Note the metrics of a finished round."""
-        self.curve.add(round, metrics)
+        self._plot(round, metrics)
         self.spectral_gap = metrics.get("spectral_gap", self.spectral_gap)
+
+    def _plot(self, round: int, metrics: Mapping[str, object]) -> None:
+        """Add metrics of the course to the curve, unless that has the local ones."""
+        if not self.facts.measures_here:
+            self.curve.add(round, metrics)
 
     def expected_end(self) -> float | None:
         """When the last round ends, at the pace of the latest ones."""
@@ -147,6 +159,8 @@ class RoundTracker:
                 self._begin(round)
             case RoundEnded(round, _, metrics):
                 self._end(round, metrics, leads=leads)
+            case MeasuredLocally(round, metrics):
+                self.curve.add(round, metrics)
             case FinalModelMeasured(metrics):
                 self.curve.add(self.facts.rounds, metrics)
             case UpdateMissing(_, name, _, cause) if len(seats := self._named.get(name, set())) == 1:
@@ -168,12 +182,29 @@ class RoundTracker:
 
     def _end(self, round: int, metrics: dict[str, float], *, leads: bool) -> None:
         self.measure(round, metrics)
+        if self.facts.peers is not None:
+            self._note_sum(round, self.facts.peers)
         if leads:
             self.round = round
             self._close()
         elif self.facts.shape.settings.is_elected and round > self.round:  # a voter hears of rounds without its update
             self._begin(round)
             self._close()
+
+    def _note_sum(self, round: int, peers: PeerWatch) -> None:
+        """Among peers, the certificate of a round says who took part."""
+        rules, census = self.facts.rules, peers.census(self.node)
+        trainers = census.trainers | census.last_sum
+        wants_all = rules is not None and not rules.unseen and rules.enough(len(trainers)) == len(trainers)
+        for seat in trainers:
+            came = seat in census.last_sum
+            if self._has_history(seat) and (came or wants_all or seat not in census.alive):
+                self.histories[seat].note(round, came=came)
+        peers.note_round((census.trainers & census.alive) - census.last_sum if wants_all else ())
+
+    def _note(self, seat: int, round: int, *, came: bool) -> None:
+        if self.facts.peers is None:
+            self.histories[seat].note(round, came=came)
 
     def sending(self, seat: int, body: Body) -> None:
         """Follow a message to a seat."""
@@ -184,14 +215,14 @@ class RoundTracker:
         elif seat != self.facts.above:
             return
         elif body.tag in _UPDATES and self.open:
-            self.curve.add(self.round, {"train_loss": body.content.fields.get("loss")})
-            self.histories[self.facts.seat].note(self.round, came=True)
+            self._plot(self.round, {"train_loss": body.content.fields.get("loss")})
+            self._note(self.facts.seat, self.round, came=True)
             self._close()
             self.say(f"this node sends its update of round {self.round}")
             self.node.emit(RoundAnswered(self.round))
         elif body.tag == "Score":
             metrics = body.content.fields.get("rating", {}).get("metrics", {})
-            self.curve.add(self.round, {f"client_{name}": value for name, value in metrics.items()})
+            self._plot(self.round, {f"client_{name}": value for name, value in metrics.items()})
 
     def received(self, seat: int, content: Incoming) -> None:
         """Follow a message from a seat."""
@@ -228,7 +259,7 @@ class RoundTracker:
             self.open = True
         elif content.tag in _ASKS and not (self.open and round == self.round):
             if self.open:
-                self.histories[self.facts.seat].note(self.round, came=False)
+                self._note(self.facts.seat, self.round, came=False)
             self._begin(round)
             self.node.emit(RoundAsked(round, self.facts.rounds))
         elif content.tag == "Evaluate" and not self.open:
@@ -269,7 +300,7 @@ class RoundTracker:
         awaited = self.asked if self.facts.in_step else self.failed
         for seat in {*awaited, *self.arrived, *self.absent()}:
             if self._has_history(seat):
-                self.histories[seat].note(self.round, came=seat in self.arrived)
+                self._note(seat, self.round, came=seat in self.arrived)
 
     def _has_history(self, seat: int) -> bool:
         if self.facts.is_open:

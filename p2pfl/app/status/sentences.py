@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from p2pfl.app.site.readers import as_sentence
+from p2pfl.app.status.census import PeerCensus
 from p2pfl.app.status.curve import metric_title
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.status import MemberStatus, NodeStatus, Phrase
@@ -20,13 +22,18 @@ _DOING = {
 }
 
 
-def add_sentences(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatus], reason: str) -> None:
+def add_sentences(
+    status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatus], reason: str, census: PeerCensus | None = None
+) -> None:
     """Fill in the texts. `gone`: needed members without a link; `reason`: why the run ended, or what it waits for."""
     status.about, status.round_text = _about(status, facts), _round_text(status, facts)
     status.curve_title = _curve_title(status, facts)
     status.curve_note = "" if status.curve else _curve_note(status, facts)
-    reason = reason and f"{reason[:1].upper()}{reason[1:]}."
+    reason = reason and as_sentence(reason)
     match status.state:
+        case "starting" | "running" | "waiting" if census is not None:
+            status.sentence, status.detail = _among_peers(status, census, gone, reason)
+            status.round_text = as_sentence(census.alive_words())
         case "starting":
             status.sentence, status.detail = _starting(status, facts, gone, reason)
         case "running":
@@ -54,7 +61,39 @@ def add_sentences(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberS
             status.sentence, status.detail = [Phrase(f"Stopped at {clock(status.time)}, {where}")], reason
 
 
+def _among_peers(
+    status: NodeStatus, census: PeerCensus, gone: Sequence[MemberStatus], waits: str
+) -> tuple[list[Phrase], str]:
+    """The sentence and its detail, which are the same at the leader and at the others."""
+    names = {member.seat: "this peer" if member.own else member.name for member in status.members}
+
+    def name(seat: int) -> str:
+        return names.get(seat, f"seat {seat}")
+
+    needs = as_sentence(census.need_words())
+    if status.state != "running":
+        if gone and (status.state == "starting" or census.may_fail < 0):
+            awaited = _names(gone, counted(len(gone), "peer"))
+        else:
+            awaited = [Phrase("a leader" if census.leader is None else "the next round")]
+        margin = f"; {census.margin_words()}" * (census.may_fail < 0)
+        detail = f"{as_sentence(census.alive_words() + margin)} {needs} {waits}"
+        return [Phrase("Waiting for "), *awaited], detail.strip()
+    sentence = [Phrase(f"Round {round_of(status.round, status.rounds)} is going on. ")]
+    if gone:
+        sentence += [*_names(gone, counted(len(gone), "peer")), Phrase(f" {_are(len(gone))} missing.")]
+    else:
+        sentence.append(Phrase(as_sentence(census.alive_words())))
+    news = "; ".join(filter(None, (census.leader_words(name), census.lagging_words(name), census.margin_words())))
+    outlook = "" if status.ends is None else f" At this pace the run ends at about {clock(status.ends)}."
+    return sentence, f"Now {news}. {needs}{outlook}"
+
+
 def _about(status: NodeStatus, facts: CourseFacts) -> str:
+    if status.peers is not None:
+        count = "An open course: " if facts.is_open else f"{facts.learners:,} "
+        peers = f"{count}{'simulated ' * status.simulated}peers"
+        return f"{peers} train one model without a server, each on its own data. Seen from {short(status.name)}."
     seen = f"Seen from {'the coordinator' if status.view == 'server' else short(status.name)}."
     if status.view == "none":
         return seen
@@ -172,18 +211,23 @@ def _metric_name(metric: str) -> str:
 
 def _curve_title(status: NodeStatus, facts: CourseFacts) -> str:
     name = metric_title(_metric_name(status.metric))
+    if facts.measures_here:
+        is_common = status.metric != "train_loss" and not facts.shape.has_personal_models
+        return f"{name}{' of the common model' * is_common} on this peer's own data"
     if status.view == "gossip" and not facts.rotates:
         return f"{name} of this node's own model"
     if status.view == "client":
         return f"{name} on this node's own examples"
     if status.curve and status.curve[-1].low is not None:
         return f"{name}, from the worst to the best served tenth"
-    return f"{name} on the clients' examples" if "_" in status.metric else f"{name} on the test examples"
+    owners = "peers" if status.peers else "clients"
+    return f"{name} on the {owners}' examples" if "_" in status.metric else f"{name} on the test examples"
 
 
 def _curve_note(status: NodeStatus, facts: CourseFacts) -> str:
     where, every = facts.shape.settings.evaluate, facts.shape.settings.evaluate_every
-    if where == "none" or (facts.above is not None and where == "server") or status.round > every + 1:
+    is_unmeasured = where == "none" or (facts.above is not None and where == "server")
+    if (is_unmeasured and not facts.measures_here) or status.round > every + 1:
         return "This node has measured nothing"
     return f"The first value comes after round {min(every, facts.rounds or every)}"
 

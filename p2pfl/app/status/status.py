@@ -25,7 +25,7 @@ from p2pfl.learn.columns.drawings import DrawnResult
 
 __all__ = [
     "BudgetStatus", "ChangeKind", "CurvePoint", "MachineStatus", "MemberChange", "MemberState", "MemberStatus",
-    "NodeStatus", "Phrase", "PrivacyStatus", "RunState", "TroubleRow", "Turnover",
+    "NodeStatus", "PeerSummary", "Phrase", "PrivacyStatus", "RunState", "TroubleRow", "Turnover",
 ]  # fmt: skip
 
 
@@ -86,6 +86,26 @@ class MemberStatus(Struct, kw_only=True):
     """Finished rounds with its update, as ranges (first, last). Only the latest ranges are kept."""
     missed: list[tuple[int, int]] = []
     """Finished rounds that lacked its update, in the same form."""
+    leads: bool = False
+    """Among peers: it is the leader."""
+    slow: bool = False
+    """Among peers: the leader waits for its training much longer than for the others."""
+    left_out: bool = False
+    """Among peers: it is alive, but in none of the latest sums."""
+
+
+class PeerSummary(Struct, frozen=True, kw_only=True):
+    """The peers of a course among peers, as this one sees them."""
+
+    leader: int | None
+    """Its seat."""
+    alive: int
+    may_fail: int
+    """The further peers that may fail at once. Negative if too many have failed."""
+    quorum: int
+    """The votes that commit a round."""
+    fewest: int
+    """The fewest updates with which a round can end."""
 
 
 ChangeKind = Literal["joined", "left", "lost", "parted"]
@@ -209,7 +229,11 @@ class NodeStatus(Struct, kw_only=True):
     coordinator: MemberStatus | None = None
     """At a client or an edge server: the node that gets its updates."""
     members: list[MemberStatus] = []
-    """All but the node in the middle, by seat. At a client that is the server, and one member is `own`."""
+    """All but the node in the middle, by seat. At a client that is the server, and one member is `own`.
+    Among peers there is no middle, so these are all peers.
+    """
+    peers: PeerSummary | None = None
+    """Only in a course among peers."""
     turnover: Turnover | None = None
     """Only in an open course, and not at a client."""
     spectral_gap: float | None = None

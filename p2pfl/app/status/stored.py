@@ -142,7 +142,9 @@ def _add_curve(status: NodeStatus, result: Result) -> None:
         curve.add(row["round"], row["metrics"])
         status.spectral_gap = row["metrics"].get("spectral_gap", status.spectral_gap)
     # The rows of a simulation are about all nodes, and its status may be about one.
-    if curve.points and not (status.simulated and status.curve and status.curve[-1].round >= curve.points[-1].round):
+    is_local = status.peers is not None and status.curve and not status.simulated  # a peer's own measurements
+    is_whole = status.simulated and status.curve and curve.points and status.curve[-1].round >= curve.points[-1].round
+    if curve.points and not (is_local or is_whole):
         if curve.metric != status.metric or not status.curve_title or status.simulated:
             status.curve_title = metric_title(curve.metric)
         status.metric, status.curve = curve.metric, curve.points

@@ -69,7 +69,7 @@ def _members(status: NodeStatus) -> list[str]:
     seen.sort(key=lambda member: (member.state != "missing", member.link != "relayed"))
     rows = [_member(member, status) for member in seen[:_MAX_MEMBERS]]
     more = [f"and {len(seen) - len(rows):,} more; --json lists them"] if len(seen) > len(rows) else []
-    return _aligned([("seat", "name", "id", "link", "since", "this round"), *rows]) + more
+    return _aligned([("seat", "name", "id", "link", "since", "state" if status.peers else "this round"), *rows]) + more
 
 
 def _changes(status: NodeStatus) -> list[str]:
@@ -85,6 +85,9 @@ def _member(member: MemberStatus, status: NodeStatus) -> tuple[str, ...]:
     if member.since is not None:
         since = f"{clock(member.since, status.utc_offset_seconds)}, {span(status.time - member.since)}"
     state = "coordinates" if member is status.coordinator and member.state != "missing" else member.state
+    if status.peers is not None and member.state != "missing":
+        flags = {"leads": member.leads, "slow": member.slow, "left out": member.left_out}
+        state = ", ".join(word for word, is_set in flags.items() if is_set) or "alive"
     progress = "" if member.progress is None else f", {member.progress:.0%}"
     return (
         str(member.seat),

@@ -141,6 +141,6 @@ class Absences:
     async def _rejoined(self, node: Node) -> None:
         """Wait until all clients that were cut off are back, or have been away for too long."""
         loop = asyncio.get_running_loop()
-        with node.waiting("clients that were cut off"):
+        with node.waiting("nodes that were cut off"):
             while (until := max(self._losses(node), default=-math.inf) + self.rules.rejoin_seconds) > loop.time():
                 await change_by(node, node.changes, until)

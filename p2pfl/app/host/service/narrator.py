@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
+from p2pfl.app.host.service.peer_lines import PeerLines
 from p2pfl.app.host.service.site_access import OUTDATED
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews
@@ -15,16 +16,19 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import measured, round_of, span
 from p2pfl.errors import LinkClosed, NotAdmitted
+from p2pfl.group.events import LeaderElected, VotersChanged
 from p2pfl.link.ways import through
 from p2pfl.node import events
 from p2pfl.node.introductions import PeerRouted
 from p2pfl.node.naming import called, with_name, without_ids
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
+from p2pfl.node.pace import PeerPaceChanged
 from p2pfl.node.waiting import Patience
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.durable import RoundCommitted
+from p2pfl.rounds.election.events import MeasuredLocally, SlowPeersChanged
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
 
@@ -34,6 +38,7 @@ _ROUTINE = (
     events.PeerNamed, PeerRouted, events.RoundStarted, events.RoundAnswered, RoundCommitted, ClientsEvaluated,
     ClientJoined, ClientLeft,
 )  # fmt: skip
+_OF_PEERS = (LeaderElected, VotersChanged, SlowPeersChanged, PeerPaceChanged)  # the news about the peers tell of them
 _QUIET_SECONDS = 30.0
 _LINE_SECONDS = 1.0  # between the lines of two rounds in an endless course
 
@@ -43,6 +48,7 @@ class Narrator(events.Observer):
 
     def __init__(self, node: Node, display: Display, facts: Callable[[], CourseFacts], stored: Collection[str]) -> None:
         self._node, self._display, self._facts, self._stored = node, display, facts, stored
+        self._peers = PeerLines(node, facts, lambda text: display.line(text), self._show)
         self._unreached: set[str] = set()  # addresses and ids that were reported
         self._printed = -math.inf  # the time of the last line of a round, on the loop's clock
         self._began: float | None = None  # that of the first round
@@ -52,11 +58,13 @@ class Narrator(events.Observer):
         self._over = False  # whether the run is over on this node, so that the loss of a peer is no news
         self._active = -math.inf  # the time of the last news of a round
         self._spent = False  # whether this node has stopped training, although it is still asked
+        self._has_rounds = False  # whether this node has heard of a round
         self._ended = -1  # the last round whose end this node has reported
 
     def push(self, event: events.Event) -> None:
         """Called by the node."""
         display, line = self._display, with_name(event, self._node.members)
+        self._has_rounds |= isinstance(event, (events.RoundStarted, events.RoundAsked, events.RoundEnded))
         self._spent |= isinstance(event, events.BudgetSpent)
         if self._spent and isinstance(event, events.RoundAsked):
             self._active = time.monotonic()
@@ -71,7 +79,21 @@ class Narrator(events.Observer):
             display.line(line)
         elif not (self._is_busy(event) or self._is_upkeep(event) or self._is_repeated(event)):
             self._greet()
-            self._tell(event, only_counts=only_counts)
+            if self._facts().peers is None or not self._tell_as_peer(event):
+                self._tell(event, only_counts=only_counts)
+        if self._may_change_peers(event) and (news := self._peers.news()):
+            display.log(news)
+            self._peers.line(news)
+
+    def _may_change_peers(self, event: events.Event) -> bool:
+        """Whether to look at the peers after this event. Not while they gather at the start, or leave at the end."""
+        if self._over or not self._has_rounds or self._ended == self._facts().rounds:
+            return False
+        if isinstance(event, events.PeerLost):
+            return not self._goodbyes
+        if isinstance(event, events.RoundStarted):
+            return not self._peers.has_told
+        return isinstance(event, (events.RoundEnded, events.Waiting, *_OF_PEERS))
 
     @asynccontextmanager
     async def telling(self) -> AsyncIterator[None]:
@@ -87,6 +109,7 @@ class Narrator(events.Observer):
         finally:
             self._over = True
             greeting.cancel()
+            self._peers.close()
 
     async def _keep_greeting(self) -> None:
         """Report each peer that has joined, as soon as it has a name or a seat."""
@@ -97,14 +120,14 @@ class Narrator(events.Observer):
 
     def _tell_goodbyes(self) -> None:
         while self._goodbyes:
-            self._display.line(self._goodbyes.pop(0))
+            self._peers.line(self._goodbyes.pop(0))
 
     def _greet(self) -> None:
         for peer in tuple(self._nameless):
             if name := called(peer, self._node.members):
                 self._nameless.remove(peer)
                 self._tell_goodbyes()
-                self._display.line(f"{name} joined")
+                self._peers.line(f"{name} joined")
 
     def _is_busy(self, event: events.Event) -> bool:
         """Whether a client reports its wait for the end of the course, although rounds are going on."""
@@ -129,6 +152,30 @@ class Narrator(events.Observer):
         self._unreached.add(where)
         return told
 
+    def _tell_as_peer(self, event: events.Event) -> bool:
+        """Returns whether the event is one that a peer tells in its own way."""
+        match event:
+            case events.RoundEnded(round):
+                self._ended = round
+                self._active = time.monotonic()
+                if round != self._facts().rounds:
+                    self._tell_goodbyes()
+                self._peers.ended(event)
+            case MeasuredLocally():
+                self._peers.measured(event)
+            case events.PeerUnreached(address):
+                return self._is_of_lost_peer(address)
+            case _:
+                return isinstance(event, _OF_PEERS)
+        return True
+
+    def _is_of_lost_peer(self, address: str) -> bool:
+        """Whether an address is that of a peer whose loss has been reported, so that a failed dial is no news."""
+        node = self._node
+        owner = ends[1] if (ends := through(address)) else node.dialler.answered.get(address)
+        owners = (member.id for member in node.members if member.id == owner or address in member.addresses)
+        return any(node.peer(each).counts().bytes_received for each in owners if each != node.id)
+
     def _tell(self, event: events.Event, *, only_counts: bool) -> None:
         members = self._node.members
         match event:
@@ -152,7 +199,7 @@ class Narrator(events.Observer):
                 pass
             case _ if not isinstance(event, _ROUTINE):
                 self._over |= isinstance(event, events.CourseEnded)
-                self._display.line(without_ids(event, members))
+                self._peers.line(without_ids(event, members))
 
     def _round(self, round: int, verb: str, metrics: dict[str, float], line: str = "") -> None:
         """Show a round. Without a `line`, it gets one only after a long silence."""
@@ -163,7 +210,12 @@ class Narrator(events.Observer):
         began = self._began = now if self._began is None else self._began
         if not line and now >= max(began, self._printed) + _QUIET_SECONDS:
             line = f"{verb}round {round_of(round, total)}, after {span(now - began)}"
+        self._show(round, line and f"{line}  {measured(metrics)}".rstrip(), measured(metrics, 2), verb)
+
+    def _show(self, round: int, line: str, figures: str, verb: str = "") -> None:
+        """Print the line of a round, if it has one, and advance the progress bar."""
+        now = asyncio.get_running_loop().time()
         if line and (now >= self._printed + _LINE_SECONDS or not self._facts().shape.is_endless):
             self._printed = now
-            self._display.progress(f"{line}  {measured(metrics)}".rstrip())
-        self._display.step(round, f"{verb}round {round}  {measured(metrics, 2)}".rstrip(), total)
+            self._display.progress(line)
+        self._display.step(round, f"{verb}round {round}  {figures}".rstrip(), self._facts().rounds)

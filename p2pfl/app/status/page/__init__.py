@@ -17,8 +17,8 @@ __all__ = ["common_style", "page_html", "page_policy", "source_hash"]
 
 _STYLES = ("layout.css", "pictures.css")
 _SCRIPTS = (
-    "dom.js", "words.js", "figure.js", "round.js", "round_large.js", "history.js", "turnover.js", "privacy.js",
-    "run.js", "compare.js", "main.js",
+    "dom.js", "words.js", "figure.js", "round.js", "round_large.js", "peers.js", "history.js", "turnover.js",
+    "privacy.js", "run.js", "compare.js", "main.js",
 )  # fmt: skip
 
 

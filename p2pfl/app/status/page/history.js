@@ -44,6 +44,7 @@ function historyFigure(status, width) {
 
 /** The members whose part in the rounds this node can see. */
 function followedMembers(status) {
+  if (status.peers) return status.members;
   if (status.view === "client") return status.members.filter((member) => member.own);
   const known = (member) => member.took_part.length || member.missed.length;
   const present = status.members.filter((member) => known(member) || (member.distance === 1 && !hasEnded(status)));
@@ -71,7 +72,8 @@ function absentRows(members) {
 
 function historyNote(status, name, members, curve) {
   const spread = curve.some((point) => point.low !== null) && !name.includes("tenth");
-  const who = { client: "when it took part", gossip: "which neighbours took part" }[status.view] ?? "who took part";
+  const ofView = { client: "when it took part", gossip: "which neighbours took part" }[status.view];
+  const who = (!status.peers && ofView) || "who took part";
   return [
     name,
     spread && "from the worst to the best served tenth",
@@ -92,7 +94,7 @@ function roundStops(status, members, curve, plot) {
     const absent = members.filter((member) => covers(member.missed, round)).map(memberName);
     const facts = [
       points.has(round) && `${status.metric} ${pointText(points.get(round))}`,
-      present > 0 && (status.view === "client" ? "this node took part" : `${grouped(present)} took part`),
+      present > 0 && (status.view === "client" && !status.peers ? "this node took part" : `${grouped(present)} took part`),
       absent.length > 0 && `without ${absent.length > 3 ? `${grouped(absent.length)} nodes` : absent.join(", ")}`,
     ].filter(Boolean).join(", ");
     return `Round ${round}: ${facts || (round === status.round && !hasEnded(status) ? "going on" : "not known")}`;

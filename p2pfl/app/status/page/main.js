@@ -64,7 +64,7 @@ function showNews() {
   render();
   const { state, members = [], coordinator } = live.status ?? {};
   const missing = [...members, coordinator].filter((member) => member && isMissing(member));
-  const news = JSON.stringify([live.lost, state, missing.map((member) => member.seat)]);
+  const news = JSON.stringify([live.lost, state, missing.map((member) => member.seat), live.status?.peers?.leader]);
   if (news !== live.news) speak(page.querySelector("h1").textContent);
   live.news = news;
 }

@@ -28,22 +28,24 @@ function roundFigure(status, width) {
   const facts = (member) => memberFacts(status, member, total);
   const missingFirst = [...members].sort((a, b) => isMissing(b) - isMissing(a));
   return figure({
-    id: "round", title: "This round", note, width, height, shapes,
+    id: "round", title: status.peers ? "The peers" : "This round", note, width, height, shapes,
     summary: status.round_text || "No round has begun.",
     stops: members.map((member) => ({
       key: member.seat, ...places.get(member.seat), text: () => `${memberName(member)}: ${facts(member)}`,
     })),
-    tables: [[["node", "its update"], missingFirst.map((member) => [memberName(member), facts(member)])]],
+    tables: [[status.peers ? ["peer", "its state"] : ["node", "its update"], missingFirst.map((member) => [memberName(member), facts(member)])]],
   });
 }
 
-function drawingFor({ view, members }) {
+function drawingFor({ view, members, peers }) {
+  if (peers) return drawPeers;
   if (view === "client") return drawStar;
   if (members.some((member) => member.distance > 1)) return drawTree;
   return members.length > MOST_NAMED ? drawCrowd : drawStar;
 }
 
 function memberFacts(status, member, totalWeight) {
+  if (status.peers) return peerState(status, member) || "alive";
   const far = status.view === "gossip" && member.distance > 1;
   const weighed = member.weight > 0 && status.view !== "client";
   return [
@@ -150,13 +152,15 @@ function drawStar(status, canvas) {
 /** The names around the circle. A phone has room only for those of missing and relayed nodes. */
 function starLabels(status, { width, height, centre }, members, placeOf) {
   const narrow = width < NARROW;
-  const unusual = (member) => isMissing(member) || member.link === "relayed";
+  const unusual = (member) => isMissing(member) || member.link === "relayed"
+    || (status.peers && (members.length <= 8 || member.leads || isLagging(member)));
   const labels = members.filter((member) => !narrow || unusual(member)).map((member) => {
     const { x, y } = placeOf(member);
     const side = Math.abs(x - centre.x) < 1 ? "middle" : x < centre.x ? "end" : "start";
     const busy = ["training", "sending", "missing"].includes(member.state);
     const told = narrow ? member.link === "relayed" : members.length <= 16 || unusual(member);
-    const note = told && (memberCarrier(member) || (busy && memberState(status, member)));
+    const note = status.peers ? peerState(status, member)
+      : told && (memberCarrier(member) || (busy && memberState(status, member)));
     const lift = note && y < centre.y ? (28 * (centre.y - y)) / height : 0; // keeps the second line off the dot
     return { member, side, note, x, y: y + 3 + (16 * (y - centre.y)) / height - lift, height: note ? 29 : 14 };
   });

@@ -1,0 +1,32 @@
+"""The events of a course among peers that observers import without torch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pfl.node.events import Event
+from p2pfl.text import plain
+
+__all__ = ["MeasuredLocally", "SlowPeersChanged"]
+
+
+@dataclass(frozen=True, slots=True)
+class MeasuredLocally(Event):
+    """A peer has measured the common model after a round (from 1) on its own data. No other node learns the result."""
+
+    round: int
+    metrics: dict[str, float]
+
+    def __str__(self) -> str:
+        shown = "  ".join(f"{plain(name)} {value:.4f}" for name, value in self.metrics.items())
+        return f"measured here after round {self.round}: {shown}"
+
+
+@dataclass(frozen=True, slots=True)
+class SlowPeersChanged(Event):
+    """The leader finds that these peers are slow, and no others."""
+
+    seats: tuple[int, ...]
+
+    def __str__(self) -> str:
+        return f"slow seats: {', '.join(map(str, self.seats)) or 'none'}"

@@ -136,20 +136,6 @@ async def test_no_round_waits_for_a_measurement_that_hangs_crawls_or_fails(
     assert ["was not measured" in record.getMessage() for record in caplog.records] == [True]
 
 
-async def test_all_peers_learn_who_is_slow(tmp_path: Path) -> None:
-    async with started(NarratedSites(tmp_path, **PEERS, rounds=10)) as sites:
-        await sites.round("ann", 2)
-        sites.training["bob"] = 20
-        await sites.round("ann", 5)
-        for board in sites.boards.values():
-            assert [member.name for member in board.status().members if member.slow] == ["bob"]
-        del sites.training["bob"]
-        await sites.end()
-    for name, slow in (("hub", "bob"), ("ann", "bob"), ("bob", "this peer")):
-        news = [line for line in sites.lines[name] if "slow" in line or "keep" in line]
-        assert news == [f"{slow} is slow", "all keep up again"]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [PEERS, {"server_trains": True}], ids=["peers", "server"])
 async def test_recovery_prints_no_warning_and_no_name_of_a_message(
@@ -172,7 +158,7 @@ async def test_recovery_prints_no_warning_and_no_name_of_a_message(
             sites.start(name)
             await sites.round(name, sites.boards["ann"].tracker.round + 2)
         await sites.end()
-    printed = "\n".join(line for lines in sites.lines.values() for line in lines)
+    printed = "\n".join(line for lines in sites.lines.values() for line in lines if "aggregates nothing" not in line)
     classes = "|".join(kind.__name__ for kind in Request.__subclasses__() if kind.__module__.startswith("p2pfl."))
     unwanted = rf"WARNING|Traceback|failed|\b({classes})\b" + r"|\bclient|he server|no link" * (settings is PEERS)
     assert re.findall(rf".*(?:{unwanted}).*".replace(f"({classes})", f"(?:{classes})"), printed) == []

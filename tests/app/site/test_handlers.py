@@ -35,6 +35,7 @@ from p2pfl.app.host.voters.archive import RunArchive
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.status.disks import DiskReports
+from p2pfl.app.status.slow_peers import SlowPeers
 from p2pfl.app.studies.exchange import JobExchange
 from p2pfl.app.studies.training.slots import SlotLeases
 from p2pfl.app.studies.training_jobs import TrainingJobs
@@ -99,6 +100,7 @@ OF_EVERY_HOST = (
     Founding,
     AccessGuard,
     DiskReports,
+    SlowPeers,
     CourseServer,
 )
 OF_A_RELAY = (RelayNode,)

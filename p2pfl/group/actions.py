@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pfl.errors import CourseError
-from p2pfl.group.events import LeaderElected, VotersChanged
+from p2pfl.group.events import LeaderElected, LeaderStalled, VotersChanged
 from p2pfl.group.messages import VoteRequest
 from p2pfl.group.voter import Voter
 from p2pfl.journal.certificate import Certificate
@@ -77,4 +77,4 @@ class Blame:
     reason: str
 
 
-Action = HoldState | SaveVote | SendRequest | Resolve | Fail | Blame | LeaderElected | VotersChanged
+Action = HoldState | SaveVote | SendRequest | Resolve | Fail | Blame | LeaderElected | LeaderStalled | VotersChanged

@@ -28,7 +28,7 @@ from dataclasses import replace
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError, LinkError, RemoteError
 from p2pfl.group.actions import Action, Blame, Claim, Deposed, Fail, HoldState, Resolve, SaveVote, SendRequest, Ticket
-from p2pfl.group.events import LeaderElected, VotersChanged
+from p2pfl.group.events import LeaderElected, LeaderStalled, VotersChanged
 from p2pfl.group.messages import (
     Consult,
     Endorse,
@@ -51,6 +51,7 @@ __all__ = ["Consensus"]
 _PROMISE_SECONDS = 2.0  # for the answers to a candidate
 _QUORUM_SECONDS = 1.0  # for a leader's lost quorum to link again
 _RETRY_SECONDS = 1.0  # before a voter that did not endorse is asked again
+_MAX_DOUBLINGS = 10  # of the time for a leader's own work
 
 _Step = Generator[HoldState | SaveVote, None, object]
 """Work that may change the voter. It pauses at each write, and returns the result for its ticket, if it has one yet.
@@ -92,6 +93,7 @@ class Consensus:
         self._linked: tuple[Claim, ...] = ()
         self._rounds_of: dict[Claim, int] = {}  # the committed rounds that each member has last reported
         self._highest_term = 0  # that any member has reported
+        self._has_stalled = False  # as a leader
         self._followed: Claim | None = None
         self._search: LeaderSearch | None = None
         self._tenure: Tenure | None = None
@@ -305,6 +307,20 @@ class Consensus:
         if self.leads:
             self._forget_leader()
 
+    def note_stall(self, seconds: float, limit: float) -> None:
+        """Say that this member has worked for so long without progress, although it waits for nobody.
+
+        A leader gives up after `limit`, and campaigns last from then on. Giving up is always safe. The work may just be
+        long, so each leader after one that has committed nothing has twice the time.
+        """
+        if self._tenure is None:
+            return
+        fruitless_terms = self._tenure.term - (1 if self.voter.committed is None else self.voter.committed.term)
+        if seconds >= limit * 2 ** min(fruitless_terms, _MAX_DOUBLINGS):
+            self._has_stalled = True
+            self._actions.append(LeaderStalled(seconds))
+            self._forget_leader()
+
     def done(self) -> None:
         """The last HoldState or SaveVote has succeeded."""
         assert self._writing is not None, "a write was asked for"
@@ -476,6 +492,8 @@ class Consensus:
 
     def _rank(self) -> int:
         """The number of linked voters that campaign before us: with more rounds, or as many and a lower seat."""
+        if self._has_stalled:  # the others still count it, which moves each of them back by one
+            return len(self.linked_voters) + 1
         ours = -self.voter.rounds, self.seat
         return sum((-self._rounds_of.get(voter, 0), voter.seat) < ours for voter in self.linked_voters)
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from p2pfl.node.events import Event
 
-__all__ = ["LeaderElected", "VotersChanged"]
+__all__ = ["LeaderElected", "LeaderStalled", "VotersChanged"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +18,16 @@ class LeaderElected(Event):
 
     def __str__(self) -> str:
         return f"seat {self.seat} leads in term {self.term}"
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderStalled(Event):
+    """This node gives up the lead, because its own work has not moved for so long."""
+
+    seconds: float
+
+    def __str__(self) -> str:
+        return f"this node lets another one lead, because its own work has not ended after {self.seconds:.0f} s"
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ import pytest
 from p2pfl.errors import CourseError, JournalError, LinkError
 from p2pfl.group.actions import Blame, Claim, Deposed, Fail, HoldState, Resolve, SaveVote, SendRequest
 from p2pfl.group.consensus import Consensus
-from p2pfl.group.events import LeaderElected, VotersChanged
+from p2pfl.group.events import LeaderElected, LeaderStalled, VotersChanged
 from p2pfl.group.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
 from p2pfl.group.seating import MOST_SEATS
 from p2pfl.group.voter import Refusal, Voter
@@ -555,3 +555,18 @@ def test_a_voter_with_a_new_early_seat_is_voted_out_first():
 
 def test_the_voters_of_a_release_that_named_no_seats_keep_theirs():
     assert in_open_group(0, voters=(0, 1, 70), seats={}, seats_early=True).link(1).commit(1).seats == named(0, 1, 70)
+
+
+def test_a_leader_without_progress_gives_up_and_campaigns_last():
+    bench = Bench(0)
+    assert bench.do("note_stall", 59.0, 60.0).machine.leads
+    assert not bench.do("note_stall", 60.0, 60.0).machine.leads
+    assert bench.of(LeaderStalled) == [LeaderStalled(60.0)]
+    assert bench.sent(Consult).keys() == {1, 2}, "that makes its followers look for another leader"
+    assert bench.machine.timer > Bench(2).machine.timer
+
+
+def test_a_leader_after_one_that_has_committed_nothing_has_twice_the_time():
+    bench = Bench(1).win(2)
+    assert bench.do("note_stall", 119.0, 60.0).machine.leads
+    assert not bench.do("note_stall", 120.0, 60.0).machine.leads

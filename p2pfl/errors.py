@@ -24,6 +24,7 @@ P2pflError
 ├── RemoteError               the peer's handler failed; names the node, the request and the reason
 │   ├── RemoteUnready         the peer does not handle the request yet: it is still starting
 │   ├── UnknownRequest        the peer does not handle the request: its program may be older or newer
+│   ├── RemoteDiverged        the peer's training has given NaN or infinite numbers
 │   └── MessageMismatch       the two programs define the request, or its reply, differently
 ├── CourseError               the course cannot continue
 │   ├── RequestOutdated       a peer asked for something that is past, as after a change of the leader
@@ -36,6 +37,7 @@ P2pflError
 │   └── PrivacySpent          the privacy budget is spent
 ├── JournalError              a journal cannot be written or read
 └── ComputeError              a worker could not compute a job
+    └── TrainingDiverged      a training has given NaN or infinite numbers
 """
 
 from __future__ import annotations
@@ -180,6 +182,10 @@ class UnknownRequest(RemoteError):
     """The peer does not handle the request. It may run an older or a newer version of the program."""
 
 
+class RemoteDiverged(RemoteError):
+    """The peer's training has given NaN or infinite numbers."""
+
+
 class MessageMismatch(RemoteError):
     """The two nodes define the request or its reply differently: a field is missing, or has another type."""
 
@@ -236,6 +242,15 @@ class JournalError(P2pflError):
 
 class ComputeError(P2pflError):
     """A worker could not compute a job."""
+
+
+class TrainingDiverged(ComputeError):
+    """A training has given NaN or infinite numbers."""
+
+    def __init__(
+        self, sentence: str = "the trained model has NaN or infinite numbers; lower the learning rate"
+    ) -> None:
+        super().__init__(sentence)
 
 
 def is_mistake(error: Exception) -> bool:

@@ -9,8 +9,9 @@ from __future__ import annotations
 import codecs
 import re
 import unicodedata
+from collections.abc import Sequence
 
-__all__ = ["cell", "decode_text", "json_line", "name_cell", "name_key", "one_line", "plain", "printable"]
+__all__ = ["cell", "decode_text", "json_line", "name_cell", "name_key", "one_line", "plain", "printable", "some"]
 
 _ANSI = re.compile(
     r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"  # colours, the cursor
@@ -67,6 +68,12 @@ def plain(text: str) -> str:
     """
     line = one_line(text)
     return _MARKUP.sub(_disarmed, line) if "[" in line else line
+
+
+def some(names: Sequence[str], most: int = 5) -> str:
+    """The first names of a list, and the number of the others."""
+    shown = ", ".join(names[:most])
+    return shown if len(names) <= most else f"{shown} and {len(names) - most} more"
 
 
 def cell(value: object) -> object:

@@ -7,7 +7,7 @@ They use the real protocol with real clients, which should refuse to take part.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,7 +17,8 @@ from torch import Tensor
 from p2pfl.errors import AggregationAborted, RemoteError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model
-from p2pfl.node.events import Event
+from p2pfl.node.events import AggregationFailed, Event
+from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Train
@@ -25,6 +26,7 @@ from p2pfl.rounds.secure.masked_server import MaskedAggregation
 from p2pfl.rounds.secure.messages import Enlist, Keys
 from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -71,6 +73,12 @@ class CheatingServer(Server):
         """`member`: its own client, with `course.server_trains`."""
         cheat = partial(self.cheat, secrecy)
         super().__init__(learner, settings, clients, stop, journal, secrecy.strategy, aggregation=cheat, own=member)
+
+    async def _tries_again(self, node: Node, round: int, asked: Set[int], collected: Collected) -> bool:
+        """It cheats once in each round, and wants no sum."""
+        if collected.failure:
+            node.emit(AggregationFailed(round + 1, collected.failure))
+        return False
 
 
 def usurped(course: Algorithm, server: type[CheatingServer]) -> Algorithm:

@@ -13,7 +13,7 @@ import torch
 from p2pfl.compute.array_functions import ArrayFunctions, ArrayJob, ArrayResult, Correction
 from p2pfl.compute.job import EvaluateJob, FitJob, Job
 from p2pfl.data.dataset import Shard
-from p2pfl.errors import ComputeError, P2pflError
+from p2pfl.errors import ComputeError, P2pflError, TrainingDiverged
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.params import model_hash
@@ -74,7 +74,7 @@ class OwnCompute:
         )
         params = torch.from_numpy(found.params)
         if not await asyncio.to_thread(job.model.is_sound, params):
-            raise ComputeError("the trained model has NaN or infinite numbers; lower the learning rate")
+            raise TrainingDiverged
         self.trained(job.round, found)
         steps = Work.of(found.num_examples, spec).steps if found.steps is None else found.steps
         return FitResult(params, found.num_examples, math.nan if found.loss is None else found.loss, steps)

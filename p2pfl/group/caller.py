@@ -21,6 +21,7 @@ from p2pfl.errors import (
     P2pflError,
     PolicyError,
     RemoteError,
+    RequestOutdated,
     SessionsExceeded,
     SumLost,
 )
@@ -53,7 +54,9 @@ from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.sliced import slicing
+from p2pfl.sums.sliced.recipe import Slice
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.vectors import Vector
 from p2pfl.text import plain
 from p2pfl.wire.tensor import Tensors
 
@@ -85,13 +88,14 @@ class GroupCaller(HoldingMember):
     def __init__(
         self, node: Node, commits: Commits, journal: Journal | None, minimums: SiteMinimums, *, is_masked: bool
     ) -> None:
-        super().__init__(Pledges(journal, minimums, is_endless=True), commits)
+        super().__init__(Pledges(journal, minimums, is_endless=True))
         self.steps = StepLeader(node, commits, self, is_masked=is_masked)
         self.step = 0
         """The number of sums that were committed when the last call ended."""
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
         self._node = node
+        self._commits = commits
         self._consensus = commits.consensus
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
         self._is_masked = is_masked
@@ -234,6 +238,19 @@ class GroupCaller(HoldingMember):
 
     # -- requests of the leader --------------------------------------------------------------------------------------
 
+    async def obey(self, peer: Peer) -> None:
+        await self._consensus.obey(peer)
+
+    async def _whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
+        return await self._commits.slicer.whole(node, slices)
+
+    def _asked(self, peer: Peer, session: str) -> SessionPledge[Client]:
+        """A session passes to the next leader as soon as this member follows it, and so before it reports to it."""
+        if not self._consensus.is_leader(peer):
+            raise RequestOutdated("another node leads now")
+        self._pass_to(peer)
+        return super()._asked(peer, session)
+
     async def _ready_call(self, peer: Peer, name: str) -> GroupCall | None:
         """The open call, if it has this name and its value is not stale. Raises a P2pflError unless the peer leads."""
         await self._consensus.obey(peer)
@@ -248,17 +265,15 @@ class GroupCaller(HoldingMember):
         if self._pledges.is_used(call.name):  # the leader finishes that sum once it hears of it
             self._report_again()
             return MemberKeys(b"", "")
-        self._leave()
-        digest = f"{call.name}/{request.session}"  # it may enter a new session, until one of them is revealed
         try:
-            self._pledges.begin(call.name, digest)
+            self._renew(call.name)
         except SessionsExceeded as error:
             self._end(call, PolicyError(str(error)))
             return MemberKeys(b"", "")
         tree_sum = self._commits.begin_sum(request.session, call.kind, call.layout, is_mean=call.operation == "average")
         client = Client(tree_sum.session, signer_of(self._node), self._minimums)
         vector = CallVector(self._node, call, tree_sum, self._minimums, warns=not self._has_dominated)
-        self._pledge = SessionPledge(client, vector, digest, call.name, peer.id)
+        self._pledge = SessionPledge(client, vector, call.name, call.name, peer.id)
         call.sessions = [*call.sessions, request.session][-_MAX_SESSIONS:]
         return MemberKeys(client.advert.keys, client.advert.signature)
 

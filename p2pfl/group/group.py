@@ -21,8 +21,8 @@ from p2pfl.group.founding import SETTLE_SECONDS
 from p2pfl.group.host_list import HostList
 from p2pfl.group.results import StepResult
 from p2pfl.group.site import GroupOptions, GroupSite, open_site
+from p2pfl.group.step_maker import FEWEST_MASKED
 from p2pfl.group.step_messages import Operation
-from p2pfl.group.steps import FEWEST_MASKED
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node, address_tuple

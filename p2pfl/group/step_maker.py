@@ -36,19 +36,21 @@ from p2pfl.offload import offload
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.masked.member import MaskingMember, signer_of
 from p2pfl.sums.protocols.secagg_server import Aggregator
+from p2pfl.sums.retries import Retries
 from p2pfl.sums.secagg import AdvertisedKeys
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.trees.encoding import TreeAddend, TreeEncoding
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
+from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["GroupStep", "StepFailed", "StepMaker", "StepRetried"]
+__all__ = ["FEWEST_MASKED", "GroupStep", "StepFailed", "StepMaker", "StepRetried"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
+FEWEST_MASKED = 3
 _NONCE_BYTES = 16
-_FIRST_PAUSE_SECONDS = 0.25
 _MAX_PAUSE_SECONDS = 8.0
 _MAX_LOST = 64  # sessions that are remembered, for members that have been cut off since
 
@@ -108,8 +110,9 @@ class StepMaker:
         self._member = member
         self._is_masked = is_masked
         self._slicing = slicing.Slicing(commits.slicer)
-        self._last_failure = ""  # of a member
-        self._pause = 0.0
+        self._failures: dict[str, str] = {}  # of members in this attempt, by id
+        self.retries: Retries[str] = Retries(_MAX_PAUSE_SECONDS)
+        """Knows the ids of the members that the next attempt should do without."""
 
     def seat_of(self, member: Peer) -> int:
         """The committed seat. A member that restarts claims none for a moment."""
@@ -139,23 +142,25 @@ class StepMaker:
         state = self._commits.state
         is_start = step.status.operation == "start_from"
         self.is_busy = True
-        self._last_failure = ""
+        self._failures = {}
         try:
             outcome = await adding
             after = state.after(step.status.kind, step.layout, outcome.content, outcome.seats, is_start=is_start)
             await self._commits.propose(self._node, after, outcome.recipe)
         except (AggregationAborted, RemoteProtocolError) as error:
-            await self._retry(state.step + 1, f"{error}{self._last_failure}")
+            await self._retry(step, state.step + 1, error)
         else:
-            self._pause = 0.0
+            self.retries.reset()
         finally:
             self.is_busy = False
             self._node.notify_change()
 
-    async def _retry(self, step: int, reason: str) -> None:
-        self._pause = min(2 * self._pause or _FIRST_PAUSE_SECONDS, _MAX_PAUSE_SECONDS)
-        self._node.emit(StepRetried(step, reason) if self._pause < _MAX_PAUSE_SECONDS else StepFailed(step, reason))
-        await asyncio.sleep(self._pause)
+    async def _retry(self, step: GroupStep, number: int, error: P2pflError) -> None:
+        available = self.retries.left_out.union(peer.id for peer in step.calls)
+        self.retries.note(self._failures.keys(), available, FEWEST_MASKED)
+        reason = f"{error} ({some([*self._failures.values()])})" if self._failures else str(error)
+        self._node.emit((StepFailed if self.retries.is_lasting else StepRetried)(number, reason))
+        await asyncio.sleep(self.retries.pause)
 
     async def _masked(self, step: GroupStep) -> _Outcome:
         nonce = signer_of(self._node).draw(_NONCE_BYTES).hex()
@@ -234,7 +239,7 @@ class StepMaker:
             try:
                 await take(peer, await reply if isinstance(reply, Awaitable) else reply)
             except (P2pflError, ValueError) as error:
-                self._last_failure = f" ({peer.name}: {error})"
+                self._failures[peer.id] = f"{peer.name}: {error}"
 
         async with Replies(self._node, others) as replies:
             if self.own in requests:
@@ -242,4 +247,4 @@ class StepMaker:
             async for peer, reply in replies:
                 await use(peer, reply)
         for peer, error in replies.failed.items():
-            self._last_failure = f" ({peer.name}: {error})"
+            self._failures[peer.id] = f"{peer.name}: {error}"

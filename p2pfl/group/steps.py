@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from p2pfl.errors import JournalError, RemoteProtocolError
 from p2pfl.group.commits import Commits
-from p2pfl.group.step_maker import GroupStep, StepFailed, StepMaker
+from p2pfl.group.step_maker import FEWEST_MASKED, GroupStep, StepFailed, StepMaker
 from p2pfl.group.step_messages import (
     CallStatus,
     GiveUpSums,
@@ -24,9 +24,7 @@ from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.layout import TreeLayout
 
-__all__ = ["FEWEST_MASKED", "StepLeader"]
-
-FEWEST_MASKED = 3
+__all__ = ["StepLeader"]
 
 
 class StepLeader:
@@ -138,7 +136,8 @@ class StepLeader:
         wanted = status.operation, status.layout
         alike = {peer: each for peer, each in calls.items() if (each.status.operation, each.status.layout) == wanted}
         ready = {peer: each for peer, each in alike.items() if each.status.phase == "ready"}
-        if chosen := self._willing(status, ready):
+        sound = {peer: each for peer, each in ready.items() if peer.id not in self.maker.retries.left_out}
+        if chosen := self._willing(status, sound) or self._willing(status, ready):
             await self.maker.make(GroupStep(status, layout, {peer: ready[peer].status.call for peer in chosen}))
             return ""
         passing = (peer for peer in calls if calls[peer].status.phase == "passing")

@@ -15,10 +15,12 @@ from p2pfl.errors import (
     LinkError,
     MessageError,
     PrivacySpent,
+    RemoteDiverged,
     RemoteError,
     RemoteProtocolError,
     RemoteUnready,
     RequestOutdated,
+    TrainingDiverged,
     UnknownRequest,
 )
 from p2pfl.node.events import BudgetSpent, Event, HandlerFailed
@@ -268,7 +270,7 @@ class Dispatch:
         for_peers = isinstance(error, (CourseError, LinkError)) and not isinstance(error, PrivacySpent)
         if isinstance(error, self.private) and not for_peers:
             reason = f"{type(error).__name__}; the log of that node has the details"
-        return HandlerError(reason)
+        return HandlerError(reason, RemoteDiverged if isinstance(error, TrainingDiverged) else RemoteError)
 
 
 def _says_all(error: Exception) -> bool:

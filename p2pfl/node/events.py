@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from types import TracebackType
 from typing import ClassVar, Literal, Protocol, Self
 
-from p2pfl.errors import LinkError, RemoteProtocolError, UserError
+from p2pfl.errors import LinkError, RemoteDiverged, RemoteProtocolError, TrainingDiverged, UserError
 from p2pfl.link.tcp.admission import LINES_PER_SECOND, TokenBucket
 from p2pfl.link.ways import shown
 from p2pfl.text import plain
@@ -272,7 +272,7 @@ class UpdateMissing(Trouble):
 
 @dataclass(frozen=True, slots=True)
 class AggregationFailed(Trouble):
-    """The updates of a round could not be aggregated, so the round changes nothing."""
+    """The updates of a round could not be aggregated, so the round changes nothing. A leader has tried it again."""
 
     round: int
     reason: str
@@ -305,7 +305,7 @@ def _cause(error: Exception) -> Cause:
     match error:
         case TimeoutError():
             return "late"
-        case RemoteProtocolError() | ValueError():
+        case RemoteProtocolError() | ValueError() | RemoteDiverged() | TrainingDiverged():
             return "unusable"
         case LinkError():
             return "lost"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from p2pfl.errors import LinkClosed
 from p2pfl.link.base import Tunnelling
 from p2pfl.node.events import Event, Waiting
+from p2pfl.text import some
 
 if TYPE_CHECKING:
     from p2pfl.node.peer import Peer
@@ -149,12 +150,7 @@ class Patience:
 
 def _answers(tag: str, task: str, names: Sequence[str]) -> str:
     """Words for the open requests of one kind. Only a user's own requests have no task."""
-    return f"{_some([*dict.fromkeys(names)])} to {task}" if task else f"answers to {tag} from {_some(names)}"
-
-
-def _some(names: Sequence[str], most: int = 5) -> str:
-    shown = ", ".join(names[:most])
-    return shown if len(names) <= most else f"{shown} and {len(names) - most} more"
+    return f"{some([*dict.fromkeys(names)])} to {task}" if task else f"answers to {tag} from {some(names)}"
 
 
 def missing_seats(node: Services, seats: Sequence[int], needed: int) -> str:

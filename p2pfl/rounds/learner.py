@@ -80,6 +80,7 @@ class Learner:
     metrics: MetricsSpec = field(default_factory=MetricsSpec)
     speed: Speed = field(default_factory=Speed)  # the measured speed of this seat's training
     round: int = field(default=0, kw_only=True)  # of evaluations by the site's own code; see `at`
+    salt: str = field(default="", kw_only=True)  # makes `fit` draw other batches
     newer: Mapping[int, SeatExamples] | None = field(default=None, kw_only=True)
     """By seat, the examples that have replaced those above while the course runs; see `at`."""
     variety: Variety | None = field(default=None, kw_only=True)  # None: all seats have the same task and model
@@ -195,7 +196,8 @@ class Learner:
         Raises ComputeError if the training fails for any reason or takes longer than `train.limit_seconds`, and
         PrivacySpent if it is DP-SGD and the budget does not allow it.
         """
-        spec, seed = train or self.train, seed_of(self.seed, use, round, self.seat)
+        spec = train or self.train
+        seed = seed_of(self.seed, use + self.salt, round, self.seat)
         newer = self.newer.get(self.seat) if self.newer else None
         if isinstance(self.shard, SealedShard) and (self.private is None or task is not None):
             refuse_read("a training outside of the secure sum" if task is None else "a task of its own")

@@ -63,6 +63,8 @@ class _Jump(selectors.DefaultSelector):
 class VirtualLoop(asyncio.SelectorEventLoop):
     """An event loop on virtual time. `computing` counts jobs on other threads; the clock stands still during them."""
 
+    is_virtual = True
+    """Tells roles that no person will intervene, however long they wait."""
     _ready: deque[asyncio.Handle]  # private attributes of asyncio's loop, like the next three
     _closed: bool
     _debug: bool

@@ -199,8 +199,8 @@ class SessionRoster:
         """The packed ranges of the sum, once they are known. A sum with shared noise has none."""
         try:
             self.plan: ThresholdPlan = plan(len(self.peers), session.terms.resilience)
-        except ConfigError as error:  # the course was checked for lists of another length
-            raise AggregationAborted(str(error)) from error
+        except ConfigError as error:  # the course was checked for lists of another length, so its advice is wrong here
+            raise AggregationAborted(f"only {len(self.peers)} have trained, too few for a private sum") from error
         self._index = {peer: index for index, peer in enumerate(self.peers)}
         self._neighbours: dict[str, tuple[str, ...]] = {}  # a cache
 
@@ -276,8 +276,7 @@ class SessionRoster:
         least = self.session.terms.encoding.least(len(self))
         if len(peers) < least:
             raise AggregationAborted(
-                f"the sum has only {len(peers)} vectors; it needs {least} for the planned amount of noise; a course "
-                "with a higher course.secagg.dropouts needs fewer"
+                f"the sum has only {len(peers)} vectors; it needs {least} for the planned amount of noise"
             )
 
     def chosen(self, indices: Sequence[int]) -> frozenset[str]:

@@ -26,6 +26,7 @@ from typing import NamedTuple
 from p2pfl.errors import (
     LinkSilent,
     MessageMismatch,
+    RemoteDiverged,
     RemoteError,
     RemoteProtocolError,
     RemoteUnready,
@@ -88,7 +89,7 @@ Event = Incoming | Asked | Replied | Failed | Cancelled | Credited | Pinged | Po
 
 
 _CAUSES: dict[str, type[RemoteError]] = {
-    "unready": RemoteUnready, "unknown": UnknownRequest, "mismatch": MessageMismatch,
+    "unready": RemoteUnready, "unknown": UnknownRequest, "mismatch": MessageMismatch, "diverged": RemoteDiverged,
 }  # fmt: skip
 
 MAX_PAUSE_SECONDS = 3600

@@ -11,8 +11,11 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, InvalidTree, Policy, RemoteError, SumLost
+from p2pfl.errors import AggregationAborted
+from p2pfl.group.call import CallVector
 from p2pfl.group.caller import StepsMissed
 from p2pfl.group.commits import Commits
+from p2pfl.group.held_sums import FinishableSum
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
@@ -245,31 +248,45 @@ async def test_members_die_before_the_masks_come_off(deaths, first, monkeypatch)
 
 
 @pytest.mark.parametrize("sliced", [False, True])
-@pytest.mark.parametrize(("deaths", "first"), [(1, 11111), (2, "lost")])
-async def test_a_sum_that_one_member_has_revealed_is_finished_or_lost_for_all(deaths, first, sliced, monkeypatch):
-    """After two deaths, the three that are left could make a sum of their own, with the same values."""
+@pytest.mark.parametrize(("count", "deaths", "first"), [(4, 1, 1111), (5, 2, 11111), (9, 4, "lost")])
+async def test_a_sum_that_one_member_has_revealed_is_finished_or_lost_for_all(
+    count, deaths, first, sliced, monkeypatch
+):
+    """The five that are left of nine could make a sum of their own, with the same values."""
 
-    async def reveal_to_one(session):
-        monkeypatch.setattr(MaskedSum, "_reveal", real)
-        ask = session.ask
+    async def reveal_to_one(session, members):
+        monkeypatch.setattr(FinishableSum, "_ask_to_reveal", real)
         leader = hosts.leader
-        told = session.peers[hosts.nodes[(leader + 2) % 5].id]
-        session.ask = lambda requests, take: ask({told: requests[told]}, take)
-        await real(session)
+        await real(session, [session.node.id, hosts.nodes[(leader - 1) % count].id])
         for each in range(deaths):
-            hosts.tasks.pop((leader + each) % 5).cancel()
+            hosts.tasks.pop((leader + each) % count).cancel()
         await asyncio.Event().wait()
 
     if sliced:
         monkeypatch.setattr(slicing, "SLICED_FROM", 1)
-    real = MaskedSum._reveal
-    hosts = Hosts(5)
-    for number in range(5):
+    real = FinishableSum._ask_to_reveal
+    hosts = Hosts(count)
+    for number in range(count):
         hosts.start(number, adding)
     await asyncio.sleep(8)
-    monkeypatch.setattr(MaskedSum, "_reveal", reveal_to_one)
-    await asyncio.sleep(5)
-    assert [outcomes[0] for outcomes in await hosts.outcomes()] == [first] * (5 - deaths)
+    monkeypatch.setattr(FinishableSum, "_ask_to_reveal", reveal_to_one)
+    await asyncio.sleep(8)
+    assert [outcomes[0] for outcomes in await hosts.outcomes()] == [first] * (count - deaths)
+
+
+async def test_a_member_that_spoils_each_sum_is_left_out_of_the_next_attempt(monkeypatch):
+    """Of four, all must stay to the end."""
+
+    async def full_disk(vector, ranges):
+        if vector.node is hosts.nodes[3]:
+            raise AggregationAborted("the disk is full")
+        return await encoded(vector, ranges)
+
+    encoded = CallVector.encoded
+    monkeypatch.setattr(CallVector, "encoded", full_disk)
+    hosts = Hosts(4)
+    async with asyncio.timeout(60):
+        assert await hosts.run(lambda group, number: group.sum(10**number)) == [111] * 4
 
 
 async def test_a_member_reveals_nothing_to_a_node_that_does_not_lead(monkeypatch):

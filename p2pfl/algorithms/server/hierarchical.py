@@ -133,7 +133,7 @@ class Edge(Remembering):
                 cohort = await self._clients.cohort(node, round, self._learner.seat)
                 collected = await self._aggregation.collect(node, cohort, step)
             if collected.mean is None:
-                raise CourseError("no client of this edge sent an update")
+                raise CourseError(collected.failure or "no client of this edge sent an update")
             params = await offload(len(params), central.absorb, params, collected.mean, 1.0, round)
         examples = collected.num_examples or collected.count  # a secure sum with equal weights does not count them
         return Update(request.round, await self._learner.encoded(params), examples, number(collected.loss))

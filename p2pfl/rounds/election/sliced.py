@@ -8,12 +8,13 @@ import torch
 from torch import Tensor
 
 from p2pfl.errors import RemoteProtocolError
+from p2pfl.group.driver import ConsensusDriver
 from p2pfl.learn.params import from_buffer
 from p2pfl.node.node import Node
 from p2pfl.offload import offload
 from p2pfl.rounds.client_metrics import weighted_mean
+from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.messages import Train, Update
-from p2pfl.rounds.secure.masked_server import MaskedAggregation
 from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.aggregation import PlainAggregation
 from p2pfl.rounds.server.clients import Clients
@@ -81,11 +82,11 @@ class SlicedMean(PlainAggregation):
         return torch.from_numpy(total)
 
 
-class SlicedMasks(MaskedAggregation):
+class SlicedMasks(PeerMasks):
     """Each peer adds one slice of the masked updates, and takes the masks off the whole sum itself."""
 
-    def __init__(self, secrecy: SecAggContext, slicer: Slicer, clients: Clients) -> None:
-        super().__init__(secrecy, clients)
+    def __init__(self, secrecy: SecAggContext, consensus: ConsensusDriver, slicer: Slicer, clients: Clients) -> None:
+        super().__init__(secrecy, consensus, clients)
         self._slicing = Slicing(slicer)
 
     async def mean(self, recipe: Recipe, total: Vector, request: Train, count: int) -> Tensor:

@@ -12,17 +12,35 @@ from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.election.sliced import SlicedMasks, SlicedMean
 from p2pfl.rounds.messages import Train, number
+from p2pfl.rounds.server.attempts import RoundHeldUp, RoundRetried
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.roll_call import RollCall
 from p2pfl.rounds.server.server import CENTRAL, Leader
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.vectors import Vector, by_hash, hash_of
+from p2pfl.text import plain
+from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Propose", "TermLeader", "digest_of"]
+__all__ = ["Propose", "RoundWaits", "TermLeader", "digest_of"]
+
+_MAX_REASON = 500  # characters
 
 Propose = Callable[[Node, Collected, Mapping[str, float]], Awaitable[str]]
 """Lets a quorum commit the leader's state after a round, and returns its hash. Raises Deposed."""
+
+
+class RoundWaits(Message, reveals=Reveals.NOTHING):
+    """The leader says why it tries a round again. Rounds count from 1."""
+
+    round: int
+    reason: str
+    is_lasting: bool
+
+    def event(self) -> RoundRetried | RoundHeldUp:
+        """The leader's event, for the receiver."""
+        return (RoundHeldUp if self.is_lasting else RoundRetried)(self.round, plain(self.reason[:_MAX_REASON]))
 
 
 async def digest_of(tensors: Tensors) -> str:
@@ -72,6 +90,11 @@ class TermLeader(Leader):
         found = await super()._measure(params, round)
         self._judges_alone = self._goal.merit(found) is not None
         return found
+
+    async def _announce(self, node: Node, retry: RoundRetried | RoundHeldUp) -> None:
+        await super()._announce(node, retry)
+        peers = filter(None, map(node.at, self._clients.seats))
+        await node.tell_all(peers, RoundWaits(retry.round, retry.reason, isinstance(retry, RoundHeldUp)))
 
     async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
         self._is_at_target = self._goal.reached(metrics) is not None

@@ -37,8 +37,9 @@ from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.course_consensus import CourseConsensus
+from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.election.seat_parts import SeatParts
-from p2pfl.rounds.election.term_leader import TermLeader, digest_of
+from p2pfl.rounds.election.term_leader import RoundWaits, TermLeader, digest_of
 from p2pfl.rounds.election.torch_states import TorchArrays
 from p2pfl.rounds.messages import Finish
 from p2pfl.rounds.payload import Payload
@@ -47,6 +48,7 @@ from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.sliced.recipe import Slice
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.vectors import Vector, hash_in
@@ -156,7 +158,9 @@ class TrainingPeer:
         if self._slicer is not None and parts.secrecy is None:
             aggregation = partial(sliced.SlicedMean, self._slicer)
         elif self._slicer is not None and parts.secrecy is not None:
-            aggregation = partial(sliced.SlicedMasks, parts.secrecy, self._slicer)
+            aggregation = partial(sliced.SlicedMasks, parts.secrecy, self.consensus, self._slicer)
+        elif parts.secrecy is not None and settings.privacy in (SECAGG, CONSISTENT):
+            aggregation = partial(PeerMasks, parts.secrecy, self.consensus)
         fixed = [other for other in range(first, self._context.topology.n) if other != seat]
         seats = fixed if parts.opening is None else replace(parts.opening, first_seat=first)
         clients = Clients(seats, rules, self._learner, self._client, strategy=parts.strategy, certify=True)
@@ -197,6 +201,8 @@ class TrainingPeer:
     async def run(self, node: Node) -> None:
         strategy = self._parts.strategy
         node.agree((strategy.served or self._learner.parts).schema, *strategy.down.schemas, *strategy.up.schemas)
+        if self._parts.secrecy is not None and self._slicer is None:  # each member holds the masked sum
+            node.agree(self._parts.secrecy.schema)
         self._began, resumed = asyncio.get_running_loop().time(), self.consensus.committed
         await self.consensus.begun()
         while True:
@@ -270,6 +276,11 @@ class TrainingPeer:
         self._last, self.rounds = last, rounds
         node.notify_change()
 
+    @RoundWaits.handler
+    def round_waits(self, news: RoundWaits, peer: Peer) -> None:
+        if self.consensus.is_leader(peer):
+            peer.node.emit(news.event())
+
     @Conclude.handler
     async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
         """Adopt the last round. Only its state says that the course is over."""
@@ -316,6 +327,10 @@ class TrainingPeer:
     def withhold(self, vector: Vector, digest: str) -> Tensors:
         assert self._slicer is not None, "only sums by slices leave an update at its client"
         return self._slicer.withhold(vector, digest)
+
+    async def whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
+        assert self._slicer is not None, "only sums by slices have slices"
+        return await self._slicer.whole(node, slices)
 
     def has_met(self, node: Node, peer_id: str) -> bool:
         seat, end = node.members.seat_of(peer_id), math.inf if self._parts.opening else self._context.topology.n

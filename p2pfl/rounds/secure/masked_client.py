@@ -12,6 +12,7 @@ import numpy as np
 from torch import Tensor
 
 from p2pfl.errors import AggregationAborted
+from p2pfl.group.held_sums import HoldingMember
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
@@ -20,25 +21,26 @@ from p2pfl.offload import offload, unhurried
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
-from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
+from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, FindHeldSum, HeldSum, Keys
 from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput, grid_of
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.sums.encoding import Doubles, ScaledEncoding, Words
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
-from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
+from p2pfl.sums.masked.member import AggregationLeft, SessionPledge, SumMember, signer_of
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import AggregationSession
+from p2pfl.sums.sliced.recipe import Slice
+from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
 
 _MEETING_SECONDS = 5.0
-_USED = "this client has already helped to reveal a sum from this model, so it needs a slightly shifted one"
 
 
 ClientT = TypeVar("ClientT", bound=ListedClient)
@@ -163,38 +165,49 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         received = strategy.down.vector(params)
         model = await self._learner.digest(received)
         session = AggregationSession(request.run, request.round, request.session, model, self._secrecy.terms)
-        if (self._pledge is None or self._pledge.client.session != session) and self._pledges.is_used(model):
+        is_new = self._pledge is None or self._pledge.client.session != session
+        if is_new and self._pledges.is_used(model):
             self._leave()
-            node.emit(AggregationLeft(request.round + 1, _USED))
             return Keys(b"", "")
-        update = await self.made_update(node, request.round, params, request.counted)
+        update = await self.made_update(node, request.round, params, request.counted, self._salt(session))
         self._last_request = Train(request.round, params) if self._duties.endless else None
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
                 difference = strategy.up.vector(update.params) - strategy.reference(received)
-                found = await self._learner.digest(difference)
-                if self._repeats_earlier(session, found) and difference.any():  # zeros have hidden nobody before
+                name = f"{request.round}/{model}/{await self._learner.digest(difference)}"
+                if self._must_keep_back(session, name, difference):
                     return Keys(b"", "")
-                self._begin(peer, session, update, difference, f"{request.round}/{found}")
-            client = self._pledged(request.session).client
+                self._begin(peer, session, update, difference, name)
+            pledge = self._pledged(request.session)
         floors = self._floors_with(peer, node.id)
         fewest = 0 if self.elected is None else floors.min_cohort + (not floors.counts_server)
-        return Keys(client.advert.keys, client.advert.signature, fewest)
+        advert = pledge.client.advert
+        return Keys(advert.keys, advert.signature, fewest, is_repeat=pledge.digest in self._pledges.given)
 
-    def _repeats_earlier(self, session: AggregationSession, digest: str) -> bool:
-        """Whether an earlier round has given this very update, as training without randomness does after a lost sum.
+    def _salt(self, session: AggregationSession) -> str:
+        """Lets a second update of a round train on other batches. Otherwise the two would be nearly equal."""
+        of_round = (each for each in self._pledges.given if each.startswith(f"{session.round}/"))
+        is_second = any(not each.startswith(f"{session.round}/{session.model}/") for each in of_round)
+        return session.model if is_second else ""
 
-        It needs a shifted model then. With noise it does not, since each round pays for its own.
+    def _must_keep_back(self, session: AggregationSession, name: str, difference: Tensor) -> bool:
+        """Whether an update was sent before, and must not be sent again. The leader then shifts the model.
+
+        Without noise, it may be sent again from the same model, since no sum from that has been revealed. With noise
+        it may not: it is paid for once, and a leader that lies could reveal it twice without this client.
         """
-        earlier = (each.rpartition("/")[2] for each in self._pledges.given if each != f"{session.round}/{digest}")
-        return isinstance(session.terms.encoding, ScaledEncoding) and digest in earlier
+        digest = name.rpartition("/")[2]
+        given = self._pledges.given
+        if not isinstance(session.terms.encoding, ScaledEncoding):
+            return name in given or f"{session.round}/{digest}" in given  # 0.4.0 did not name the model
+        is_repeated = any(each != name and each.endswith(f"/{digest}") for each in given)
+        return is_repeated and bool(difference.any())  # zeros have hidden nobody before
 
     def _begin(self, server: Peer, session: AggregationSession, update: Update, difference: Tensor, found: str) -> None:
         """Join a session, and leave any earlier one."""
-        self._leave()
         if self._secrecy.run and session.run != self._secrecy.run:
             raise AggregationAborted("the session belongs to another run")
-        self._pledges.begin(session.model, found)
+        self._renew(session.model)
         signer = signer_of(server.node)
         floors = self._floors_with(server, signer.peer_id)
         client, weight = self.client_type(session, signer, floors), self._secrecy.weight(update.num_examples)
@@ -235,10 +248,24 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             await wait_while(node, lambda: not all(map(has_met, members)), _MEETING_SECONDS)
 
 
-class SecretTrainer(PledgedTrainer[Client], MaskingMember):
+class SecretTrainer(PledgedTrainer[Client], HoldingMember):
     """A client whose update is masked before it is sent."""
 
     client_type = Client
+
+    @FindHeldSum.handler
+    async def find_held_sum(self, request: FindHeldSum, peer: Peer) -> HeldSum:
+        await self.obey(peer)
+        self._pass_to(peer)
+        if self._pledge is None or self._closed is None or self._pledge.round != request.round:
+            return HeldSum("", "")
+        session = self._pledge.client.session
+        return HeldSum(session.nonce, session.model)
+
+    async def _whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
+        if self.elected is None or not self.elected.withholds:
+            raise AggregationAborted("the sums of this course are not added by slices")
+        return await self.elected.whole(node, slices)
 
     def _sent(self, words: Words, digest: str) -> Tensors:
         if self.elected is not None and self.elected.withholds:

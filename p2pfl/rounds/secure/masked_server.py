@@ -1,7 +1,7 @@
 """The server's side of secure aggregation: it sees only the sum of a round's updates.
 
-Drawing clients and waiting for them works as in server/clients.py. If a session fails, its round has no update: there
-is no other way to get one.
+Drawing clients and waiting for them works as in server/clients.py. If a session fails, its round is tried again with
+new keys; see server/attempts.py. There is no other way to get an update.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from torch import Tensor
 
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Contribution
-from p2pfl.node.events import AggregationFailed, Event, UpdateMissing
+from p2pfl.node.events import AggregationFailed, Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
@@ -35,6 +35,7 @@ from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.aggregation import Aggregation
 from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
+from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.encoding import Mean, Words
 from p2pfl.sums.masked.leader import MaskedSum, SumSession
@@ -52,6 +53,7 @@ __all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation"]
 _NONCE_BYTES = 16
 _SHIFT = 0.05  # the largest relative change of an entry; rounds of the examples move a model by 3 %
 _LEAST_SHIFT = 1e-4  # the largest absolute change, for a tensor that is all 0
+_HAS_REVEALED = "it has already helped to reveal a sum from this model"
 _Take = Callable[[Peer, ReplyT], Awaitable[None]]
 AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
 
@@ -73,10 +75,12 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
     """The leader sees the updates only as a sum, in any kind of session.
 
     A client rejects a model once it has helped to reveal a sum from it. Such a sum can be lost, because the server
-    crashes or because too few clients are left to reveal it. Then the next round sends a slightly different model,
-    about as far from the server's own as an ordinary round moves it. The server adds the mean change to its own model.
-    Sums from these two models reveal no more than the sums of two ordinary rounds.
+    crashes or because too few clients are left to reveal it. Then the next attempt sends a slightly different model,
+    about as far from the server's own as an ordinary round moves it, and clients train on other batches. The server
+    adds the mean change to its own model. Whoever has seen both sums can compare them, like those of two rounds.
     """
+
+    fewest = 3
 
     def __init__(self, secrecy: SecAggContext, clients: Clients) -> None:
         """A server that trains is a member of the sessions like any other client.
@@ -87,8 +91,9 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         self._rules, self._learner = clients.rules, clients.learner
         clients.masked_rating = MaskedScores(clients).rating
         self._secrecy = secrecy
-        self._revealing = False  # whether clients have begun to reveal a sum from the current model
-        self._refused = False  # whether a client has refused the model of this round
+        self._spent_models = 0  # from which sums may have been revealed since the last one that was used
+        self._is_model_spent = False  # whether the model of this attempt is another one
+        self._refused = False  # whether a client has refused the model of this attempt
         self._shortage = ""  # why this round needs more peers than are there, if it does
         self._received = torch.empty(0)  # the server's model, as clients would receive it
 
@@ -102,26 +107,35 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         assert diagnosis is None, "single updates are hidden, so they cannot be diagnosed"
         node.agree(self._secrecy.schema)
         self._received = self._secrecy.strategy.down.vector(request.params)
-        sent = self._shifted(node, request.round) if self._revealing else request
-        self._refused, self._shortage = False, ""
+        self._shortage = ""
         try:
-            found = await self._all_summed(node, cohort, request, sent)
+            found = await self._attempt(node, cohort, request)
             if self._refused and found.mean is None:  # for example the first model of a course that is run again
-                found = await self._all_summed(
-                    node, cohort, request, self._shifted(node, request.round, self._secrecy.run)
-                )
+                found = await self._attempt(node, cohort, request)
         finally:
             await self._clients.dismiss(node, cohort.peers)
-        if self._shortage:  # no update has left its client, so the round can begin again
+        if self._shortage:  # no update has left its client
             await self._clients.await_another(node, self._shortage)
             return Collected(None, 0, 0, None, must_repeat=True)
-        is_short = 0 < found.count < self._rules.enough(self._clients.total)
-        if is_short and self._clients.absences.below_minimum(node, found.count):
-            few = f"it has {found.count} updates, and course.min_clients is {self._rules.min_clients}"
-            node.emit(AggregationFailed(request.round + 1, few))  # not repeated: an update goes into one session only
-            found = Collected(None, 0, 0, None)
-        self._revealing &= found.mean is None
         return found
+
+    async def _attempt(self, node: Node, cohort: Cohort, request: Train) -> Collected:
+        sent = self._shifted(node, request.round) if self._spent_models else request
+        self._refused = False
+        self._is_model_spent = False
+        self._clients.missing.clear()
+        found = await self._all_summed(node, cohort, request, sent)
+        self._spent_models = self._spent_models + self._is_model_spent if found.mean is None else 0
+        return found
+
+    def _is_short(self, node: Node, count: int) -> bool:
+        """Whether a round with so many updates has lost the clients that `min_clients` asks for."""
+        return count < self._rules.enough(self._clients.total) and self._clients.absences.below_minimum(node, count)
+
+    def _check_size(self, node: Node, count: int) -> None:
+        """See SumSession.check_size. Groups are counted together, once all are added."""
+        if not self._rules.robust.groups and self._is_short(node, count):
+            raise AggregationAborted(_below_minimum(count, self._rules))
 
     async def _all_summed(self, node: Node, cohort: Cohort, request: Train, sent: Train) -> Collected:
         """Run the session of the cohort, or those of its groups. `sent`: what the clients train from."""
@@ -131,13 +145,14 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             summing = [tasks.create_task(self._summed(node, group, sent)) for group in self._groups(cohort)]
         return await self._joined(node, request, [task.result() for task in summing])
 
-    def _shifted(self, node: Node, round: int, *salt: str) -> Train:
+    def _shifted(self, node: Node, round: int) -> Train:
         """Ask for updates from a slightly different model.
 
         Entries shrink. So a variance that has not become negative at the clients does not in the server's model either.
         """
         node.emit(ModelShifted(round + 1))
-        rng = torch.Generator().manual_seed(seed_of(self._learner.seed, "shift", round, *salt))
+        further = [self._spent_models] if self._spent_models > 1 else []
+        rng = torch.Generator().manual_seed(seed_of(self._learner.seed, "shift", round, self._secrecy.run, *further))
         more = torch.rand(len(self._received), generator=rng)
         more[self._secrecy.strategy.down.sizes[MODEL] or len(more) :] = 0  # further parts may be counts or flags
         shifted = self._received * (1 - _SHIFT * more)
@@ -151,8 +166,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         try:
             return await self._session(node, cohort, request)
         except (AggregationAborted, RemoteProtocolError) as error:
-            node.emit(AggregationFailed(request.round + 1, str(error)))
-            return Collected(None, 0, 0, None, refused=isinstance(error, RemoteProtocolError))
+            return Collected(None, 0, 0, None, refused=isinstance(error, RemoteProtocolError), failure=str(error))
 
     def _groups(self, cohort: Cohort) -> list[Cohort]:
         """Divide a cohort into groups.
@@ -178,6 +192,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         """Apply the robust rule to the means of the groups."""
         reducer = reducer_of(self._clients, range(len(found)), request)
         there = [each for each in found if each.mean is not None]
+        failures = [each.failure for each in found if each.failure]
         reducer.refused = sum(each.refused for each in found)
         for rank, each in enumerate(found):
             if each.mean is not None:
@@ -185,10 +200,13 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         try:
             mean = await reduced(reducer, self._secrecy.strategy.up.numel)
         except AggregationAborted as error:
-            node.emit(AggregationFailed(request.round + 1, str(error)))
-            return Collected(None, 0, 0, None)
+            return Collected(None, 0, 0, None, failure="; ".join((*failures, str(error))))
         if mean is None:
-            return Collected(None, 0, 0, None)
+            return Collected(None, 0, 0, None, failure="; ".join(failures))
+        if self._is_short(node, sum(each.count for each in there)):
+            return Collected(None, 0, 0, None, failure=_below_minimum(sum(each.count for each in there), self._rules))
+        for failure in failures:
+            node.emit(AggregationFailed(request.round + 1, failure))
         return Collected(
             mean,
             sum(each.count for each in there),
@@ -234,19 +252,23 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         try:
             await take(own, await member.answer(request, own))
         except (P2pflError, ValueError) as error:
-            own.node.emit(UpdateMissing.because(round + 1, own.node.name, error))
+            self._clients.missed_own(own.node, round, error)
             return 0
         return 1
 
     async def _advertise(self, state: SumSession[AggregatorT], request: Train) -> None:
         needs: list[int] = []
+        repeats: list[bool] = []
+        refusals: list[Peer] = []
 
         async def take(peer: Peer, keys: Keys) -> None:
             if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
-                self._revealing = self._refused = True
-                raise AggregationAborted("it has already helped to reveal a sum from this model")
+                self._is_model_spent = self._refused = True
+                refusals.append(peer)
+                return
             state.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
             needs.append(keys.fewest)
+            repeats.append(keys.is_repeat)
 
         enlist = Enlist(state.nonce, self._secrecy.run, request.round, self._clients.as_sent(request.params))
         enough = self._rules.enough(self._clients.total)
@@ -254,30 +276,52 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             enough = enough * len(state.peers) // self._rules.asked(self._clients.total)
         requests = self._clients.to_each(state.peers.values(), enlist)
         await self._ask(state.node, state.round, requests, take, min(enough, len(state.peers)))
-        have_all_answered = any(needs) and len(needs) == self._clients.available(state.node)
+        if refusals and (any(repeats) or not needs):  # the others' updates may be in that sum too
+            raise AggregationAborted("a sum from this model has been revealed before")
+        for peer in refusals:
+            self._clients.missed(state.node, state.round, peer, AggregationAborted(_HAS_REVEALED), 0.0)
+        self._check_list(state.node, needs)
+
+    def _check_list(self, node: Node, needs: list[int]) -> None:
+        """Raise AggregationAborted if these clients are too few, before any of them sends its update."""
+        have_all_answered = len(needs) == self._clients.available(node)
         may_grow = self._secrecy.opening is not None or len(needs) < self._clients.total
-        if have_all_answered and may_grow and not self._can_be_summed(needs):
-            self._shortage = f"a sum needs {max(needs)} peers, by the course or by a site's policy"
-            raise AggregationAborted(f"only {len(needs)} peers are there, and {self._shortage}")
+        fewest = max(self.fewest, self._secrecy.terms.encoding.least(0))
+        if any(needs) and may_grow and not self._can_be_summed(needs):
+            fewest = max(fewest, *needs)
+            if have_all_answered:
+                self._shortage = f"a sum needs {fewest} peers, by the course or by a site's policy"
+        if len(needs) < fewest or self._shortage:
+            raise AggregationAborted(f"a sum needs {fewest} updates, and only {len(needs)} can be had")
 
     def _can_be_summed(self, needs: list[int]) -> bool:
         """Whether enough of these clients accept a sum of all that do. `needs`: the fewest members for each."""
         willing = sorted(needs)
         while willing and willing[-1] > len(willing):
             willing.pop()
-        return bool(willing) and len(willing) >= plan(len(needs), self._secrecy.terms.resilience).threshold
+        if len(willing) < self.fewest:
+            return False
+        return len(willing) >= plan(len(needs), self._secrecy.terms.resilience).threshold
 
     def _vector(self, mean: Mean, received: Tensor) -> Tensor:
         """The mean of the updates, from the mean of their differences."""
         difference = torch.from_numpy(mean.vector.astype(np.float32, copy=False))
         return difference.add_(self._secrecy.strategy.reference(received))
 
-    async def _collected(self, state: SumSession[AggregatorT], total: Words, hashes: Mapping[str, bytes]) -> Collected:
-        """The result of a session. `hashes`: by peer id, the hashes of what each client has sent."""
-        secrecy, clients, members = self._secrecy, state.of(hashes), len(state.survivors)
+    async def _collected(
+        self,
+        state: SumSession[AggregatorT],
+        total: Words,
+        hashes: Mapping[str, bytes],
+        seats: Mapping[str, int] | None = None,
+    ) -> Collected:
+        """The result of a session. By peer id: `hashes` of what each client has sent, and `seats` if some are away."""
+        secrecy, members = self._secrecy, len(state.survivors)
+        seats = seats or {peer_id: seat_of(peer) for peer_id, peer in state.peers.items()}
         session, ranges = state.aggregator.session, state.aggregator.roster.ranges
         mean = await offload(len(total), secrecy.decode, total, members, session, ranges)
-        contributions = (Contribution(seat_of(peer), peer.id, hashes[peer.id].hex(), 1.0) for peer in clients)
+        senders = sorted(hashes, key=seats.__getitem__)
+        contributions = (Contribution(seats[each], each, hashes[each].hex(), 1.0) for each in senders)
         return Collected(
             self._vector(mean, self._received),
             members,
@@ -285,8 +329,12 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             mean.loss,
             tuple(contributions) if self._clients.certify else (),
             metrics={"clipped": mean.clipped},
-            seats=frozenset(map(seat_of, state.of(state.aggregator.roster.chosen(state.survivors)))),
+            seats=frozenset(seats[each] for each in state.aggregator.roster.chosen(state.survivors)),
         )
+
+
+def _below_minimum(count: int, rules: RoundRules) -> str:
+    return f"it has {count} updates, and course.min_clients is {rules.min_clients}"
 
 
 class MaskedAggregation(SecureAggregation[Aggregator]):
@@ -303,11 +351,12 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         members = self._members(node, cohort)
         state = self.session_type(node, aggregator, members, partial(self._ask, node, request.round))
         state.slicing = self._slicing
+        state.check_size = partial(self._check_size, node)
         await self._advertise(state, request)
         try:
             total = await state.total()
         finally:
-            self._revealing |= state.is_revealing
+            self._is_model_spent |= state.is_revealing
             for peer_id, what in aggregator.culprits.items():
                 self._clients.missed(node, state.round, state.peers[peer_id], AggregationAborted(what), 0.0)
         for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):

@@ -79,6 +79,7 @@ class ShareAggregation(SecureAggregation[Adder]):
         state = SumSession(node, adder, self._members(node, cohort), partial(self._ask, node, request.round))
         await self._advertise(state, request)
         await self._split(state)
+        self._check_size(node, len(state.survivors))
         await self._add(state)
         for peer in state.of(state.aggregator.added):
             self._clients.welcome(node, peer, request.round)
@@ -104,5 +105,5 @@ class ShareAggregation(SecureAggregation[Adder]):
             peer: AddShares(state.nonce, state.survivors, packed(state.aggregator.sealed_for(peer.id)))
             for peer in state.of(state.aggregator.roster.chosen(state.survivors))
         }
-        self._revealing = True
+        self._is_model_spent = True
         await state.ask(asks, take)

@@ -12,7 +12,6 @@ from dataclasses import replace
 
 from p2pfl.errors import ComputeError, PrivacySpent, RemoteProtocolError
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
-from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
@@ -29,6 +28,8 @@ class Aggregation(ABC):
     """Lets cohorts of these clients train, and combines their updates."""
 
     accompanies = True  # the leader's role ends the node
+    fewest = 1
+    """The updates without which there is no mean."""
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
@@ -99,4 +100,4 @@ class PlainAggregation(Aggregation):
             clients.note(clients.learner.seat, update, clock() - began)
             await collector.settle()
         except (ComputeError, PrivacySpent, RemoteProtocolError, ValueError) as error:
-            node.emit(UpdateMissing.because(request.round + 1, node.name, error))
+            clients.missed_own(node, request.round, error)

@@ -182,12 +182,24 @@ class AsyncServer(Server, ABC):
 
     async def _collect(self, node: Node, round: int) -> Collected:
         """Collect updates until there are enough, and make the next model from them."""
+        heard = _Heard()
+        collected = await self._attempt(node, round, heard)
+        while await self._tries_again(node, round, heard.keys(), collected):
+            heard = _Heard()
+            collected = await self._attempt(node, round, heard)
+        if collected.mean is not None:
+            share = await self._share(collected)
+            step = await offload(len(self.params), self._step, collected.mean, collected.discount, share)
+            self.params = await offload(len(step), self._central.absorb, self.params, step, share, round)
+        return collected
+
+    async def _attempt(self, node: Node, round: int, heard: _Heard) -> Collected:
+        self._clients.missing.clear()
         await self._clients.absences.outlast(node)
         pace, request = self._settings.pace, await self._ask(round)
         until = asyncio.get_running_loop().time() + pace.seconds
         reducer = reducer_of(self._clients, range(pace.goal), request)
         collector = UpdateCollector(node, self._clients, reducer, round, self._diagnosis(request))
-        heard = _Heard()
         await self._ask_more(node, request, heard)
         node.emit(RoundStarted(round + 1, len(self._at_work)))
         while self._at_work and collector.reducer.count < pace.goal:
@@ -201,12 +213,7 @@ class AsyncServer(Server, ABC):
             if pace.eager and collector.reducer.count < pace.goal:
                 await self._ask_more(node, request, heard)
         ages = [age for age in heard.values() if age is not None]
-        collected = await collector.collected(**({"staleness": sum(ages) / len(ages)} if ages else {}))
-        if collected.mean is not None:
-            share = await self._share(collected)
-            step = await offload(len(self.params), self._step, collected.mean, collected.discount, share)
-            self.params = await offload(len(step), self._central.absorb, self.params, step, share, round)
-        return collected
+        return await collector.collected(**({"staleness": sum(ages) / len(ages)} if ages else {}))
 
     async def _ask_more(self, node: Node, request: Train, heard: _Heard) -> None:
         """Ask more clients, up to the allowed number, but none that has answered in this round.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -10,7 +12,7 @@ from typing import Any, Protocol
 import numpy.typing as npt
 from torch import Tensor
 
-from p2pfl.errors import ComputeError, RemoteProtocolError
+from p2pfl.errors import RemoteProtocolError, TrainingDiverged
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
@@ -23,6 +25,7 @@ from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
 from p2pfl.rounds.server.summed_state import SummedState
 from p2pfl.rounds.server.update_cache import UpdateCache
+from p2pfl.sums.sliced.recipe import Slice
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["ElectedServer", "Outbox", "Trainer", "duties_of"]
@@ -57,19 +60,36 @@ class Outbox:
         self._summed.resume(state)
 
     async def update(
-        self, node: Node, round: int, params: Tensors, *, counted: int | None = None, is_elected: bool = False
+        self,
+        node: Node,
+        round: int,
+        params: Tensors,
+        *,
+        counted: int | None = None,
+        is_elected: bool = False,
+        salt: str = "",
     ) -> Update:
         """The update of a round, trained from what the server has sent. A repeated request gets the same update.
 
-        `counted`: see Train.
+        `counted`: see Train. `salt`: see Learner.
         """
         down = self._strategy.down
         received = await offload(down.numel, down.vector, params)
         if self._owed is None:
-            return await self._train(round, received, counted)
+            return await self._train(round, received, counted, salt)
         key = f"{round}/{await self._learner.digest(received)}"
-        train = partial(self._train, round, received, counted)
+        train = partial(self._train, round, received, counted, salt)
         return await self._owed.update(node, key, train, is_elected=is_elected)
+
+    async def vector(self, update: Update) -> Tensor:
+        """An update of this client as a vector. Raises TrainingDiverged if it is not finite; it is then not given again."""
+        try:
+            with _own_numbers():
+                return await offload(self._strategy.up.numel, self._strategy.up.vector, update.params)
+        except TrainingDiverged:
+            if self._owed is not None:
+                self._owed.forget()
+            raise
 
     async def score(self, round: int, params: Tensors) -> Score:
         """Evaluate the model that this client uses in a round, on its own examples."""
@@ -88,11 +108,13 @@ class Outbox:
         if self._owed is not None:
             self._owed.close()
 
-    async def _train(self, round: int, received: Tensor, counted: int | None) -> Update:
+    async def _train(self, round: int, received: Tensor, counted: int | None, salt: str) -> Update:
         if self._strategy.summed and counted is not None:
             self._summed.begin(round, counted)
-        trained = await self.local.train(self._learner.at(round), received, round)
-        sent = await offload(self._strategy.up.numel, self._strategy.up.tensors, trained.vector)
+        learner = self._learner.at(round)
+        trained = await self.local.train(replace(learner, salt=salt) if salt else learner, received, round)
+        with _own_numbers():
+            sent = await offload(self._strategy.up.numel, self._strategy.up.tensors, trained.vector)
         return Update(round, sent, trained.num_examples, number(trained.loss))
 
     def _packed(self, params: Tensors) -> RoleState:
@@ -100,6 +122,15 @@ class Outbox:
 
     def _unpacked(self, kept: RoleState) -> Tensors:
         return self._strategy.up.tensors(as_tensor(kept["vector"]))
+
+
+@contextmanager
+def _own_numbers() -> Iterator[None]:
+    """A RemoteProtocolError about this client's own update would count against the server that has asked for it."""
+    try:
+        yield
+    except RemoteProtocolError:
+        raise TrainingDiverged from None
 
 
 def duties_of(context: SeatContext, each: int = 1) -> AllowedRequests:
@@ -126,6 +157,9 @@ class ElectedServer(Protocol):
 
     def withhold(self, vector: npt.NDArray[Any], digest: str) -> Tensors:
         """Keep an update for the peers that add it up. Returns the tensors that the leader gets in its place."""
+
+    async def whole(self, node: Node, slices: tuple[Slice, ...]) -> npt.NDArray[Any] | list[int]:
+        """See Slicer.whole."""
 
     def has_met(self, node: Node, peer_id: str) -> bool:
         """Whether this peer trains in the course, and has proved its identity on a link with this node."""
@@ -225,23 +259,20 @@ class Trainer:
     async def _model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
         return sent if self.elected is None else await self.elected.model(round, sent, peer)
 
-    async def made_update(self, node: Node, round: int, params: Tensors, counted: int | None) -> Update:
-        """The update of a round in the clear, for a client that hides it. `counted`: see Train.
+    async def made_update(self, node: Node, round: int, params: Tensors, counted: int | None, salt: str = "") -> Update:
+        """The update of a round in the clear, for a client that hides it; see Outbox.update.
 
-        Raises ComputeError if it is not finite, which no server can check.
+        Raises TrainingDiverged if it is not finite, which no server can check.
         """
-        update = await self._clear_update(node, round, params, counted)
-        await self._own_vector(update)
+        update = await self._clear_update(node, round, params, counted, salt)
+        await self.outbox.vector(update)
         return update
 
-    async def _clear_update(self, node: Node, round: int, params: Tensors, counted: int | None) -> Update:
-        return await self.outbox.update(node, round, params, counted=counted, is_elected=self.elected is not None)
-
-    async def _own_vector(self, update: Update) -> Tensor:
-        try:
-            return await offload(self._strategy.up.numel, self._strategy.up.vector, update.params)
-        except RemoteProtocolError:  # it would count against the server, which has done nothing wrong
-            raise ComputeError("the trained model has NaN or infinite numbers; lower the learning rate") from None
+    async def _clear_update(
+        self, node: Node, round: int, params: Tensors, counted: int | None, salt: str = ""
+    ) -> Update:
+        is_elected = self.elected is not None
+        return await self.outbox.update(node, round, params, counted=counted, is_elected=is_elected, salt=salt)
 
     async def update(self, node: Node, request: Train, peer: Peer | None = None) -> Update:
         """Answer the server, which is this very node if there is no `peer`."""
@@ -250,7 +281,7 @@ class Trainer:
         self._last_request = replace(request, params=params) if self._duties.endless else None
         if self.elected is None or not self.elected.withholds:
             return update
-        vector = await self._own_vector(update)
+        vector = await self.outbox.vector(update)
         return replace(update, params=self.elected.withhold(vector.numpy(), await self._learner.digest(vector)))
 
     @Train.handler

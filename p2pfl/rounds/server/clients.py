@@ -113,6 +113,9 @@ class Clients:
         """Whose states the server's half has added up, if it does."""
         self.evaluated_examples: dict[str, int] = {}
         """The number of examples behind the last metrics of clients, by the prefix of their names."""
+        self.missing: dict[int, UpdateMissing] = {}
+        """The clients that have failed since the last cohort was drawn, by seat."""
+        self._reported: dict[int, UpdateMissing] = {}  # their last failures in the round of that cohort
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
         self._clock = RoundClock(rejoin_seconds=rules.rejoin_seconds)
 
@@ -178,9 +181,8 @@ class Clients:
         One that is away misses its chance of being drawn. Being outrun in a round with enough updates counts little.
         """
         assert self.contributors is not None, "only a sum of states counts turns"
-        asked = {*map(seat_of, cohort.peers), *([self.learner.seat] if cohort.own else [])}
         is_full = len(senders) >= self.rules.enough(self.total)
-        missed = dict.fromkeys(asked, _OUTRUN_TURNS if is_full else 1.0)
+        missed = dict.fromkeys(self.seats_in(cohort), _OUTRUN_TURNS if is_full else 1.0)
         missed |= dict.fromkeys(self.contributors.absent(self.present(node)), self.rules.asked(self.total) / self.total)
         return {seat: turns for seat, turns in missed.items() if seat not in senders}
 
@@ -216,6 +218,8 @@ class Clients:
 
         Waits for clients that were cut off a short time ago. Leaves out clients that keep failing, if there are others.
         """
+        self.missing = {}
+        self._reported = {seat: each for seat, each in self._reported.items() if each.round == round + 1}
         while True:
             await self._attend(node)
             wanted = self.rules.asked(self.total) if many is None else many
@@ -226,6 +230,20 @@ class Clients:
                 return cohort
             # all sleeping clients are unavailable, and nothing signals their return
             await asyncio.sleep(_PAUSE_SECONDS)
+
+    async def redraw(self, node: Node, round: int, attempt: int, but: Collection[int]) -> Cohort:
+        """`cohort` for a round that has failed. It may need excluded clients, but does without `but` if it can."""
+        self.missing = {}
+        await self._attend(node)
+        there = self._there(node)
+        rng = Random(seed_of(self.learner.seed, "cohort", "again", attempt, round))
+        wanted = self.rules.asked(self.total)
+        drawn = self.sampler.draw(self.trainers, lambda seat: there(seat) and seat not in but, wanted, rng)
+        return await self._call(node, drawn) or await self.cohort(node, round)
+
+    def seats_in(self, cohort: Cohort) -> set[int]:
+        """The seats of a cohort, with the server's own if it trains in it."""
+        return {*map(seat_of, cohort.peers), *([self.learner.seat] if cohort.own else [])}
 
     async def draw(self, node: Node, round: int, many: int, *salt: object, but: Collection[int] = ()) -> Cohort:
         """Draw `many` available clients that are not excluded, or all if there are fewer. Never draws `but`."""
@@ -353,7 +371,7 @@ class Clients:
                         _shorten(limit, self.rules.grace_seconds)
                     self._hurry(limit, came, enough)
         if unread is not None:
-            node.emit(UpdateMissing(round + 1, node.name, LATE, "late"))
+            self.missed_own(node, round, TimeoutError(LATE))
             async for peer, reply in unread:
                 came += await use(peer, reply)
         for peer, failure in asking.failed.items():
@@ -398,9 +416,20 @@ class Clients:
         seat = seat_of(peer)
         if isinstance(error, TimeoutError):  # an immediate failure says nothing about speed
             self.sampler.note(seat, ClientRecord(seconds, round=round))
-        node.emit(UpdateMissing.because(round + 1, peer.name, error))
+        self._report(node, seat, UpdateMissing.because(round + 1, peer.name, error))
         if rounds := self._attendance.failed(seat, round):
             node.emit(ClientExcluded(round + 1, peer.name, rounds, str(error)))
+
+    def missed_own(self, node: Node, round: int, error: Exception) -> None:
+        """`missed`, for the server's own client."""
+        self._report(node, self.learner.seat, UpdateMissing.because(round + 1, node.name, error))
+
+    def _report(self, node: Node, seat: int, missing: UpdateMissing) -> None:
+        """Emit a failure once, however often its round is tried."""
+        self.missing[seat] = missing
+        if self._reported.get(seat) != missing:
+            self._reported[seat] = missing
+            node.emit(missing)
 
     def _outrun(self, node: Node, round: int, peers: Iterable[Peer], seconds: float, *, late: bool) -> None:
         """Record that the round ended without these clients. They are late, unless the quorum ends a round at once."""

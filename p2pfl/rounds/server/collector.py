@@ -14,7 +14,6 @@ from p2pfl.aggregators.robust import Robust
 from p2pfl.aggregators.single import SingleUpdate, SingleUpdates
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Contribution
-from p2pfl.node.events import AggregationFailed
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
@@ -44,6 +43,7 @@ class Collected:
     must_repeat: bool = False  # whether too many clients were lost, so that the round must be repeated
     updates: Mapping[int, SingleUpdate] = field(default_factory=dict)  # by seat, in place of `mean`, if kept apart
     seats: frozenset[int] = frozenset()  # those whose updates count; `contributions` may name them instead
+    failure: str = ""  # why the updates that came have no mean
 
     @property
     def senders(self) -> frozenset[int]:
@@ -133,8 +133,7 @@ class UpdateCollector:
         try:
             mean = await reduced(self.reducer, self._clients.strategy.up.numel)
         except AggregationAborted as error:
-            self._node.emit(AggregationFailed(self._round + 1, str(error)))
-            return Collected(None, 0, 0, None)
+            return Collected(None, 0, 0, None, failure=str(error))
         num_examples = sum(examples for _, examples in self._losses)
         by_seat = tuple(sorted(self._contributions, key=lambda each: each.seat))
         discount = self._weight / self._undiscounted if self._undiscounted else 1.0

@@ -52,6 +52,7 @@ class Attendance:
         """`after`: 0 never excludes a client."""
         self._after = after
         self._failures: dict[int, int] = {}
+        self._last_failed: dict[int, int] = {}  # the round of a client's last failure
         self._back: dict[int, int] = {}  # the round in which an excluded client is asked again
 
     def admits(self, seat: int, round: int) -> bool:
@@ -59,7 +60,10 @@ class Attendance:
         return self._back.get(seat, 0) <= round
 
     def failed(self, seat: int, round: int) -> int:
-        """Count a failure. Returns the number of rounds for which the client is excluded now."""
+        """Count a failure, once in a round. Returns the number of rounds for which it excludes the client."""
+        if self._last_failed.get(seat) == round:
+            return 0
+        self._last_failed[seat] = round
         failures = self._failures[seat] = self._failures.get(seat, 0) + 1
         if not self._after or failures < self._after:
             return 0
@@ -70,4 +74,5 @@ class Attendance:
     def came(self, seat: int) -> bool:
         """Count a success. Returns whether the client had been excluded before."""
         self._failures.pop(seat, None)
+        self._last_failed.pop(seat, None)
         return self._back.pop(seat, None) is not None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 
 from torch import Tensor
 
@@ -19,6 +19,7 @@ from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Finish, Train, number
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
+from p2pfl.rounds.server.attempts import RoundAttempts, RoundHeldUp, RoundRetried
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohort_share import Totals
@@ -107,6 +108,7 @@ class Leader(ABC):
     ) -> None:
         """`clients` have the strategy and the leader's own learner. `stop`: pause before this round (from 0)."""
         self._clients, self._aggregation = clients, aggregation(clients)
+        self._attempts = RoundAttempts(clients, self._aggregation.fewest, self._announce)
         self._learner, self._strategy = clients.learner, clients.strategy
         self.params: Tensor = self._learner.model.initial
         self._served = self._strategy.served or self._learner.parts
@@ -157,8 +159,8 @@ class Leader(ABC):
         node.emit(RoundStarted(round + 1, len(cohort)))
         request = await self._ask(round)
         collected = await self._aggregation.collect(node, cohort, request, self._diagnosis(request))
-        while collected.must_repeat:  # clients that have trained already send the same update again
-            cohort = await self._clients.cohort(node, round)
+        while await self._tries_again(node, round, self._clients.seats_in(cohort), collected):
+            cohort = await self._attempts.cohort(node, round)  # those that have trained send the same update again
             collected = await self._aggregation.collect(node, cohort, request, self._diagnosis(request))
         if (contributors := self._clients.contributors) is None or collected.mean is None:
             await self._absorb(collected, round)
@@ -170,6 +172,13 @@ class Leader(ABC):
         if gone := contributors.note(round, collected.senders, missed):
             node.emit(ClientsForgotten(round + 1, gone))
         return collected
+
+    async def _tries_again(self, node: Node, round: int, asked: Set[int], collected: Collected) -> bool:
+        return await self._attempts.go_on(node, round, asked, collected, is_first=not self._updates)
+
+    async def _announce(self, node: Node, retry: RoundRetried | RoundHeldUp) -> None:
+        """Say why a round is tried again."""
+        node.emit(retry)
 
     async def _resize(self, members: int) -> None:
         """Let the sum of states be a mean over so many clients."""

@@ -80,6 +80,11 @@ class UpdateCache:
         finally:
             self._askers -= 1
 
+    def forget(self) -> None:
+        """Drop an update that has proved unusable, so that the next request trains again."""
+        self._drop()
+        self._written = ""
+
     def close(self) -> None:
         """Stop accepting repeated requests. Requests in progress may still be answered while the node stops."""
         self._closed = True

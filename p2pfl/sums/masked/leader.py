@@ -62,6 +62,8 @@ class SumSession(Generic[AggregatorT]):
         self.peers = {peer.id: peer for peer in members}
         self.ask = ask
         self.survivors: list[int] = []
+        self.check_size: Callable[[int], None] = lambda count: None
+        """Raises AggregationAborted for a sum that the leader would not use, so that it is not revealed either."""
         self.is_revealing = False
         """Whether members have been asked to reveal. If the session fails then, its vectors enter no other."""
 
@@ -104,6 +106,7 @@ class MaskedSum(SumSession[Aggregator]):
         """The sum, once the members' keys are in the aggregator. Raises AggregationAborted and RemoteProtocolError."""
         await self._share()
         await self._mask()
+        self.check_size(len(self.survivors))
         if self.aggregator.session.terms.resilience.active:
             await self._confirm()
         return await self.unmasked()
@@ -168,12 +171,12 @@ class MaskedSum(SumSession[Aggregator]):
         await self.ask(dict.fromkeys(self.of(self.aggregator.survivors), request), take)
 
     async def _reveal(self) -> None:
-        async def take(peer: Peer, seeds: Seeds) -> None:
-            self.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))
-
         self.is_revealing = True
-        asked = self.of(self.aggregator.close_confirmations())
-        await self.ask(dict.fromkeys(asked, self._reveal_request()), take)
+        await self._ask_to_reveal(self.aggregator.close_confirmations())
 
-    def _reveal_request(self) -> Request[Seeds]:
-        return Reveal(self.nonce, self.survivors, dict(self.aggregator.confirmations))
+    async def _ask_to_reveal(self, members: Collection[str]) -> None:
+        request = Reveal(self.nonce, self.survivors, dict(self.aggregator.confirmations))
+        await self.ask(dict.fromkeys(self.of(members), request), self._take_seeds)
+
+    async def _take_seeds(self, peer: Peer, seeds: Seeds) -> None:
+        self.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))

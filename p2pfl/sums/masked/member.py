@@ -30,7 +30,7 @@ from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.protocols.secagg_masks import masking
-from p2pfl.sums.secagg import AdvertisedKeys
+from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
 from p2pfl.sums.vectors import digest, tensors_of
 from p2pfl.wire.message import Message, Request, handled_by
 from p2pfl.wire.tensor import Tensors
@@ -90,6 +90,7 @@ class SumMember(Generic[ClientT]):
     def __init__(self, pledges: Pledges) -> None:
         self._pledges = pledges
         self._pledge: SessionPledge[ClientT] | None = None
+        self._last_alarm: AggregationLeft | None = None
 
     async def answer(self, request: Request[ReplyT], own: Peer) -> ReplyT:
         """Answer the leader on this very node. `own` stands for this node."""
@@ -144,8 +145,19 @@ class SumMember(Generic[ClientT]):
             yield
         except AggregationAborted as error:
             self._leave()
-            node.emit(AggregationLeft.because(round + 1, error))
+            if (alarm := AggregationLeft.because(round + 1, error)) != self._last_alarm:  # a round may be tried often
+                node.emit(alarm)
+            self._last_alarm = alarm
             raise
+
+    def _renew(self, basis: str) -> None:
+        """Leave the current session for a new one; see Pledges.begin.
+
+        Attempts for which too few members have come show nothing, so they do not use up the sessions of an hour.
+        """
+        is_unused = self._pledge is not None and self._pledge.client.stage == SessionStage.ADVERTISED
+        self._leave()
+        self._pledges.begin(basis, is_counted=is_unused)
 
     def _leave(self) -> None:
         """Leave the current session and erase its secrets."""

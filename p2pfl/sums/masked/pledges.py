@@ -57,13 +57,15 @@ class Pledges:
         """Whether this member has helped to reveal a sum with its vector from this basis."""
         return basis in self._used or self.record.is_used(basis)
 
-    def begin(self, basis: str, digest: str) -> None:
-        """Count a session for the vector with this digest. Raises AggregationAborted if it must not enter one."""
+    def begin(self, basis: str, *, is_counted: bool = False) -> None:
+        """Count a session for a vector from this basis. Raises AggregationAborted if it must not enter one.
+
+        `is_counted`: whether it replaces a session that has ended before it had a list of members.
+        """
         if self.is_used(basis):
             raise AggregationAborted(_USED)
-        if digest in self.given:
-            raise AggregationAborted("this update was already given to another session")
-        self.record.begin(self._sessions_per_hour)
+        if not is_counted:
+            self.record.begin(self._sessions_per_hour)
 
     async def give(self, digest: str) -> None:
         """Record that a vector is about to be sent. Raises AggregationAborted if that fails."""

@@ -47,7 +47,8 @@ class Aggregator(ListKeeper):
         self._confirmation = b""  # the statement about the survivors that clients sign
         self.confirmations: dict[str, str] = {}
         """The signatures on the set of survivors, by peer. A client reveals only after it has seen its neighbours'."""
-        self._revealed: dict[str, Revealed] = {}
+        self.revealed: dict[str, Revealed] = {}
+        """The shares that have come so far, by sender."""
         self.removed: list[SeededMask] = []
         """The masks that `unmask` has applied to the sum."""
 
@@ -132,6 +133,7 @@ class Aggregator(ListKeeper):
         adverts: Iterable[AdvertisedKeys],
         commitments: Mapping[str, bytes],
         survivors: Sequence[int],
+        hashes: Sequence[bytes],
         total: Words,
     ) -> None:
         """Go on from another server's `close_sum`. Raises AggregationAborted for a sum that it cannot have closed."""
@@ -142,9 +144,12 @@ class Aggregator(ListKeeper):
         self._sharers = frozenset(commitments)
         self.survivors = self.roster.chosen(survivors)
         is_listed = all(peer in self.roster for peer in self._sharers)
-        if not is_listed or not self.survivors <= self._sharers or total.shape != self._sum.shape:
+        fits = len(hashes) == len(survivors) and total.shape == self._sum.shape
+        if not is_listed or not self.survivors <= self._sharers or not fits:
             raise AggregationAborted("the sum that is taken over does not fit its list of clients")
         self._sum[:] = total
+        self.masked = {self.roster.peers[index]: digest for index, digest in zip(survivors, hashes, strict=True)}
+        self._confirmation = self.roster.confirmation(self.survivors)
         self._stage = SessionStage.CONFIRMED
 
     # -- confirm ---------------------------------------------------------------------------------------------------
@@ -179,7 +184,7 @@ class Aggregator(ListKeeper):
             or set(revealed.mask) != others - self.survivors
         ):
             raise AggregationAborted("has not revealed exactly the shares that were asked for", culprits=(peer,))
-        self._revealed[peer] = revealed
+        self.revealed[peer] = revealed
 
     def unmask(self) -> Words:
         """The sum of the vectors of all survivors. Raises AggregationAborted.
@@ -204,11 +209,11 @@ class Aggregator(ListKeeper):
     def _left_over(self) -> Iterator[SeededMask]:
         """The masks that are still in the sum, to be removed."""
         for owner in sorted(self.survivors):
-            shares = {peer: each.own[owner] for peer, each in self._revealed.items() if owner in each.own}
+            shares = {peer: each.own[owner] for peer, each in self.revealed.items() if owner in each.own}
             seed = self._seed(owner, shares, commitment, self.commitments[owner])
             yield SeededMask(seed.to_bytes(SCALAR_BYTES, "little"), added=False)
         for owner in sorted(self._sharers - self.survivors):
-            shares = {peer: each.mask[owner] for peer, each in self._revealed.items() if owner in each.mask}
+            shares = {peer: each.mask[owner] for peer, each in self.revealed.items() if owner in each.mask}
             seed = self._seed(owner, shares, lambda seed: public_of(mask_key(seed)), self.roster[owner].parts[1])
             private = mask_key(seed)
             for peer in self.roster.neighbours(owner):

@@ -86,7 +86,7 @@ def test_a_sum_from_a_shifted_model_is_added_to_the_true_one() -> None:
 
     def recast(seat: int, roles: Roles) -> Roles:
         if seat == 0:
-            roles[0]._aggregation._revealing = True
+            roles[0]._aggregation._spent_models = 1
         return roles
 
     settings = FedAvgSettings(rounds=1, privacy=CONSISTENT, secagg=SecAggSpec(bits=24, most_examples=100))

@@ -11,6 +11,7 @@ from p2pfl.errors import AggregationAborted, ConfigError, NoUpdates
 from p2pfl.group.replica import Replica, StateDiffers
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.rounds.election.training_peer import TrainingPeer
+from p2pfl.rounds.secure.masked_server import ModelShifted, SecureAggregation
 from p2pfl.rounds.secure_settings import PRIVACY
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.deadline import DeadlineDoubled
@@ -163,26 +164,28 @@ def test_dp_sgd_under_masks_gives_no_warning_about_its_loss():
     assert peers(privacy="secagg", more=DP_SGD).run().troubles == []
 
 
-def test_a_sum_that_is_lost_after_the_masks_costs_one_round_even_if_training_has_no_randomness(monkeypatch):
+def test_a_sum_that_is_lost_after_the_masks_costs_no_round_even_if_training_has_no_randomness(monkeypatch):
     async def same_again(self, learner, received, round):
         return Trained(received * (1.01 + 0.01 * learner.seat), 10, 1.0)
 
     async def lose(state):
         monkeypatch.setattr(MaskedSum, "_reveal", reveal)
+        await reveal(state)
         raise AggregationAborted("too many are lost")
 
     reveal = MaskedSum._reveal
     monkeypatch.setattr(Training, "train", same_again)
     monkeypatch.setattr(MaskedSum, "_reveal", lose)
     run = peers(privacy="secagg").run()
-    assert [event.participants for event in run.told(RoundEnded)] == [0, 4, 4]
-    assert [event.reason for event in run.told(CourseEnded)] == ["no update was aggregated in 1 of 3 rounds"] * 4
+    assert [event.participants for event in run.told(RoundEnded)] == [4, 4, 4]
+    assert [event.round for event in run.told(ModelShifted)] == [1]
 
 
 @pytest.mark.parametrize(("chosen", "summed"), [(4, False), (5, True)])
 def test_a_leader_cannot_pick_fewer_than_half_of_the_peers_for_a_sum(monkeypatch, chosen, summed):
-    cohort = Clients.cohort
-    monkeypatch.setattr(Clients, "cohort", lambda self, node, round: cohort(self, node, round, many=chosen))
+    call = Clients._call
+    monkeypatch.setattr(Clients, "_call", lambda self, node, drawn: call(self, node, sorted(drawn)[:chosen]))
+    monkeypatch.setattr(SecureAggregation, "_check_list", lambda *_: None)
     run = peers(n=9, privacy="secagg", rounds=1)
     with nullcontext() if summed else pytest.raises(NoUpdates):
         run.run()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import msgspec
 import pytest
 
@@ -134,13 +132,8 @@ def test_a_policy_counts_one_peer_fewer_in_a_session_also_at_the_leader(seat):
 
 
 def test_a_leader_that_cheats_can_choose_a_sum_of_three_unless_a_policy_or_the_noise_forbids_it(monkeypatch):
-    draw = Clients.cohort
-
-    async def three(self, node, round):
-        cohort = await draw(self, node, round)
-        return replace(cohort, peers=cohort.peers[:2])
-
-    monkeypatch.setattr(Clients, "cohort", three)
+    call = Clients._call
+    monkeypatch.setattr(Clients, "_call", lambda self, node, drawn: call(self, node, sorted(drawn)[:3]))
     assert updates(peers(prepared("masks", 6))) == [3]
     for run in (peers(prepared("masks", 6), {1: Policy(min_cohort=3)}), peers(prepared("ddp", 6))):
         with pytest.raises(NoUpdates):
@@ -157,4 +150,5 @@ def test_a_leader_cannot_invent_a_member(monkeypatch):
     run = peers(prepared("masks", 5, fraction=0.8))
     with pytest.raises(NoUpdates):
         run.run()
-    assert ["not admitted" in each.reason for each in run.told(AggregationLeft)] == [True] * 4
+    alarms = run.told(AggregationLeft)
+    assert len(alarms) >= 4 and all("not admitted" in each.reason for each in alarms)

@@ -150,19 +150,30 @@ async def test_every_answer_is_the_same_however_often_it_is_asked_for() -> None:
     assert not table.alarms(1)
 
 
-async def test_an_update_is_given_to_one_session_only() -> None:
-    """Two sums over sets that differ in one client tell its update: who has given it, and is asked anew, refuses."""
+async def test_an_update_enters_another_session_only_from_its_model_and_until_it_is_revealed() -> None:
     table = Table()
     aggregator = await table.begin("first")
     await table.ask(1, table.mask(aggregator, 1))
-    with pytest.raises(AggregationAborted, match="this update was already given to another session"):
-        await table.ask(1, table.enlist("second"))
-    assert table.alarms(1) == ["this update was already given to another session"]
-    await table.ask(2, table.enlist("second"))  # who has not given it yet may
     table.restart(1)
-    with pytest.raises(AggregationAborted, match="this update was already given to another session"):
-        await table.ask(1, table.enlist("third"))
-    await table.ask(1, table.enlist("fourth", round=1))  # what is trained anew is another
+    again = await table.ask(1, table.enlist("second"))
+    assert again.keys and again.is_repeat  # a leader that has heard of a revealed sum then shifts the model
+    assert not (await table.ask(2, table.enlist("second"))).is_repeat
+    _, reveal = await table.to_reveal("third")
+    await table.ask(1, reveal(1))
+    assert not (await table.ask(1, table.enlist("fourth"))).keys
+
+
+async def test_a_second_update_of_a_round_trains_on_other_batches() -> None:
+    async def second_update(has_given_one: bool) -> Any:
+        table = Table()
+        if has_given_one:
+            await table.ask(1, table.mask(await table.begin("first"), 1))
+        table.params = table.params * 0.99
+        await table.ask(1, table.enlist("second"))
+        return table.trainers[1]._pledge.vector.given.difference
+
+    assert (await second_update(False)).equal(await second_update(False))
+    assert not (await second_update(True)).equal(await second_update(False))
 
 
 async def test_a_model_whose_sum_was_revealed_is_refused_in_later_rounds_and_after_a_restart() -> None:
@@ -171,7 +182,6 @@ async def test_a_model_whose_sum_was_revealed_is_refused_in_later_rounds_and_aft
     _, reveal = await table.to_reveal()
     await table.ask(1, reveal(1))
     assert not (await table.ask(1, table.enlist("second", round=1))).keys
-    assert "this client has already helped to reveal a sum from this model" in table.alarms(1)[0]
     assert (await table.ask(2, table.enlist("second", round=1))).keys  # this one has revealed nothing
     table.restart(1)
     assert not (await table.ask(1, table.enlist("third", round=2))).keys
@@ -276,8 +286,10 @@ async def test_a_second_reveal_for_another_set_is_an_alarm() -> None:
 
 async def test_what_a_client_asks_of_sessions_counts() -> None:
     table = Table(SiteMinimums(sessions_per_hour=2))
+    for attempt in range(5):  # without a list of members, these show nothing
+        await table.ask(1, table.enlist(str(attempt)))
     for nonce in ("first", "second"):
-        await table.ask(1, table.enlist(nonce))
+        await table.begin(nonce)
     with pytest.raises(AggregationAborted, match="more than 2 sessions within an hour"):
         await table.ask(1, table.enlist("third"))
     await asyncio.sleep(3601)

@@ -96,16 +96,20 @@ def test_who_is_lost_in_any_stage_is_named_and_the_sum_is_that_of_the_others(sta
 
 
 @pytest.mark.parametrize("stage", ["enlist", "share", "mask", "confirm", "reveal"])
-def test_a_session_of_too_few_brings_nothing_and_the_course_goes_on(stage: str) -> None:
-    """Five of six would do. The model stays as it was; in the next round there is an update again."""
+def test_a_simulation_gives_up_a_round_of_too_few_at_last_and_the_course_goes_on(stage: str) -> None:
+    """Five of six would do, and so would three of three. In the next round there is an update again."""
     played = replace(fedavg(), **failing(stage, 1, 2, 4, 5)).play()
     failed = played.told(AggregationFailed)
     assert [event.round for event in failed] == [1]
     assert str(failed[0]).startswith("round 1 aggregates nothing: ")
-    untouched = replace(fedavg(rounds=1), **failing(stage, 1, 2, 4, 5))
-    with pytest.raises(CourseError, match="none of 1 rounds brought an update"):
-        untouched.play()
     assert played.told(CourseEnded) and not torch.equal(played.params[0], played.model.initial)
+
+
+def test_a_course_in_which_nobody_can_ever_train_ends_with_an_error() -> None:
+    played = replace(fedavg(rounds=1), **failing("enlist", *range(1, 7)))
+    with pytest.raises(CourseError, match="none of 1 rounds brought an update"):
+        played.play()
+    assert played.events[-1][0] < 10
 
 
 class Liar(SecretTrainer):

@@ -12,6 +12,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.secure.shares_client import ThresholdTrainer
 from p2pfl.rounds.secure.shares_server import AddShares, Split, SplitShares, agreed, packed
 from p2pfl.rounds.secure_settings import SecAggSpec
+from p2pfl.rounds.server.attempts import RoundRetried
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.masked.messages import Masked
@@ -71,10 +72,10 @@ def test_it_is_federated_averaging_but_for_rounding(settings: dict[str, object])
 
 
 @pytest.mark.parametrize("stage", ["split", "add"])
-def test_whoever_is_lost_costs_the_round_and_the_course_goes_on(stage: str) -> None:
+def test_the_round_is_tried_again_without_whoever_is_lost(stage: str) -> None:
     played = replace(fedavg(), recast=failing(stage)).play()
-    assert [event.round for event in played.told(AggregationFailed)] == [1]
-    assert [ended.participants for ended in played.told(RoundEnded)] == [0, 6]
+    assert [event.round for event in played.told(RoundRetried)] == [1]
+    assert [ended.participants for ended in played.told(RoundEnded)] == [5, 6]
     assert [round for round, _ in played.missing] == [1]
 
 
@@ -91,9 +92,9 @@ def test_with_a_threshold_one_may_be_lost(stage: str, participants: int) -> None
 def test_more_may_not(stage: str) -> None:
     """Of six it takes five."""
     played = replace(fedavg(privacy="threshold"), recast=failing(stage, 2, 5)).play()
-    (failed,) = played.told(AggregationFailed)
+    (failed,) = played.told(RoundRetried)
     assert failed.round == 1 and "4 clients have" in failed.reason and "5 are needed" in failed.reason
-    assert [ended.participants for ended in played.told(RoundEnded)] == [0, 6]
+    assert [ended.participants for ended in played.told(RoundEnded)] == [4, 6]
 
 
 def test_more_than_sixteen_are_refused() -> None:

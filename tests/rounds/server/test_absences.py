@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.node.events import AggregationFailed, RoundEnded, RoundStarted
+from p2pfl.node.events import RoundEnded, RoundStarted
+from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.rounds.server.absences import MinimumLowered, RoundRepeated
+from p2pfl.rounds.server.attempts import RoundRetried
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
@@ -85,8 +87,9 @@ def test_an_asynchronous_server_waits_for_min_clients():
 
 def test_a_secure_sum_of_too_few_clients_is_not_used():
     found = played({1: 500}, n=7, min_clients=6, privacy="secagg")
-    assert updates(found) == [6, 0, 6, 6, 6, 6]
-    assert "course.min_clients is 6" in found.told(AggregationFailed)[0].reason
+    assert updates(found) == [6] * 6
+    assert "course.min_clients is 6" in found.told(RoundRetried)[0].reason
+    assert not found.told(ModelShifted)  # so nothing was revealed
 
 
 def test_a_client_that_returns_too_late_for_its_round_is_asked_again():

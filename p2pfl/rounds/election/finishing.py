@@ -1,0 +1,106 @@
+"""Masked sums among peers. A new leader first finishes the sum that the last one had begun to reveal.
+
+To repeat that round instead would give two sums from nearly the same updates, one of them without the lost leader's.
+Whoever had seen both could subtract them. group/held_sums.py has the protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from p2pfl.group.driver import ConsensusDriver
+from p2pfl.group.held_sums import FinishableSum
+from p2pfl.node.events import Event
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.rounds.messages import Train
+from p2pfl.rounds.secure.masked_client import SecretTrainer
+from p2pfl.rounds.secure.masked_server import MaskedAggregation
+from p2pfl.rounds.secure.messages import FindHeldSum, HeldSum
+from p2pfl.rounds.secure.session import SecAggContext
+from p2pfl.rounds.server.clients import Clients, Cohort
+from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.update_similarity import Diagnosis
+from p2pfl.sums.masked.member import signer_of
+from p2pfl.sums.protocols.secagg_server import Aggregator
+from p2pfl.sums.secagg import AggregationSession
+
+__all__ = ["PeerMasks", "SumTakenOver"]
+
+_ANSWER_SECONDS = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class SumTakenOver(Event):
+    """A new leader has finished the sum that the last one had begun to reveal. Rounds count from 1."""
+
+    round: int
+
+    def __str__(self) -> str:
+        return f"round {self.round} keeps the sum that the last leader had begun"
+
+
+class PeerMasks(MaskedAggregation):
+    """The masked sums of one leader's term."""
+
+    session_type = FinishableSum
+
+    def __init__(self, secrecy: SecAggContext, consensus: ConsensusDriver, clients: Clients) -> None:
+        super().__init__(secrecy, clients)
+        self._consensus = consensus
+        self._holders: dict[HeldSum, list[Peer]] | None = None  # None until the members have been asked
+
+    async def collect(
+        self, node: Node, cohort: Cohort, request: Train, diagnosis: Diagnosis | None = None
+    ) -> Collected:
+        self._holders = await self._find_holders(node, request.round) if self._holders is None else {}
+        return await super().collect(node, cohort, request, diagnosis)
+
+    async def _find_holders(self, node: Node, round: int) -> dict[HeldSum, list[Peer]]:
+        """The members that hold a closed sum of this round. One that does not answer will refuse the model later."""
+        request = FindHeldSum(round)
+        answers: dict[Peer, HeldSum] = {}
+        if isinstance(member := self._clients.own, SecretTrainer):
+            own = Peer(node, node.id)
+            answers[own] = await member.answer(request, own)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_ANSWER_SECONDS), node.ask_all(self._consensus.members(), request) as replies:
+                async for peer, held in replies:
+                    answers[peer] = held
+        holders: dict[HeldSum, list[Peer]] = {}
+        for peer, held in answers.items():
+            if held.session:
+                holders.setdefault(held, []).append(peer)
+        return holders
+
+    async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
+        holders = self._holders or {}
+        ids = {peer.id for peer in self._members(node, cohort)}
+        has_groups = bool(self._rules.robust.groups)  # each of them has a sum of its own
+        held = [each for each in holders if not has_groups or any(peer.id in ids for peer in holders[each])]
+        if not held:
+            return await super()._session(node, cohort, request)
+        most_held = max(held, key=lambda each: len(holders[each]))
+        return await self._finished(node, request.round, most_held, holders.pop(most_held))
+
+    async def _finished(self, node: Node, round: int, held: HeldSum, holders: list[Peer]) -> Collected:
+        secrecy = self._secrecy
+        session = AggregationSession(secrecy.run, round, held.session, held.model, secrecy.terms)
+        aggregator = Aggregator(session, secrecy.strategy.up.numel, signer_of(node).verifies)
+        seats = self._seats(node)
+        members = [Peer(node, node.id) if peer_id == node.id else node.peer(peer_id) for peer_id in seats]
+        state = FinishableSum(node, aggregator, members, partial(self._ask, node, round))
+        self._is_model_spent = True
+        await state.take_over(holders)
+        total = await state.unmasked()
+        self.recipe = None
+        node.emit(SumTakenOver(round + 1))
+        return await self._collected(state, total, aggregator.masked, seats)
+
+    def _seats(self, node: Node) -> dict[str, int]:
+        """The seats of all members by id, also of those that are away."""
+        records = {seat: node.members.last_at(seat) for seat in (*self._consensus.voters, *self._clients.trainers)}
+        return {**{each.id: seat for seat, each in records.items() if each is not None}, **self._consensus.seats}

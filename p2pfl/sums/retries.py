@@ -1,0 +1,49 @@
+"""Decides when a sum that has failed is tried again, and without whom."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Set
+from typing import Generic, TypeVar
+
+__all__ = ["Retries"]
+
+MemberT = TypeVar("MemberT", bound=Hashable)
+_FIRST_PAUSE_SECONDS = 0.25
+_LONG_SECONDS = 8.0
+
+
+class Retries(Generic[MemberT]):
+    """The failures since a leader's last sum. Members that have spoilt an attempt stay out while the rest are enough.
+
+    >>> retries, everybody = Retries(max_pause=8.0), {"a", "b", "c", "d"}
+    >>> retries.note({"d"}, everybody, fewest=3)
+    >>> retries.left_out, retries.pause
+    (frozenset({'d'}), 0.25)
+    >>> retries.note({"c"}, everybody, fewest=3)
+    >>> retries.left_out, retries.pause
+    (frozenset(), 0.5)
+    """
+
+    def __init__(self, max_pause: float) -> None:
+        self._max_pause = max_pause
+        self.reset()
+
+    def reset(self) -> None:
+        """Begin anew, because a sum has succeeded."""
+        self.count = 0
+        self.pause = 0.0
+        """The seconds before the next attempt."""
+        self.left_out: frozenset[MemberT] = frozenset()
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether the failures have gone on for longer than the loss of a member explains."""
+        return self.pause >= _LONG_SECONDS
+
+    def note(self, failed: Set[MemberT], available: Set[MemberT], fewest: int) -> None:
+        """Record an attempt in which these members have failed. `fewest`: the members that a sum needs."""
+        self.count += 1
+        self.pause = min(2 * self.pause or _FIRST_PAUSE_SECONDS, self._max_pause)
+        left_out = self.left_out.union(failed)
+        is_promising = left_out != self.left_out and len(available - left_out) >= fewest
+        self.left_out = left_out if is_promising else frozenset()

@@ -93,3 +93,31 @@ async def test_the_others_finish_when_the_first_script_is_killed(tmp_path: Path,
             (number + 1, pytest.approx(1.0, abs=0.5)) for number in range(ROUNDS)
         ]
     assert (Reveals.UPDATE in sent(tmp_path, 3)) == (privacy == "plain")
+
+
+async def test_each_peer_evaluates_for_itself_and_a_failure_of_that_stops_nothing(tmp_path: Path) -> None:
+    hub, file = f"127.0.0.1:{free_port()}", tmp_path / "course.toml"
+    file.write_text(COURSE.format(privacy="secagg+consistency", topology="n = 4"))
+
+    def evaluate(model: nn.Linear, seat: int) -> tuple[int, dict[str, float]]:
+        model.eval()
+        return 20, {"loss": 1 / (seat - 2), "bias": model.bias.item()}  # it fails in seat 2
+
+    async def site(seat: int) -> float:
+        model = nn.Linear(1, 1)
+        options = files(tmp_path, seat) | ({"listen": ":0"} if seat else {"listen": hub, "course": file})
+        async with p2pfl.join(
+            hub, model, evaluate=partial(evaluate, seat=seat) if seat < 3 else None, **options
+        ) as run:
+            async for round in run:
+                assert model.training
+                round.done(*train(model, round, seat))
+        return model.bias.item()
+
+    async with asyncio.timeout(120):
+        (bias,) = set(await asyncio.gather(*map(site, range(4))))
+    last = [rows(tmp_path, seat, "local.jsonl")[-1] for seat in (0, 1, 3)]
+    expected = [{"loss": -0.5, "bias": bias}, {"loss": -1.0, "bias": bias}, {"train_loss": 1.0}]
+    assert last == [{"round": ROUNDS, "metrics": metrics} for metrics in expected]
+    assert not any("bias" in row["metrics"] for row in rows(tmp_path, 1))
+    assert sent(tmp_path, 1) == sent(tmp_path, 3), "a peer that measures sends nothing more"

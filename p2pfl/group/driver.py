@@ -29,7 +29,7 @@ from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.seats import seated
-from p2pfl.node.waiting import missing_seats
+from p2pfl.node.waiting import OwnWork, missing_seats
 from p2pfl.wire.codec import MismatchError
 from p2pfl.wire.message import Message, Request
 
@@ -83,6 +83,8 @@ class ConsensusDriver:
         self._machine = Consensus(voter, seat, voters, draw, is_open=is_open, seats_early=seats_early)
         self.informed: set[str] = set()
         """The ids of the members that have told the end of the run, or have been told it."""
+        self.own_work = OwnWork()
+        """That of the tasks in `while_leading`."""
         self._keep = keep
         self._hold = hold
         self._begun = asyncio.Event()
@@ -148,7 +150,7 @@ class ConsensusDriver:
 
     async def while_leading(self, node: Node, work: Coroutine[object, object, None]) -> None:
         """Do the leader's work until it ends, or this node no longer leads. Raises its errors, except Deposed."""
-        leading = asyncio.create_task(work)
+        leading = asyncio.create_task(work, context=self.own_work.context())
         deposed = asyncio.create_task(self.deposed(node))
         try:
             await asyncio.wait((leading, deposed), return_when=asyncio.FIRST_COMPLETED)
@@ -189,6 +191,10 @@ class ConsensusDriver:
         """Give up the leadership, so that another node can take it."""
         if self.leads:
             self._drive(self._machine.resign)
+
+    def note_stall(self, seconds: float, limit: float) -> None:
+        """See Consensus.note_stall."""
+        self._drive(partial(self._machine.note_stall, seconds, limit))
 
     # -- the members -------------------------------------------------------------------------------------------------
 

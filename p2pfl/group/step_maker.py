@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -30,8 +30,10 @@ from p2pfl.group.step_messages import (
 )
 from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
+from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
+from p2pfl.node.stragglers import StragglerWatch
 from p2pfl.offload import offload
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.masked.member import MaskingMember, signer_of
@@ -96,7 +98,9 @@ class _Outcome:
 class StepMaker:
     """Asks the members. The one on this node is asked like any other."""
 
-    def __init__(self, node: Node, commits: Commits, member: MaskingMember, *, is_masked: bool) -> None:
+    def __init__(self, node: Node, commits: Commits, member: MaskingMember, pace: Pace, *, is_masked: bool) -> None:
+        self.fewest = FEWEST_MASKED if is_masked else 1
+        """The members that any step needs."""
         self.own = Peer(node, node.id)
         """Stands for this node among the members."""
         self.is_busy = False
@@ -108,6 +112,7 @@ class StepMaker:
         self._node = node
         self._commits = commits
         self._member = member
+        self._pace = pace
         self._is_masked = is_masked
         self._slicing = slicing.Slicing(commits.slicer)
         self._failures: dict[str, str] = {}  # of members in this attempt, by id
@@ -232,7 +237,7 @@ class StepMaker:
     async def _ask(
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
     ) -> None:
-        """See AskMembers. A member is waited for as long as it is linked."""
+        """See AskMembers. node/pace.py says how long a member is waited for, also the one on this node."""
         others = {peer: request for peer, request in requests.items() if peer is not self.own}
 
         async def use(peer: Peer, reply: Awaitable[ReplyT] | ReplyT) -> None:
@@ -241,10 +246,20 @@ class StepMaker:
             except (P2pflError, ValueError) as error:
                 self._failures[peer.id] = f"{peer.name}: {error}"
 
-        async with Replies(self._node, others) as replies:
-            if self.own in requests:
-                await use(self.own, self._member.answer(requests[self.own], self.own))
-            async for peer, reply in replies:
-                await use(peer, reply)
+        idle = max(0, len(self._commits.consensus.members()) + 1 - len(requests))
+        watch = StragglerWatch(self._node, self._pace, self._commits.state.version, fewest=self.fewest, idle=idle)
+        replies = Replies(self._node, others)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit, watch.over(replies, limit):
+                if self.own in requests:
+                    with watch.own_part(self.own):
+                        await use(self.own, self._member.answer(requests[self.own], self.own))
+                async for peer, reply in replies:
+                    watch.answered(peer)
+                    await use(peer, reply)
+        async for peer, reply in replies:  # they have come while this node's own part hung
+            await use(peer, reply)
+        for peer in watch.waiting(replies):
+            self._failures[peer.id] = f"{peer.name}: no answer in time"
         for peer, error in replies.failed.items():
             self._failures[peer.id] = f"{peer.name}: {error}"

@@ -8,7 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from p2pfl.errors import JournalError, RemoteProtocolError
+from p2pfl.group.call_wait import CallWait
 from p2pfl.group.commits import Commits
+from p2pfl.group.progress import ProgressWatch
 from p2pfl.group.step_maker import FEWEST_MASKED, GroupStep, StepFailed, StepMaker
 from p2pfl.group.step_messages import (
     CallStatus,
@@ -18,7 +20,9 @@ from p2pfl.group.step_messages import (
     StateVersion,
     TakeLatest,
 )
+from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
+from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.trees.digits import MOST_MEMBERS
@@ -31,7 +35,9 @@ class StepLeader:
     """The role that makes the steps while its node leads."""
 
     def __init__(self, node: Node, commits: Commits, member: MaskingMember, *, is_masked: bool) -> None:
-        self.maker = StepMaker(node, commits, member, is_masked=is_masked)
+        self._pace = Pace()
+        self.maker = StepMaker(node, commits, member, self._pace, is_masked=is_masked)
+        self._calls = CallWait(node, self._pace, self.maker.fewest)
         self.holds_back: Callable[[], str] | None = None
         """Says what the next step has to wait for, besides the calls; empty if nothing."""
         self._node = node
@@ -57,16 +63,19 @@ class StepLeader:
 
     async def lead(self) -> None:
         """Lead whenever this node is elected, until this is cancelled."""
-        while True:
-            term = await self._consensus.elected(self._node)
-            try:
-                await self._consensus.while_leading(self._node, self._lead_term(term))
-            except JournalError as error:  # a leader must be able to save what it proposes
-                self._node.emit(StepFailed(self._commits.state.step + 1, str(error)))
-                self._consensus.resign()
+        watch = ProgressWatch(self._node, self._consensus, self._pace, lambda: self._commits.state.step)
+        with watch.running(self.maker.fewest, self._commits.slicer):
+            while True:
+                term = await self._consensus.elected(self._node)
+                try:
+                    await self._consensus.while_leading(self._node, self._lead_term(term))
+                except JournalError as error:  # a leader must be able to save what it proposes
+                    self._node.emit(StepFailed(self._commits.state.step + 1, str(error)))
+                    self._consensus.resign()
 
     async def _lead_term(self, term: int) -> None:
         node = self._node
+        self._calls.restart()
         if (pending := self._consensus.pending) is not None:
             await self._consensus.certify(node, replace(pending, term=term, signatures={}))
         while True:
@@ -78,7 +87,7 @@ class StepLeader:
                 await self._commits.propose(node, self._commits.state)
             elif awaited := await self._go_on(term):
                 with node.waiting(awaited):
-                    await node.change(looked)
+                    await change_by(node, looked, self._calls.next_look)
 
     async def _go_on(self, term: int) -> str:
         """Do the next thing. If there is none, say what is waited for."""
@@ -88,9 +97,11 @@ class StepLeader:
         version = self._commits.state.version
         known = {peer: self.maker.reports[peer.id] for peer in members if peer.id in self.maker.reports}
         reports = {peer: each for peer, each in known.items() if (each.term, each.status.version) == (term, version)}
-        if len(reports) == len(members) and await self._settle_revealed(reports):
+        working = self._calls.awaited(members, reports, version)
+        have_all_reported = all(peer in reports or self._calls.is_left_out(peer) for peer in members)
+        if have_all_reported and await self._settle_revealed(reports):
             return ""
-        if working := [peer for peer in members if peer not in reports or reports[peer].status.phase == "working"]:
+        if working:
             return f"{', '.join(peer.name for peer in working)} to call the group"
         calls = {peer: report for peer, report in reports.items() if report.status.call}
         if not calls:

@@ -482,6 +482,10 @@ class Connection:
         self._due = max(beat.next_at, now + silence / 100)  # a rounding error must not make this loop without a pause
         self._pulse = self.loop.call_at(self._due, self._heartbeat)
 
+    def probe(self) -> None:
+        """Ask the peer for a sign of life now, before the keepalive would."""
+        self.link.send(self.session.ping(self.loop.time()))
+
     def announce_pauses(self) -> None:
         """Ask the peer not to end this link when this node is silent."""
         self.link.send(self.session.pause(MAX_PAUSE_SECONDS))

@@ -165,10 +165,10 @@ class Pace:
             record.credit_full_at -= unused / _REFILL
             record.awaited_until = -math.inf
 
-    def missed(self, peer: Peer, seconds: float) -> None:
-        """Record that a late peer was waited for so long in vain."""
+    def missed(self, peer: Peer, seconds: float, *, is_needed: bool) -> None:
+        """Record that a late peer was waited for so long in vain. `is_needed`: see `time_for`."""
         record = self._record(peer)
-        if record.probation_until <= _now():  # it must end, or a peer that has become slower could never show that
+        if is_needed or record.probation_until <= _now():  # probation must end, since the peer may only be slower now
             record.probation_until = _now() + _PROBATION_LASTS * seconds
             record.misses += 1
         record.credit_full_at = _now() + self._full_credit / _REFILL
@@ -192,6 +192,10 @@ class Pace:
         if not self._rounds:
             least = _FIRST_SECONDS
         return max(least, 2 * self._rejoin_seconds, self._deadline_seconds, _MARGIN * self._rounds.longest)
+
+    def limit_within(self, lengths: Iterable[float]) -> float:
+        """`limit`, for a part of a round that is not timed by itself. `lengths`: those of recent whole rounds."""
+        return max(self.limit(), max((_MARGIN * seconds for seconds in lengths), default=_FIRST_SECONDS))
 
     def time_for(self, peer: Peer, others_seconds: float, *, is_needed: bool) -> float:
         """The seconds that a linked peer has left, once half have answered within `others_seconds`.

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import LinkClosed
@@ -17,9 +18,38 @@ if TYPE_CHECKING:
     from p2pfl.node.peer import Peer
     from p2pfl.node.services import Services
 
-__all__ = ["Change", "Patience", "Waits", "missing_seats"]
+__all__ = ["Change", "OwnWork", "Patience", "Waits", "missing_seats", "waiting_for_others"]
 
 _MAX_WAITS = 20  # reasons to wait that are remembered
+
+
+class OwnWork:
+    """Tells whether some tasks work or wait for others. They work unless one of them is in `waiting_for_others`."""
+
+    def __init__(self) -> None:
+        self.open_waits = 0
+        self.ended_waits = 0
+
+    def context(self) -> Context:
+        """The context for a task whose waits count, like those of the tasks that it starts."""
+        context = copy_context()
+        context.run(_OWN_WORK.set, self)
+        return context
+
+
+_OWN_WORK = ContextVar[OwnWork | None]("own_work", default=None)
+
+
+@contextmanager
+def waiting_for_others() -> Iterator[None]:
+    """Say that the time of this block is not the current task's fault. `Node.waiting` says so too."""
+    work = _OWN_WORK.get() or OwnWork()
+    work.open_waits += 1
+    try:
+        yield
+    finally:
+        work.open_waits -= 1
+        work.ended_waits += 1
 
 
 class Change:
@@ -87,7 +117,8 @@ class Waits:
         reword(what)
         self.watch()
         try:
-            yield reword
+            with waiting_for_others():
+                yield reword
         finally:
             del self._declared[key]
 

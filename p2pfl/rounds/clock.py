@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Iterable
 
-from p2pfl.errors import LinkSilent
-from p2pfl.node.peer import Peer
+from p2pfl.node.waiting import waiting_for_others
 
-__all__ = ["RoundClock", "hang_up"]
+__all__ = ["RoundClock"]
 
 _RECENT = 20  # durations that are remembered
 _MARGIN = 10  # over the longest of them
@@ -32,7 +30,8 @@ class RoundClock:
         """Wait until the next round may begin."""
         loop = asyncio.get_running_loop()
         if (pause := self.began + self._round_seconds - loop.time()) > 0:
-            await asyncio.sleep(pause)
+            with waiting_for_others():
+                await asyncio.sleep(pause)
         self.began = loop.time()
 
     def note(self, seconds: float) -> None:
@@ -48,9 +47,3 @@ class RoundClock:
     def deadline(self) -> float | None:
         """The time after which a missing answer is given up. None in the first round."""
         return max(self._least, _MARGIN * max(self._recent)) if self._recent else None
-
-
-def hang_up(peers: Iterable[Peer | None]) -> None:
-    """End the links to peers that have missed the default deadline. No round waits for them until they link again."""
-    for connection in [each for peer in peers if peer is not None for each in peer.connections]:
-        connection.link.abort(LinkSilent("it took far longer than recent rounds; see course.deadline_seconds"))

@@ -313,7 +313,16 @@ class Session:
         elif not arriving:
             return Heartbeat(None, self._alive_at + silence)
         next_at = now + silence / 4 if arriving else self._alive_at + silence
-        return Heartbeat(pack("ping", int(now * 1000) & 0xFFFFFFFF), next_at)
+        return Heartbeat(self.ping(now), next_at)
+
+    def ping(self, now: float) -> Packet:
+        """Ask the peer for a sign of life."""
+        return pack("ping", int(now * 1000) & 0xFFFFFFFF)
+
+    @property
+    def may_pause(self) -> bool:
+        """Whether the peer has announced that it may be silent."""
+        return self._pause > 0
 
 
 def _printable(reason: str) -> str:

@@ -25,11 +25,13 @@ from p2pfl.errors import (
 )
 from p2pfl.group.driver import Deposed
 from p2pfl.group.ending import Conclude, Concluded, peer_at, tell_end, was_linked
+from p2pfl.group.progress import ProgressWatch
 from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, StateDiffers, TensorHash
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
+from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seated
 from p2pfl.node.waiting import missing_seats
@@ -87,6 +89,7 @@ class TrainingPeer:
         self._leading: TermLeader | None = None
         self._last: TermLeader | None = None  # in the state of the last committed round
         self._linger_seconds = max(_LINGER_SECONDS, self._settings.rejoin_seconds)  # to wait for nodes that are away
+        self._pace = Pace(self._settings.rejoin_seconds, self._settings.deadline_seconds)
         self._began = 0.0  # on the event loop's clock
         self.most_bytes = _MODELS_IN_A_TENSOR * self.common.nbytes
         self._arrays = TorchArrays()
@@ -163,7 +166,9 @@ class TrainingPeer:
             aggregation = partial(PeerMasks, parts.secrecy, self.consensus)
         fixed = [other for other in range(first, self._context.topology.n) if other != seat]
         seats = fixed if parts.opening is None else replace(parts.opening, first_seat=first)
-        clients = Clients(seats, rules, self._learner, self._client, strategy=parts.strategy, certify=True)
+        clients = Clients(
+            seats, rules, self._learner, self._client, strategy=parts.strategy, certify=True, pace=self._pace
+        )
         clients.profiles = parts.profiles
         leader = TermLeader(settings, clients, aggregation)
         if state is not None:  # up to 0.3.0, a state was only the model
@@ -205,13 +210,15 @@ class TrainingPeer:
             node.agree(self._parts.secrecy.schema)
         self._began, resumed = asyncio.get_running_loop().time(), self.consensus.committed
         await self.consensus.begun()
-        while True:
-            self._keep_seats(node)
-            looked = node.changes
-            await self._catch_up(node)
-            if (last := self._last) is not None and last.reason:
-                break
-            await (self._run_term(node) if self.consensus.leads else self._follow(node, looked))
+        watch = ProgressWatch(node, self.consensus, self._pace, lambda: self.rounds)
+        with watch.running(self._fewest, None if self._settings.deadline_seconds else self._slicer):
+            while True:
+                self._keep_seats(node)
+                looked = node.changes
+                await self._catch_up(node)
+                if (last := self._last) is not None and last.reason:
+                    break
+                await (self._run_term(node) if self.consensus.leads else self._follow(node, looked))
         served = await last.result()
         self.common = last.params
         lingers = self.consensus.leads or self.consensus.committed is resumed
@@ -223,6 +230,11 @@ class TrainingPeer:
             await self._client.conclude(Finish(self.rounds, served))
         self._reason = last.reason
         node.emit(last.ending())
+
+    @property
+    def _fewest(self) -> int:
+        """The peers without which no round can be made."""
+        return max(self._settings.min_clients, 0 if self._parts.secrecy is None else _FEWEST_IN_A_SUM)
 
     def _keep_seats(self, node: Node) -> None:
         """Reserve the committed seats. Raises ConfigError if two leaders have given this node's --seat to two nodes."""

@@ -6,12 +6,13 @@ import asyncio
 import math
 from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl.errors import LinkClosed, LinkSilent, LinkTruncated
 from p2pfl.node.deadlines import change_by, meet_within
 from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
+from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.server.round_rules import RoundRules
@@ -60,6 +61,7 @@ class Absences:
     unseen: Container[int] = ()  # the seats that never train, and so do not count for `min_clients`
     awake: Sequence[int] = ()  # the seats that stay connected
     asleep: int = 0  # the number of all others, which are started on demand
+    pace: Pace = field(kw_only=True)
     _settled: float = -math.inf  # the end of the last outage, on the loop's clock
     _lowered: int = 0  # the last minimum that was reported
 
@@ -142,5 +144,10 @@ class Absences:
         """Wait until all clients that were cut off are back, or have been away for too long."""
         loop = asyncio.get_running_loop()
         with node.waiting("nodes that were cut off"):
-            while (until := max(self._losses(node), default=-math.inf) + self.rules.rejoin_seconds) > loop.time():
+            while away := [peer for seat, peer in self.known.items() if node.at(seat) is None]:
+                if (until := max(map(self.pace.awaited_until, away))) <= loop.time():
+                    return
                 await change_by(node, node.changes, until)
+                for peer in away:
+                    if peer.connected:
+                        self.pace.returned(peer)

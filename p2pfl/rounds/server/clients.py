@@ -16,13 +16,14 @@ from p2pfl.learn.specs import CLIENT, UNSEEN
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
+from p2pfl.node.pace import Pace, hang_up
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking, Calls, Replies
 from p2pfl.node.seats import seat_of
+from p2pfl.node.stragglers import StragglerWatch
 from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
-from p2pfl.rounds.clock import RoundClock, hang_up
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import Evaluate, Finish, Rating, Score, Train, Update, number
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
@@ -74,12 +75,14 @@ class Clients:
         *,
         strategy: Strategy | None = None,
         certify: bool = False,
+        pace: Pace | None = None,
     ) -> None:
         """`seats`: those of the clients, or an Opening if any client may join.
         `learner`: the server's own learner.
         `own`: its client half, if it also trains. Its seat is not in `seats`.
         `strategy`: the strategy, federated averaging by default.
         `certify`: whether to record the hash of each update.
+        `pace`: that of a peer, which outlasts its terms as the leader.
         """
         self.strategy = averaging(learner) if strategy is None else strategy
         self.seats = () if isinstance(seats, Opening) else tuple(seats)
@@ -97,8 +100,11 @@ class Clients:
         self._awake: tuple[int, ...] | None = None
         self._known: dict[int, Peer] = {}  # clients that have been linked, except those that sleep between requests
         trains = own is not None and learner.seat not in self.unseen
-        self._roll = RollCall(rules, self._known, trains, opening=seats) if isinstance(seats, Opening) else None
-        self.absences = self._roll or Absences(rules, self._known, trains, self.unseen)
+        self._pace = pace or Pace(rules.rejoin_seconds, rules.deadline_seconds, is_patient=True)
+        self._roll: RollCall | None = None
+        if isinstance(seats, Opening):
+            self._roll = RollCall(rules, self._known, trains, opening=seats, pace=self._pace)
+        self.absences = self._roll or Absences(rules, self._known, trains, self.unseen, pace=self._pace)
         self._attendance = Attendance(rules.exclude_after)
         self.sampler = rules.sampling.sampler()
         self.profiles: ProfileCollector | None = None
@@ -117,7 +123,6 @@ class Clients:
         """The clients that have failed since the last cohort was drawn, by seat."""
         self._reported: dict[int, UpdateMissing] = {}  # their last failures in the round of that cohort
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
-        self._clock = RoundClock(rejoin_seconds=rules.rejoin_seconds)
 
     def state(self) -> RoleState:
         """An adaptive deadline, and the clients of an open course. A restarted server gives them time to return."""
@@ -357,19 +362,20 @@ class Clients:
                 return False
             return True
 
+        watch = self._watch(node, round, enough)
         unread: Replies[ReplyT] | None = None
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.rules.deadline_seconds or None) as limit, asking as replies:
+            async with asyncio.timeout(self._limit) as limit, watch.over(asking, limit) as replies:
                 if first is not None:
                     unread = replies
-                    came, unread = await first(), None
-                    self._hurry(limit, came, enough)
+                    came = await self._own_part(node, round, watch, first)
+                    unread = None
                 async for peer, reply in replies:
+                    watch.answered(peer)
                     if await use(peer, reply) and (came := came + 1) >= enough:
                         if not self.rules.grace_seconds:
                             break
                         _shorten(limit, self.rules.grace_seconds)
-                    self._hurry(limit, came, enough)
         if unread is not None:
             self.missed_own(node, round, TimeoutError(LATE))
             async for peer, reply in unread:
@@ -378,20 +384,32 @@ class Clients:
             self.missed(node, round, peer, failure, clock() - began)
         outrun = () if self._too_few(came, enough) else asking.waiting  # too short a deadline is not their fault
         self._outrun(node, round, outrun, clock() - began, late=came < enough)
-        self._time(asking.waiting if came < enough else (), clock() - began)
+        hang_up(_by_seat(asking.waiting) if watch.is_over else ())
         return limit.expired()
 
-    def _time(self, late: Collection[Peer], seconds: float) -> None:
-        """Let the default deadline follow a round that was on time, or give up the clients that have missed it."""
-        if late and not self.rules.deadline_seconds:
-            hang_up(_by_seat(late))
-        elif not self.strategy.needs_all:
-            self._clock.note(seconds)
+    async def _own_part(self, node: Node, round: int, watch: StragglerWatch, work: Callable[[], Awaitable[int]]) -> int:
+        """The server's part of a stage. If that keeps hanging, it is asked less and less often, like any client."""
+        own = Peer(node, node.id)
+        try:
+            with watch.own_part(own):
+                came = await work()
+        finally:
+            if watch.is_over:
+                self._attendance.failed(self.learner.seat, round)
+        if came:
+            self.welcome(node, own, round)
+        return came
 
-    def _hurry(self, limit: asyncio.Timeout, came: int, wanted: int) -> None:
-        """Start the default deadline once half of the answers are there. If all clients are slow, none is late."""
-        if limit.when() is None and wanted <= 2 * came < 2 * wanted and (seconds := self._clock.deadline):
-            _shorten(limit, seconds)
+    @property
+    def _limit(self) -> float | None:
+        return self.rules.deadline_seconds or None
+
+    def _watch(self, node: Node, round: int, wanted: float = math.inf) -> StragglerWatch:
+        """Ends the wait for the last answers, unless the course has a deadline of its own."""
+        has_sleepers = len(self.awake(node)) < len(self.seats)  # a missing link says nothing about those
+        fewest = math.inf if self.strategy.needs_all or has_sleepers else self.rules.min_clients
+        has_limit = not (self.rules.deadline_seconds or self.strategy.needs_all)
+        return StragglerWatch(node, self._pace, round, wanted=wanted, fewest=fewest, has_limit=has_limit)
 
     def patience(self, node: Node) -> float:
         """Seconds to wait for a client that is cut off; 0 for those on demand, which do not return by themselves."""
@@ -518,16 +536,17 @@ class Clients:
     async def answers(self, node: Node, clients: Cohort, request: Request[ReplyT], round: int) -> dict[Peer, ReplyT]:
         """The answers in an evaluation that arrive before the deadline. All others are reported as missing."""
         asking, found = await self.asking(node, clients, request), {}
+        watch = self._watch(node, round)
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.rules.deadline_seconds or None) as limit, asking as replies:
+            async with asyncio.timeout(self._limit) as limit, watch.over(asking, limit) as replies:
                 async for peer, reply in replies:
+                    watch.answered(peer)
                     found[peer] = reply
-                    self._hurry(limit, len(found), len(clients.peers))
         for peer, error in asking.failed.items():
             node.emit(UpdateMissing.because(round + 1, peer.name, error))
         for peer in _by_seat(asking.waiting):
             node.emit(UpdateMissing(round + 1, peer.name, LATE, "late"))
-        if not self.rules.deadline_seconds:
+        if watch.is_over:
             hang_up(_by_seat(asking.waiting))
         return found
 

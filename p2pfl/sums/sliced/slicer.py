@@ -26,6 +26,7 @@ from p2pfl.errors import ImpossibleValue, P2pflError, RemoteProtocolError, Reque
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
+from p2pfl.node.waiting import waiting_for_others
 from p2pfl.offload import offload, on_thread_if
 from p2pfl.sums.sliced.checksums import KeptUpdate, SignedChecksum, addends_hash, adds_up, checksum, checksum_statement
 from p2pfl.sums.sliced.events import SliceWrong, UpdateDamaged
@@ -279,7 +280,8 @@ class Slicer:
             node.expect(spec)
             began = clock()
             async with asyncio.timeout(self.deadline_seconds or None):
-                reply = await peer.ask(FetchSlice(wanted))
+                with waiting_for_others():
+                    reply = await peer.ask(FetchSlice(wanted))
             if reply.entries.schema == (spec,):
                 vector = np.frombuffer(reply.entries.buffers[0], _NUMPY[self._dtype])
                 if wanted.addends or self._dtype != "f32" or np.isfinite(vector).all():  # a sum has its own check

@@ -14,6 +14,7 @@ from p2pfl.errors import P2pflError
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.seats import seat_of
+from p2pfl.node.waiting import waiting_for_others
 from p2pfl.sums.sliced.checksums import addends_hash
 from p2pfl.sums.sliced.recipe import Addend, Slice
 from p2pfl.sums.sliced.slicer import AddSlice, SliceAdded, Slicer, SlicesAdded
@@ -26,6 +27,7 @@ SLICED_FROM = 1 << 18
 _ALIGNED = 64  # slices begin at multiples of this, so that vectorised sums round as they do over a whole update
 _LEAST_SHARE = 1 / 16  # of a usual slice; a slow peer keeps so much, so that its speed is still measured
 _LOST = "its slices did not reach the peers that add them"
+_REST = 20  # times the wait in vain, for which an adder that has hung gets no slice
 _WITNESSES = 2  # adders that get garbled slices of a sender; with one, the fault may be the adder's own
 
 
@@ -47,6 +49,7 @@ class Slicing:
         """The slices of the last sum."""
         self._slicer = slicer
         self._shares: dict[int, float] = {}  # by seat, the size of its slice as a share of a usual one
+        self._rests_until: dict[int, float] = {}  # by seat, on the event loop's clock
 
     async def total(self, node: Node, round: int, addends: Sequence[Addend]) -> tuple[Vector | None, set[int]]:
         """The sum of those updates that can be fetched, and their seats.
@@ -55,7 +58,7 @@ class Slicing:
         """
         own = seat_of(node)
         addends = [replace(each, sender=_id_at(node, each.seat)) for each in addends]
-        unfit: set[int] = set()
+        unfit = {seat for seat, until in self._rests_until.items() if until > asyncio.get_running_loop().time()}
         garbled: set[tuple[int, int]] = set()  # owners and senders
         while addends:
             owners = sorted(self._owners(node, addends) - unfit - self._slicer.broken)
@@ -116,11 +119,14 @@ class Slicing:
             if seat == node.seat:
                 answers[seat] = await self._slicer.add(node, request)
             elif (peer := node.at(seat)) is not None:
-                with suppress(P2pflError, TimeoutError):
-                    async with asyncio.timeout(2 * self._slicer.deadline_seconds or None):
+                seconds = 2 * self._slicer.deadline_seconds
+                with suppress(P2pflError, TimeoutError), waiting_for_others():
+                    async with asyncio.timeout(seconds or None) as limit:
                         answer = await peer.ask(request)
                     if len(answer.seconds) == len(request.addends):
                         answers[seat] = answer
+                if limit.expired():
+                    self._rests_until[seat] = asyncio.get_running_loop().time() + _REST * seconds
 
         async with asyncio.TaskGroup() as group:
             for seat, request in asks.items():

@@ -1,0 +1,166 @@
+"""The wait for the last answers in one stage of a round. node/pace.py says how long each peer has."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Collection, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
+from typing import TypeVar
+
+from p2pfl.errors import LinkSilent
+from p2pfl.node.node import Node
+from p2pfl.node.pace import LOOK_SECONDS, Pace
+from p2pfl.node.peer import Peer
+from p2pfl.node.replies import Asking, Replies
+from p2pfl.node.waiting import waiting_for_others
+from p2pfl.wire.message import Message
+
+__all__ = ["StragglerWatch"]
+
+ReplyT = TypeVar("ReplyT", bound=Message)
+_SLOW_MARGIN = 2  # over the time in which half have answered
+_SLOW_LEAST_SECONDS = 2.0
+_MAX_SLOW = 8  # peers that are named at once
+_PRECISION = 0.02  # of the time so far, in a simulation without pings
+
+
+class StragglerWatch:
+    """Says when a stage goes on without those that have not answered. If all are slow, none is late."""
+
+    def __init__(
+        self,
+        node: Node,
+        pace: Pace,
+        round: int,
+        *,
+        wanted: float = math.inf,
+        fewest: float = 0,
+        idle: int = 0,
+        has_limit: bool = True,
+    ) -> None:
+        """`wanted`: the answers that end the stage, if not all. `fewest`: those without which the stage is of no use.
+
+        `idle`: the members that are not asked, and wait too. `has_limit`: whether a linked peer can be late.
+        """
+        self.is_over = False
+        """Whether the others are no longer waited for."""
+        self.next_look = -math.inf
+        """The time at which `look` must be called again, on the event loop's clock."""
+        self._node = node
+        self._pace = pace
+        self._round = round
+        self._wanted = wanted
+        self._fewest = fewest
+        self._idle = idle
+        self._has_limit = has_limit
+        self._clock = asyncio.get_running_loop().time
+        self._began = self._clock()
+        self._half_seconds = math.inf  # the time in which half have answered
+        self._own: Peer | None = None  # while its part is under way
+        self._has_own_answer = False
+
+    @property
+    def seconds(self) -> float:
+        """The time since the stage began."""
+        return self._clock() - self._began
+
+    def answered(self, peer: Peer) -> None:
+        """Record an answer that has just come."""
+        self._pace.answered(peer, self._round, self.seconds)
+        self._pace.judge(peer, self._round, "in time", self.seconds)
+
+    def look(self, answered: int, waiting: Collection[Peer]) -> None:
+        """Set `is_over` and `next_look`. This node itself may be among those that are waited for."""
+        has_pings = math.isfinite(self._node.settings.session.silence_seconds)
+        self.next_look = self._clock() + max(LOOK_SECONDS, 0.0 if has_pings else _PRECISION * self.seconds)
+        done = answered + self._idle
+        if not waiting or 2 * done < min(self._wanted, done + len(waiting)):
+            return
+        self._half_seconds = min(self._half_seconds, self.seconds)
+        is_needed = answered < self._fewest
+        can_spare = not is_needed and answered >= 2 * len(waiting)  # otherwise the fault may be here, or an outage
+        for peer in waiting if can_spare else ():
+            self._pace.hang_up_if_frozen(peer)
+        until = partial(self._until, is_needed=is_needed, can_spare=can_spare)
+        if all(until(peer) < self.next_look for peer in waiting):
+            self.next_look = max(map(until, waiting))
+            self.is_over = self.next_look <= self._clock()
+        if self.is_over or (self._is_slow and len(waiting) <= _MAX_SLOW):
+            for peer in sorted(waiting, key=lambda peer: peer.id):
+                self._judge(peer, is_needed=is_needed)
+
+    @asynccontextmanager
+    async def over(self, asking: Asking[ReplyT], limit: asyncio.Timeout) -> AsyncIterator[Replies[ReplyT]]:
+        """Send the requests, and let the timeout expire once the wait for their answers is over.
+
+        Peers that are given up without a link are then in `asking.failed`, and late ones in `asking.waiting`.
+        """
+        loop = asyncio.get_running_loop()
+        asked = len(asking.waiting) + len(asking.failed)
+
+        def look() -> None:
+            nonlocal timer
+            answered = asked - len(asking.waiting) - len(asking.failed) + self._has_own_answer
+            if not (waiting := self.waiting(asking)):
+                excuse.close()  # all that is left is this node's own work on the answers
+                return
+            self.look(answered, waiting)
+            if not self.is_over:
+                timer = loop.call_at(self.next_look, look)
+            elif not limit.expired():
+                limit.reschedule(loop.time())
+
+        timer = loop.call_later(LOOK_SECONDS, look)
+        excuse = ExitStack()
+        excuse.enter_context(waiting_for_others())
+        try:
+            async with asking as replies:
+                yield replies
+        finally:
+            excuse.close()
+            timer.cancel()
+            for peer in sorted(filter(_is_cut_off, asking.waiting), key=lambda peer: peer.id) if self.is_over else ():
+                asking.waiting.remove(peer)
+                asking.failed[peer] = LinkSilent("its link was lost, and it has not returned in time")
+
+    @contextmanager
+    def own_part(self, own: Peer) -> Iterator[None]:
+        """Wait for this node's own answer like for any other. `own` stands for this node."""
+        self._own = own
+        yield
+        self._own = None
+        self._has_own_answer = True
+        self.answered(own)
+
+    def waiting(self, asking: Asking[ReplyT]) -> Collection[Peer]:
+        """The peers that have neither answered nor failed, with this node if its own part has not ended."""
+        return asking.waiting if self._own is None else {*asking.waiting, self._own}
+
+    @property
+    def _is_slow(self) -> bool:
+        return self.seconds > _SLOW_MARGIN * self._half_seconds + _SLOW_LEAST_SECONDS
+
+    def _until(self, peer: Peer, *, is_needed: bool, can_spare: bool) -> float:
+        if _is_cut_off(peer):  # its request fails by itself after `rejoin_seconds`
+            return self._pace.awaited_until(peer) if can_spare and self._pace.uses_credit else math.inf
+        if peer.connected:
+            self._pace.returned(peer)
+        if not self._has_limit:
+            return math.inf
+        return self._began + self._half_seconds + self._pace.time_for(peer, self._half_seconds, is_needed=is_needed)
+
+    def _judge(self, peer: Peer, *, is_needed: bool) -> None:
+        if self.is_over:
+            self._pace.judge(peer, self._round, "not awaited", self.seconds)
+        if _is_cut_off(peer):
+            return
+        if self.is_over:
+            self._pace.missed(peer, self.seconds - self._half_seconds, is_needed=is_needed)
+        else:
+            self._pace.judge(peer, self._round, "slow", self.seconds)
+
+
+def _is_cut_off(peer: Peer) -> bool:
+    return not peer.connected and peer.lost_at is not None

@@ -185,7 +185,7 @@ class Enrolment:
     async def _resume_vote(self, left: StoredRun) -> Enrolled:
         """Resume an elected run, whatever peers offer. Its members then tell whether it lives or has ended."""
         course = stored_text(left.journal)
-        if course is None or course.hub == self.node.id:
+        if course is None or course.hub == self.node.id or course.hash != left.mark.course:  # as after an upgrade
             return await self.founder.found(self._stored(left))
         appoint_managers(self.node, course.hub, course.text, course.run)
         return await self._join(Offered(course, left))

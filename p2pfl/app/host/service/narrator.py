@@ -144,7 +144,8 @@ class Narrator(events.Observer):
         """Whether an address has failed once more whose node may be gone for good, or needs an upgrade."""
         if not isinstance(event, (events.PeerUnreached, events.PeerRefused)):
             return False
-        may_be_gone = event.address in self._stored or self._facts().shape.settings.is_elected
+        shape = self._facts().shape
+        may_be_gone = event.address in self._stored or shape.settings.is_elected or shape.all_add
         if not (may_be_gone if isinstance(event, events.PeerUnreached) else event.reason in OUTDATED.values()):
             return False
         where = ends[1] if (ends := through(event.address)) else event.address  # once for all relays

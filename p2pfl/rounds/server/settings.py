@@ -67,7 +67,7 @@ class FedAvgSettings(metaclass=KeepsPositions):
     """The share of the cohort whose updates are enough. The other requests of the round are then cancelled."""
     deadline_seconds: float = bounded(0.0, least=0)
     """Each training and each evaluation ends after this time, with what has arrived. 0: once half of the clients have
-    answered, the others have ten times the longest recent round, and at least five minutes.
+    answered, the others have ten times the longest recent round, and at least five minutes; among peers, one minute.
     """
     deadline: Literal["fixed", "adaptive"] = field(default="fixed", kw_only=True, repr=False)
     """`fixed`, or `adaptive`: begin with `deadline_seconds`, double it and repeat a round that has fewer updates than
@@ -77,7 +77,7 @@ class FedAvgSettings(metaclass=KeepsPositions):
     """After the quorum is reached, the other clients of the round have this much time left."""
     rejoin_seconds: float = bounded(30.0, least=0)
     """A client that is cut off has this much time to reconnect, and is asked again; 0: the round continues
-    without it.
+    without it. The default is an upper limit: a peer, and a client that is often away, has less time.
     """
     exclude_after: int = bounded(3, least=0)
     """A client that fails in so many rounds in a row is excluded from the next one, then from the next two, four, and

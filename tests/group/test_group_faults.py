@@ -249,9 +249,7 @@ async def test_members_die_before_the_masks_come_off(deaths, first, monkeypatch)
 
 @pytest.mark.parametrize("sliced", [False, True])
 @pytest.mark.parametrize(("count", "deaths", "first"), [(4, 1, 1111), (5, 2, 11111), (9, 4, "lost")])
-async def test_a_sum_that_one_member_has_revealed_is_finished_or_lost_for_all(
-    count, deaths, first, sliced, monkeypatch
-):
+async def test_a_sum_that_one_has_revealed_is_finished_or_lost_for_all(count, deaths, first, sliced, monkeypatch):
     """The five that are left of nine could make a sum of their own, with the same values."""
 
     async def reveal_to_one(session, members):

@@ -174,7 +174,7 @@ UPDATES = (
         "Its update, masked so that it can only be read as part of a sum",
         "trainer",
         "{receiver}",
-        (Reveals.MASKED_UPDATE, Reveals.OWN_SHARES, Reveals.OTHER_SHARES),
+        (Reveals.MASKED_UPDATE, Reveals.MASKED_SUM, Reveals.OWN_SHARES, Reveals.OTHER_SHARES),
         _masked,
     ),
 )

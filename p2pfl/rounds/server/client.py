@@ -82,7 +82,7 @@ class Outbox:
         return await self._owed.update(node, key, train, is_elected=is_elected)
 
     async def vector(self, update: Update) -> Tensor:
-        """An update of this client as a vector. Raises TrainingDiverged if it is not finite; it is then not given again."""
+        """An update of this client as a vector. If it is not finite, drop it and raise TrainingDiverged."""
         try:
             with _own_numbers():
                 return await offload(self._strategy.up.numel, self._strategy.up.vector, update.params)

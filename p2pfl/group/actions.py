@@ -9,10 +9,24 @@ from typing import NamedTuple
 from p2pfl.errors import CourseError
 from p2pfl.group.events import LeaderElected, LeaderStalled, VotersChanged
 from p2pfl.group.messages import VoteRequest
+from p2pfl.group.objections import LeaderRefused
 from p2pfl.group.voter import Voter
+from p2pfl.group.voter_chain import VoterChain
 from p2pfl.journal.certificate import Certificate
 
-__all__ = ["Action", "Blame", "Claim", "Deposed", "Fail", "HoldState", "Resolve", "SaveVote", "SendRequest", "Ticket"]
+__all__ = [
+    "Action",
+    "Blame",
+    "Claim",
+    "Deposed",
+    "Fail",
+    "FetchChain",
+    "HoldState",
+    "Resolve",
+    "SaveVote",
+    "SendRequest",
+    "Ticket",
+]
 
 Ticket = Hashable
 """The driver's name for a request or a call. Unless it is withdrawn, one Resolve or Fail ends it."""
@@ -43,6 +57,15 @@ class SaveVote:
     """Save the voter so that it survives a crash, and then call `done` or `failed`."""
 
     voter: Voter
+    chain: VoterChain | None = None  # if it has changed; it is saved first
+
+
+@dataclass(frozen=True, slots=True)
+class FetchChain:
+    """Get a member's chain of voters from this round on, and then call `done` with it, or `failed`."""
+
+    source: Claim
+    round: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,4 +100,16 @@ class Blame:
     reason: str
 
 
-Action = HoldState | SaveVote | SendRequest | Resolve | Fail | Blame | LeaderElected | LeaderStalled | VotersChanged
+Action = (
+    HoldState
+    | SaveVote
+    | FetchChain
+    | SendRequest
+    | Resolve
+    | Fail
+    | Blame
+    | LeaderElected
+    | LeaderRefused
+    | LeaderStalled
+    | VotersChanged
+)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple
@@ -13,6 +12,7 @@ from p2pfl.group.commits import FOUNDER
 from p2pfl.group.driver import ConsensusDriver, Deposed
 from p2pfl.group.founding import SETTLE_SECONDS, Founding
 from p2pfl.group.host_list import HostList
+from p2pfl.group.voter_chain import chained_name
 from p2pfl.journal.disk import Disk
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import change_by, wait_while
@@ -33,6 +33,8 @@ class GroupSeat(NamedTuple):
 
     run: str
     seat: int
+    founder: str
+    """The id with which the chain of voters begins."""
 
 
 class Admitted(Message, tag="group/admitted", reveals=Reveals.NODE):
@@ -42,6 +44,7 @@ class Admitted(Message, tag="group/admitted", reveals=Reveals.NODE):
     run: str = ""
     seat: int | None = None
     leader: str = ""
+    founder: str = ""
 
 
 class Admit(Request[Admitted], tag="group/admit", reveals=Reveals.NODE):
@@ -61,6 +64,7 @@ class Admitter:
         self._disk = disk
         self._is_masked = is_masked
         self._run = ""
+        self._founder = ""
         self._leader_seen = -float("inf")  # when a peer last named a leader, on the event loop's clock
 
     async def take_seat(self) -> GroupSeat:
@@ -71,6 +75,8 @@ class Admitter:
             if journal is not None:
                 await journal.keep(_SEAT, {**seat._asdict(), "id": self._node.id, "masked": int(self._is_masked)})
         self._run = seat.run
+        self._founder = seat.founder
+        self._node.members.reserve({FOUNDER: seat.founder})
         return seat
 
     def _stored(self, journal: Journal) -> GroupSeat | None:
@@ -81,7 +87,7 @@ class Admitter:
                 f"folder belongs to the node {str(kept['id'])[:10]}; give this node that identity, or another folder"
             )
         self._check_masked(bool(kept["masked"]), "the group in folder")
-        return GroupSeat(str(kept["run"]), int(kept["seat"]))
+        return GroupSeat(str(kept["run"]), int(kept["seat"]), str(kept["founder"]))
 
     def _check_masked(self, theirs: bool, whose: str) -> None:
         if theirs != self._is_masked:
@@ -101,7 +107,7 @@ class Admitter:
             await asyncio.wait((joining, winning))
         errors = [error for task in (joining, winning) if not task.cancelled() and (error := task.exception())]
         if founding.has_won:
-            return GroupSeat(secrets.token_hex(8), FOUNDER)
+            return GroupSeat(chained_name(), FOUNDER, self._node.id)
         if errors:
             raise errors[0]
         founding.retire()
@@ -148,7 +154,7 @@ class Admitter:
             answer = await peer.ask(Admit(self._is_masked))
         self._check_masked(answer.masked, peer.label)
         if answer.seat is not None:
-            return GroupSeat(answer.run, answer.seat)
+            return GroupSeat(answer.run, answer.seat, answer.founder)
         if (leader := self._node.members.get(answer.leader)) is not None:
             self._leader_seen = asyncio.get_running_loop().time()
             self._node.dialler.want_peer(leader)
@@ -161,7 +167,7 @@ class Admitter:
             return Admitted(self._is_masked)
         if consensus.leads:
             with suppress(Deposed):
-                return Admitted(self._is_masked, self._run, await consensus.admit(peer.id))
+                return Admitted(self._is_masked, self._run, await consensus.admit(peer.id), founder=self._founder)
         lead = consensus.leadership
         leader = None if lead is None else self._node.members.at(lead.seat)
         return Admitted(self._is_masked, leader="" if leader is None else leader.id)

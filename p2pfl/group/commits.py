@@ -70,7 +70,7 @@ class Commits:
         self._hash = first.manifest.hash
         self.replica = Replica(journal, ByteArrays(), self)
         self.consensus = ConsensusDriver(
-            run, seat, [FOUNDER], self._keep_vote, self.replica.hold, self._vote(), is_open=True
+            run, seat, [FOUNDER], self._keep_vote, self.replica.hold, self._vote(), is_open=True, journal=journal
         )
         self.slicer = Slicer(self.consensus, 0, "u32", deadline_seconds=0)
         if self.consensus.committed is None:
@@ -98,7 +98,7 @@ class Commits:
     def has_finished(self) -> bool:
         """Whether this member's program came to its end in the present state, before a restart."""
         left = None if self._journal is None else self._journal.kept(_LEFT)
-        return left is not None and self.is_current and left["version"] == self.state.version
+        return left is not None and self.is_current and int(left["version"]) == self.state.version
 
     async def note_finish(self) -> None:
         """See `has_finished`. Raises JournalError."""

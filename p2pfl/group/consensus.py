@@ -24,13 +24,27 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable
 from dataclasses import replace
+from typing import Any
 
 from p2pfl.crypto.signing import Signer
-from p2pfl.errors import CourseError, LinkError, RemoteError
-from p2pfl.group.actions import Action, Blame, Claim, Deposed, Fail, HoldState, Resolve, SaveVote, SendRequest, Ticket
+from p2pfl.errors import CourseError, LinkError, P2pflError, RemoteError
+from p2pfl.group.actions import (
+    Action,
+    Blame,
+    Claim,
+    Deposed,
+    Fail,
+    FetchChain,
+    HoldState,
+    Resolve,
+    SaveVote,
+    SendRequest,
+    Ticket,
+)
 from p2pfl.group.events import LeaderElected, LeaderStalled, VotersChanged
 from p2pfl.group.messages import (
     Consult,
+    Dissent,
     Endorse,
     Endorsed,
     Follow,
@@ -40,10 +54,12 @@ from p2pfl.group.messages import (
     VoteRequest,
     VoterState,
 )
+from p2pfl.group.objections import LeaderRefused, StateRefused
 from p2pfl.group.phases import Campaign, LeaderSearch, Proposal, Tenure
 from p2pfl.group.quorums import SignatureCount, is_certified, majority, overlap, same_round
 from p2pfl.group.seating import Lineup, Seating
 from p2pfl.group.voter import Voter
+from p2pfl.group.voter_chain import VoterChain, VoterChange
 from p2pfl.journal.certificate import Certificate, Contribution
 
 __all__ = ["Consensus"]
@@ -52,8 +68,10 @@ _PROMISE_SECONDS = 2.0  # for the answers to a candidate
 _QUORUM_SECONDS = 1.0  # for a leader's lost quorum to link again
 _RETRY_SECONDS = 1.0  # before a voter that did not endorse is asked again
 _MAX_DOUBLINGS = 10  # of the time for a leader's own work
+_CHAIN_SOURCES = 3  # members that are asked for their chains of voters, since one may have lost its own
 
-_Step = Generator[HoldState | SaveVote, None, object]
+_Pause = HoldState | SaveVote | FetchChain
+_Step = Generator[_Pause, Any, object]
 """Work that may change the voter. It pauses at each write, and returns the result for its ticket, if it has one yet.
 Steps run one after the other, so the voter that a step has read is still the current one when it saves the next."""
 
@@ -81,6 +99,8 @@ class Consensus:
         """
         self.voter = voter
         """Always the saved one."""
+        self.chain = VoterChain()
+        """The saved changes of voters. A driver sets it before `start`."""
         self.seat = seat
         self.is_open = is_open
         self.leadership: Leadership | None = None
@@ -93,7 +113,8 @@ class Consensus:
         self._linked: tuple[Claim, ...] = ()
         self._rounds_of: dict[Claim, int] = {}  # the committed rounds that each member has last reported
         self._highest_term = 0  # that any member has reported
-        self._has_stalled = False  # as a leader
+        self._campaigns_last = False  # since it has stalled as a leader, or its results have differed from a quorum's
+        self._refused: set[str] = set()  # the states of the next round that this member, or most voters, found wrong
         self._followed: Claim | None = None
         self._search: LeaderSearch | None = None
         self._tenure: Tenure | None = None
@@ -225,6 +246,10 @@ class Consensus:
             case Follow(term=term, committed=Certificate() as committed):
                 self._follow(sender, term, committed.round + 1)
                 self.learn(ticket, sender, committed)
+            case Dissent():
+                if self._tenure is not None and request.term == self._tenure.term:
+                    self._count_objection(self._tenure, sender, request.round)
+                self._actions.append(Resolve(ticket, self._state()))
             case Stand():
                 self._steps.append((ticket, self._promise(sender, request)))
             case Endorse():
@@ -317,17 +342,17 @@ class Consensus:
             return
         fruitless_terms = self._tenure.term - (1 if self.voter.committed is None else self.voter.committed.term)
         if seconds >= limit * 2 ** min(fruitless_terms, _MAX_DOUBLINGS):
-            self._has_stalled = True
+            self._campaigns_last = True
             self._actions.append(LeaderStalled(seconds))
             self._forget_leader()
 
-    def done(self) -> None:
-        """The last HoldState or SaveVote has succeeded."""
+    def done(self, result: VoterChain | None = None) -> None:
+        """The last HoldState, SaveVote or FetchChain has succeeded."""
         assert self._writing is not None, "a write was asked for"
-        self._resume(*self._writing)
+        self._resume(*self._writing, result)
 
     def failed(self, error: Exception) -> None:
-        """The last HoldState or SaveVote has failed."""
+        """The last HoldState, SaveVote or FetchChain has failed."""
         assert self._writing is not None, "a write was asked for"
         self._resume(*self._writing, error)
 
@@ -349,10 +374,10 @@ class Consensus:
         self._actions = []
         return actions
 
-    def _resume(self, ticket: Ticket, step: _Step, error: Exception | None = None) -> None:
+    def _resume(self, ticket: Ticket, step: _Step, outcome: Exception | VoterChain | None = None) -> None:
         self._writing = None
         try:
-            write = next(step) if error is None else step.throw(error)
+            write = step.throw(outcome) if isinstance(outcome, Exception) else step.send(outcome)
         except StopIteration as end:
             if ticket is not None and end.value is not None:
                 self._actions.append(Resolve(ticket, end.value))
@@ -362,9 +387,12 @@ class Consensus:
             self._writing = ticket, step
             self._actions.append(replace(write, ticket=ticket) if isinstance(write, HoldState) else write)
 
-    def _save(self, voter: Voter) -> _Step:
+    def _save(self, voter: Voter, chain: VoterChain | None = None) -> _Step:
         if voter != self.voter:
-            yield SaveVote(voter)
+            yield SaveVote(voter, None if chain == self.chain else chain)
+            self.chain = chain or self.chain
+            if voter.rounds != self.voter.rounds:
+                self._refused.clear()
             before = self.voters
             self.voter = voter
             if self.voters != before:
@@ -388,7 +416,7 @@ class Consensus:
             self._forget_leader()
         if self._search is not None:
             self._search.since = self._now  # the candidate gets time for its attempt
-        return Promised(voter.accepted)
+        return Promised(voter.accepted, wrong=tuple(sorted(self._refused)))
 
     def _endorse(self, leader: Claim, certificate: Certificate) -> _Step:
         voter, refusal = self.voter.endorse(certificate, leader.seat)
@@ -396,7 +424,11 @@ class Consensus:
             refusal = self.voter.refusal(f"seats {leader.seat} and {self.seat} do not both vote", certificate.round)
         if refusal is not None:
             return Endorsed(refusal=refusal)
-        yield HoldState(certificate, leader)
+        try:
+            yield HoldState(replace(certificate, signatures={}), leader)
+        except StateRefused as error:
+            self._refused.add(certificate.state)
+            return Endorsed(refusal=self.voter.refusal(str(error), certificate.round), is_wrong=True)
         yield from self._save(voter)
         self._follow(leader, certificate.term, certificate.round)
         return Endorsed(self._signer.sign(certificate.statement))
@@ -407,21 +439,42 @@ class Consensus:
 
     def _learn(self, source: Claim, certificate: Certificate) -> _Step:
         voter = self.voter.learn(certificate)
-        if voter != self.voter and self._is_certified(certificate):
+        chain = None if voter == self.voter else (yield from self._chain_to(certificate, source))
+        if chain is not None:
             yield HoldState(certificate, source)
-            yield from self._save(voter)
+            yield from self._save(voter, chain)
             tenure = self._tenure
             if tenure is not None and (certificate.term > tenure.term or certificate.round > tenure.first_round):
                 self._forget_leader()  # another member has led since this one was elected
         return self._state()
 
-    def _is_certified(self, certificate: Certificate) -> bool:
-        """In an open group, a member that has missed rounds cannot know who has voted, and believes any signer."""
-        named = self.lineup.voters
-        if self.is_open and (certificate.round > self.voter.rounds or not named):
-            return is_certified(certificate, certificate.signatures, 1, self._signer.verifies)
-        ids = named or {member.id for member in (self.own, *self._known) if self.votes(member)}
-        return is_certified(certificate, ids, self.quorum, self._signer.verifies)
+    def _chain_to(self, certificate: Certificate, source: Claim) -> Generator[_Pause, Any, VoterChain | None]:
+        """The chain of voters up to a certificate; None unless a quorum of its voters has signed it."""
+        known = self._named_voters()
+        rounds = self.voter.rounds
+        verify = self._signer.verifies
+        if not self.is_open:
+            return self.chain if is_certified(certificate, known, self.quorum, verify) else None
+        if certificate.round == rounds:
+            return self.chain.extended(certificate, VoterChain(), known, rounds, verify)
+        sources = [*dict.fromkeys((source, *self.members))][:_CHAIN_SOURCES]
+        failures = []
+        for member in sources:
+            try:
+                shown = yield FetchChain(member, rounds)
+            except P2pflError as error:
+                failures.append(error)
+                continue
+            if (chain := self.chain.extended(certificate, shown, known, rounds, verify)) is not None:
+                return chain
+        if len(failures) == len(sources):
+            raise failures[0]
+        return None
+
+    def _named_voters(self) -> dict[str, int]:
+        """The seats that vote on the next round, by id, as far as their ids are known."""
+        first = {member.id: member.seat for member in (self.own, *self._known) if self.votes(member)}
+        return self.lineup.voters or first
 
     def _state(self) -> VoterState:
         return VoterState(self.voter.term, self.voter.rounds)
@@ -481,21 +534,23 @@ class Consensus:
         if search.campaign is None and self._now >= self.timer:
             request = Stand(self.voter.next_term(self._highest_term), self.voter.rounds)
             search.campaign = Campaign(request, self._now + _PROMISE_SECONDS, set(self.linked_voters))
+            search.campaign.wrong.update(self._refused)
             self._actions += [SendRequest(voter, request) for voter in self.linked_voters]
         if (campaign := search.campaign) is None:
             return
         lacks_only_own = len(campaign.promises) + 1 >= self.quorum
-        if lacks_only_own:
-            self._steps.append((None, self._take_office(campaign)))
-        if lacks_only_own or not campaign.awaited or self._now >= campaign.deadline:
+        is_free = len(campaign.undoubted()) + (not campaign.is_doubted(self.voter.accepted)) >= self.quorum
+        if is_free or not campaign.awaited or self._now >= campaign.deadline:
+            if lacks_only_own:
+                self._steps.append((None, self._take_office(campaign)))
             search.end_campaign(self._now)
 
     def _rank(self) -> int:
         """The number of linked voters that campaign before us: with more rounds, or as many and a lower seat."""
-        if self._has_stalled:  # the others still count it, which moves each of them back by one
-            return len(self.linked_voters) + 1
         ours = -self.voter.rounds, self.seat
-        return sum((-self._rounds_of.get(voter, 0), voter.seat) < ours for voter in self.linked_voters)
+        before = sum((-self._rounds_of.get(voter, 0), voter.seat) < ours for voter in self.linked_voters)
+        # The others still count one that campaigns last, which moves each of them back by one.
+        return before + len(self.linked_voters) + 1 if self._campaigns_last else before
 
     def _count_promise(self, voter: Claim, reply: object) -> None:
         assert self._search is not None and self._search.campaign is not None, "the answer is awaited"
@@ -505,6 +560,7 @@ class Consensus:
             return
         if reply.refusal is None:
             campaign.promises[voter] = reply.accepted
+            campaign.wrong.update(reply.wrong)
             return
         self._hear_of(reply.refusal.term)
         if reply.refusal.committed is not None:
@@ -517,6 +573,8 @@ class Consensus:
         if refusal is None and self.leadership is None:
             yield from self._save(voter)
             campaign.promises[self.own] = voter.accepted
+            if len(free := campaign.undoubted()) >= self.quorum:
+                campaign.promises = free
             if self.is_running and (self.leadership is None or self.leadership.term < term):
                 self._begin_to_lead(term, *campaign.inheritance())
         return None
@@ -576,15 +634,21 @@ class Consensus:
         holders = () if self.pending is None or self.own in tenure.holders else tenure.holders
         try:
             yield HoldState(certificate, next((member for member in self._linked if member in holders), None))
+        except StateRefused as error:
+            self._campaigns_last |= certificate.state in self._refused  # no quorum was free of it, so it may be right
+            self._refused.add(certificate.state)
+            self.resign()
+            raise Deposed(f"round {certificate.round} cannot be proposed again: {error}") from error
         except (LinkError, RemoteError) as error:
             self.resign()
             raise Deposed(f"the state of round {certificate.round} is not available: {error}") from error
         yield from self._save(voter)
+        is_new = self.pending is None
         tenure.pending = voter.accepted
         tenure.holders = frozenset({self.own})
         count = SignatureCount(certificate, self.quorum, self._signer.verifies)
         count.add(self.own.id, self._signer.sign(certificate.statement))
-        self._proposal = Proposal(ticket, tenure, Endorse(certificate), count, newcomers)
+        self._proposal = Proposal(ticket, tenure, Endorse(certificate), count, newcomers, is_new)
         return None
 
     def _canvass(self, proposal: Proposal) -> None:
@@ -605,8 +669,11 @@ class Consensus:
         certificate = proposal.request.certificate
         if isinstance(reply, Endorsed) and reply.refusal is None:
             if self.votes(voter) and proposal.count.add(voter.id, reply.signature):
+                proposal.tenure.objections.pop(voter, None)
                 return
             self._actions.append(Blame(voter, "its signature of a certificate is wrong"))
+        elif isinstance(reply, Endorsed) and reply.is_wrong:
+            self._count_objection(proposal.tenure, voter, certificate.round)
         elif isinstance(reply, Endorsed) and (refusal := reply.refusal) is not None:
             if refusal.committed is not None:
                 self.learn(None, voter, refusal.committed)
@@ -618,12 +685,40 @@ class Consensus:
                 self.resign()
         proposal.next_ask[voter] = self._now + _RETRY_SECONDS
 
+    def _count_objection(self, tenure: Tenure, voter: Claim, round: int) -> None:
+        """Give way once the voters that do not find this round wrong are no quorum."""
+        if tenure is not self._tenure or round != self.voter.rounds or not self.votes(voter):
+            return
+        tenure.objections[voter] = round
+        seats = sorted(each.seat for each, objected in tenure.objections.items() if objected == round)
+        if len(self.voters) - len(seats) >= self.quorum:
+            return
+        self._actions.append(LeaderRefused(round + 1, tuple(seats)))
+        self._campaigns_last = True
+        if self._proposal is not None:
+            self._refused.add(self._proposal.request.certificate.state)
+            if self._proposal.is_new:
+                self._steps.append((None, self._retract(self._proposal.request.certificate)))
+        self._forget_leader()
+
+    def _retract(self, certificate: Certificate) -> _Step:
+        """Forget our own endorsement of a new proposal that we will never complete, so that no successor inherits it.
+
+        Leaving the term keeps us from making a second proposal in it, also after a restart.
+        """
+        if self.voter.term == certificate.term and self.voter.accepted == certificate:
+            voter, _ = self.voter.stand(certificate.term + 1, self.seat, self.voter.rounds)
+            yield from self._save(replace(voter, accepted=None))
+        return None
+
     def _commit(self, proposal: Proposal) -> _Step:
         certificate = proposal.request.certificate
         tenure = proposal.tenure
         if proposal.count.complete and certificate.round == self.voter.rounds:
             electorate = frozenset(self.voters)
-            yield from self._save(self.voter.learn(proposal.count.certificate))
+            signed = proposal.count.certificate
+            chain = self.chain.merged([VoterChange(self._named_voters(), signed)]) if self.is_open else None
+            yield from self._save(self.voter.learn(signed), chain)
             tenure.electorate = electorate
         if self.voter.committed is None or not same_round(self.voter.committed, certificate):
             raise Deposed(f"seat {self.seat} no longer leads in term {certificate.term}")

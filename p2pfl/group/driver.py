@@ -20,11 +20,26 @@ from random import Random
 from typing import Any, TypeVar, cast
 
 from p2pfl.errors import ConfigError, LinkClosed, P2pflError, RequestOutdated
-from p2pfl.group.actions import Action, Blame, Claim, Deposed, Fail, HoldState, Resolve, SaveVote, SendRequest, Ticket
+from p2pfl.group.actions import (
+    Action,
+    Blame,
+    Claim,
+    Deposed,
+    Fail,
+    FetchChain,
+    HoldState,
+    Resolve,
+    SaveVote,
+    SendRequest,
+    Ticket,
+)
+from p2pfl.group.chain_transfer import ShowVoters, VotersShown, fetch_chain, page_of
 from p2pfl.group.consensus import Consensus
-from p2pfl.group.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
+from p2pfl.group.messages import Consult, Dissent, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
 from p2pfl.group.voter import Voter
+from p2pfl.group.voter_chain import VoterChain
 from p2pfl.journal.certificate import Certificate, Contribution
+from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
@@ -41,6 +56,7 @@ ResultT = TypeVar("ResultT")
 AnswerT = TypeVar("AnswerT", bound=Message)
 _OBEY_SECONDS = 5.0  # to learn about a new leader that already sends requests
 _SEATING_SECONDS = 2.0  # for the record with a newcomer's seat, which may arrive after its first request
+_FOUNDER = 0
 _NO_SEAT = -1  # of a node that has left the run
 
 Keep = Callable[[Mapping[str, int | str]], Awaitable[None]]
@@ -49,7 +65,8 @@ Keep = Callable[[Mapping[str, int | str]], Awaitable[None]]
 Hold = Callable[[Certificate, Peer | None], Coroutine[Any, Any, None]]
 """Returns once the state of a certificate is saved on this node, so that the node can continue from it. The second
 argument is a peer that has the state; None: the state is already here, or no linked node has it. Raises a P2pflError if
-the state is not available or must not be endorsed. The node answers no other vote in the meantime.
+the state is not available, and StateRefused if it must not be endorsed; a certificate with signatures is committed. The
+node answers no other vote in the meantime.
 """
 
 Ask = Callable[[Request[Any]], Awaitable[Any]]
@@ -72,9 +89,10 @@ class ConsensusDriver:
         *,
         is_open: bool = False,
         seats_early: bool = False,
+        journal: Journal | None = None,
     ) -> None:
         """`run`: the name of the run, the same on all nodes; `restored`: the last state passed to `keep`. See Consensus
-        for the others.
+        for the others. `journal`: keeps the chain of voters of an open group.
 
         A voter that has lost its state must not vote in its seat again. Raises JournalError for a damaged state.
         """
@@ -85,6 +103,8 @@ class ConsensusDriver:
         """The ids of the members that have told the end of the run, or have been told it."""
         self.own_work = OwnWork()
         """That of the tasks in `while_leading`."""
+        self._machine.chain = VoterChain.saved(journal, voter.rounds)
+        self._journal = journal
         self._keep = keep
         self._hold = hold
         self._begun = asyncio.Event()
@@ -174,6 +194,12 @@ class ConsensusDriver:
         await wait_while(peer.node, lambda: not self.is_leader(peer), _OBEY_SECONDS)
         if not self.is_leader(peer):
             raise RequestOutdated(f"{peer.label} is not the leader, as far as this node knows")
+
+    async def dissent(self, leader: Peer, round: int) -> None:
+        """Tell the leader that the model of its round is wrong. It gives way if too many voters do."""
+        if self.leadership is not None and self.is_leader(leader):
+            with suppress(P2pflError):
+                await leader.ask(Dissent(self.leadership.term, round))
 
     async def elected(self, node: Node) -> int:
         """Wait until this node leads, and return the term."""
@@ -338,6 +364,15 @@ class ConsensusDriver:
     async def endorse(self, request: Endorse, peer: Peer) -> Endorsed:
         return await self._call(Endorsed, self._machine.receive, await self._claim(peer), request)
 
+    @Dissent.handler
+    async def note_dissent(self, request: Dissent, peer: Peer) -> VoterState:
+        return await self._call(VoterState, self._machine.receive, await self._claim(peer), request)
+
+    @ShowVoters.handler
+    async def show_voters(self, request: ShowVoters, peer: Peer) -> VotersShown:
+        await self.asker(peer)
+        return page_of(self._machine.chain, request)
+
     async def _claim(self, peer: Peer) -> Claim:
         return Claim(peer.id, await self.asker(peer))
 
@@ -388,6 +423,8 @@ class ConsensusDriver:
         leadership = self.leadership
         linked = [member for member in known if node.at(member.seat) is not None]
         known += (voter for voter in self._former_voters if voter.seat in records and records[voter.seat] is None)
+        if self._machine.is_open and (founder := node.members.reserved.get(_FOUNDER)) not in (None, node.id):
+            known.append(Claim(founder, _FOUNDER))  # the chain of voters begins with it, even if it is long gone
         self._machine.connect(linked, known)
         if self.leadership != leadership:
             node.notify_change()
@@ -407,10 +444,8 @@ class ConsensusDriver:
     def _perform(self, action: Action) -> None:
         node = self._node
         match action:
-            case HoldState():
-                node.spawn(self._write(partial(self._hold_state, action)))
-            case SaveVote(voter):
-                node.spawn(self._write(partial(self._keep, voter.state())))
+            case HoldState() | SaveVote() | FetchChain():
+                node.spawn(self._write(action))
             case SendRequest():
                 node.spawn(self._ask(action))
             case Resolve(ticket, result):
@@ -426,13 +461,25 @@ class ConsensusDriver:
             case _:
                 node.emit(action)
 
-    async def _write(self, write: Callable[[], Awaitable[None]]) -> None:
+    async def _write(self, action: HoldState | SaveVote | FetchChain) -> None:
+        result = None
         try:
-            await write()
+            match action:
+                case HoldState():
+                    await self._hold_state(action)
+                case SaveVote():
+                    await self._save_vote(action)
+                case FetchChain(source, round):
+                    result = await fetch_chain(partial(self.ask, self._node.peer(source.id)), round)
         except Exception as error:  # noqa: BLE001 - the machine passes it on to the caller
             self._drive(partial(self._machine.failed, error))
         else:
-            self._drive(self._machine.done)
+            self._drive(partial(self._machine.done, result))
+
+    async def _save_vote(self, action: SaveVote) -> None:
+        if action.chain is not None and self._journal is not None:
+            await action.chain.save(self._journal)
+        await self._keep(action.voter.state())
 
     async def _hold_state(self, action: HoldState) -> None:
         """Give up once nobody waits for the state, since a slow source would hold up all votes."""

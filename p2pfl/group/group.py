@@ -234,7 +234,7 @@ class Group:
         self._hosts = hosts = HostList(node, site.hosts)
         admitter = Admitter(hosts, site.disk, is_masked=is_masked)
         node.add(admitter)
-        run, seat = await admitter.take_seat()
+        run, seat, _ = await admitter.take_seat()
         journal = None if site.disk is None else Journal(site.disk, run)
         self._commits = commits = Commits(run, seat, journal)
         self._caller = caller = GroupCaller(node, commits, journal, site.minimums, is_masked=is_masked)

@@ -14,7 +14,8 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
-    "Consult", "Endorse", "Endorsed", "Follow", "Leadership", "Promised", "Stand", "VoteRequest", "VoterState",
+    "Consult", "Dissent", "Endorse", "Endorsed", "Follow", "Leadership", "Promised", "Stand", "VoteRequest",
+    "VoterState",
 ]  # fmt: skip
 
 _MOST = 1 << 53  # terms, rounds
@@ -66,6 +67,8 @@ class Promised(Message, reveals=Reveals.DIGESTS):
 
     accepted: Certificate | None = None
     refusal: Refusal | None = None
+    wrong: tuple[str, ...] = ()
+    """The hashes of the states of the next round that the sender has found wrong."""
 
 
 class Stand(Request[Promised], reveals=Reveals.NOTHING, task="vote"):
@@ -83,6 +86,8 @@ class Endorsed(Message, reveals=Reveals.NOTHING):
 
     signature: str = ""
     refusal: Refusal | None = None
+    is_wrong: bool = False
+    """Whether the refusal is for a state that does not follow from the round's sum."""
 
 
 class Endorse(Request[Endorsed], reveals=Reveals.DIGESTS, task="sign the round"):
@@ -94,7 +99,17 @@ class Endorse(Request[Endorsed], reveals=Reveals.DIGESTS, task="sign the round")
         _check(self.certificate.term, self.certificate.round)
 
 
-VoteRequest = Consult | Follow | Stand | Endorse
+class Dissent(Request[VoterState], reveals=Reveals.NOTHING):
+    """Tells the leader of this term that the model of its round does not follow from the committed state."""
+
+    term: int
+    round: int
+
+    def __post_init__(self) -> None:
+        _check(self.term, self.round)
+
+
+VoteRequest = Consult | Dissent | Follow | Stand | Endorse
 
 
 def _check(term: int, rounds: int = 0) -> None:

@@ -27,6 +27,15 @@ class Campaign:
     deadline: float
     awaited: set[Claim]
     promises: dict[Claim, Certificate | None] = field(default_factory=dict)  # with what each voter has endorsed
+    wrong: set[str] = field(default_factory=set)  # the states that this candidate or a voter has found wrong
+
+    def is_doubted(self, accepted: Certificate | None) -> bool:
+        """Whether somebody has found the state of an endorsed certificate wrong."""
+        return accepted is not None and accepted.state in self.wrong
+
+    def undoubted(self) -> dict[Claim, Certificate | None]:
+        """The promises that show no such certificate. Any quorum of promises will do, so these are preferred."""
+        return {voter: each for voter, each in self.promises.items() if not self.is_doubted(each)}
 
     def inheritance(self) -> tuple[Certificate | None, frozenset[Claim]]:
         """The certificate that the winner must propose first, since it may be committed, and who has its state."""
@@ -73,6 +82,7 @@ class Tenure:
     holders: frozenset[Claim]  # the members that have the state of `pending`
     seating: Seating
     told: frozenset[Claim] = frozenset()  # the linked members to which it has announced itself
+    objections: dict[Claim, int] = field(default_factory=dict)  # the last round that each voter has found wrong
     has_had_quorum: bool = False
     deadline: float = math.inf  # for a lost quorum to link again
 
@@ -86,4 +96,5 @@ class Proposal:
     request: Endorse
     count: SignatureCount
     newcomers: dict[str, Ticket]  # those to which it gives seats
+    is_new: bool  # whether it is proposed for the first time, so that only this leader could complete it
     next_ask: dict[Claim, float] = field(default_factory=dict)  # when to ask a voter again; never while it is asked

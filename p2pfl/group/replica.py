@@ -2,7 +2,8 @@
 
 A state is named by the hash of its manifest, which has its plain values and the hash of each tensor. A peer that lacks
 a state fetches the manifest, repeats the round's step from the state before, and fetches only the tensors whose hashes
-still differ. They do after a missed round, on another kind of CPU, or if the leader cheats.
+still differ. They do after a missed round, on another kind of CPU, or if one of the two computes wrongly. A state that
+differs by more than rounding is not signed; see objections.py. It is taken only once a quorum has committed it.
 """
 
 from __future__ import annotations
@@ -11,17 +12,17 @@ import asyncio
 import hashlib
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any, Protocol
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import numpy as np
 
 from p2pfl.errors import ImpossibleValue, LinkClosed, RemoteProtocolError, RequestOutdated
 from p2pfl.group.driver import ConsensusDriver
+from p2pfl.group.objections import StateDiffers, StateRefused, StateRepaired, StateTaken
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
-from p2pfl.node.events import Trouble
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload
 from p2pfl.sums.sliced.recipe import Recipe
@@ -40,22 +41,6 @@ _PLAIN = (int, float, str)
 
 HeldState = Mapping[str, Any]
 """Plain values and arrays, by name. The array `params` is the one that a certificate names beside the whole state."""
-
-
-@dataclass(frozen=True, slots=True)
-class StateDiffers(Trouble):
-    """The leader's state does not follow from the round's mean. Rounds count from 1."""
-
-    round: int
-    peer: str
-    names: str
-
-    def __str__(self) -> str:
-        return (
-            f"WARNING: the state that {self.peer} gives for round {self.round} differs from this node's result in "
-            f"{self.names}; either that peer cheats, or the server's half of the algorithm uses something that its "
-            "state() does not return"
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,8 +67,8 @@ class StateArrays(Protocol):
     def made(self, raw: Vector, dtype: DType, shape: tuple[int, ...]) -> Any:
         """The array with these bytes. Raises RemoteProtocolError for a type that no state has."""
 
-    def are_close(self, one: Any, other: Any) -> bool:
-        """Whether two arrays are equal, apart from the rounding of different CPUs."""
+    def wrong_in(self, state: HeldState, own: HeldState) -> list[str]:
+        """The arrays of a state that differ from those in `own` by more than rounding, and `params` unless finite."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +180,20 @@ def saved_state(journal: Journal, digest: str) -> HeldState | None:
     return journal.kept(_HELD + digest)
 
 
+class _Doubt(NamedTuple):
+    """The parts of a state that do not follow from its step, and the peer that has given it."""
+
+    names: str
+    peer: Peer
+    is_told: bool = False
+
+
+def _is_close(own: int | float | str, theirs: object) -> bool:
+    if isinstance(own, float) and isinstance(theirs, float):
+        return math.isclose(own, theirs, rel_tol=1e-4) or (math.isnan(own) and math.isnan(theirs))
+    return isinstance(theirs, _PLAIN) and own == theirs
+
+
 class Replica:
     """The role that keeps the states of the last rounds, and gives them to the other members."""
 
@@ -207,6 +206,7 @@ class Replica:
         self._held: dict[str, Snapshot] = {}  # by hash, the newest last
         self._files: dict[str, str] = {}  # the names in the journal, by hash
         self._coming: dict[str, asyncio.Task[None]] = {}
+        self._doubts: dict[str, _Doubt] = {}  # about held states, by hash
         for name in () if journal is None else journal.names():
             if journal is not None and name.startswith(_HELD) and (state := journal.kept(name)) is not None:
                 snapshot = Snapshot.of(arrays, state)
@@ -234,10 +234,15 @@ class Replica:
         for old in list(self._held)[:-2]:
             if old not in needed:
                 del self._held[old]
+                self._doubts.pop(old, None)
 
     async def hold(self, certificate: Certificate, peer: Peer | None) -> None:
         """Save the state of a certificate; see driver.Hold."""
-        snapshot = await self.obtain(digest := self._keeper.hash_in(certificate), peer)
+        digest = self._keeper.hash_in(certificate)
+        if digest in self._doubts and peer is not None and not certificate.signatures:
+            await self._obtain(digest, peer)  # this node's own fault may have passed
+        snapshot = await self.obtain(digest, peer)
+        self._judge(digest, certificate)
         if snapshot.manifest.tensors["params"].hash != certificate.aggregate_hash:
             raise RemoteProtocolError("the state of a certificate has another model than it names")
         self.add(snapshot)
@@ -250,6 +255,33 @@ class Replica:
         for name in self._journal.names():
             if name.startswith(_HELD) and name not in self._files.values():
                 await self._journal.drop(name)
+
+    def _judge(self, digest: str, certificate: Certificate) -> None:
+        """Raise StateRefused for a doubtful state, unless a quorum has signed it."""
+        if (doubt := self._doubts.get(digest)) is None:
+            return
+        if certificate.signatures:
+            del self._doubts[digest]
+            doubt.peer.node.emit(StateTaken(certificate.round + 1, doubt.names))
+            return
+        if not doubt.is_told:
+            self._doubts[digest] = doubt._replace(is_told=True)
+            doubt.peer.node.emit(StateDiffers(certificate.round + 1, doubt.peer.name, doubt.names))
+        raise StateRefused(f"its state does not follow from the sum in {doubt.names}")
+
+    async def repair(self, digest: str, peer: Peer) -> bool:
+        """Fetch the tensors of a held state again that have changed in memory. Returns whether there were any."""
+        snapshot = self[digest]
+        entries = snapshot.manifest.tensors
+        hashes = {entry: await hash_of(self._arrays.raw(snapshot.tensors[entry])) for entry in entries.values()}
+        fetched = {entry: await self.fetch(entry, peer) for entry, found in hashes.items() if found != entry.hash}
+        if not fetched:
+            return False
+        for held, each in self._held.items():  # states share their tensors
+            tensors = {entry: fetched.get(entry, tensor) for entry, tensor in each.tensors.items()}
+            self._held[held] = replace(each, tensors=tensors)
+        peer.node.emit(StateRepaired(", ".join(name for name, entry in entries.items() if entry in fetched)))
+        return True
 
     async def obtain(self, digest: str, peer: Peer | None) -> Snapshot:
         """The state with this hash, from a peer if need be. Raises a P2pflError. Cancelling stops no transfer."""
@@ -268,6 +300,18 @@ class Replica:
         manifest, step = described.manifest, described.step
         if manifest.hash != digest:
             raise RemoteProtocolError("received another state than requested")
+        base = None if step is None or step.base not in self._held else step.base
+        snapshot, wrong = await self._remade(manifest, step, peer)
+        if wrong and base is not None and await self.repair(base, peer):
+            snapshot, wrong = await self._remade(manifest, step, peer)
+        self.add(snapshot)
+        if wrong:
+            self._doubts.setdefault(digest, _Doubt(", ".join(wrong), peer))
+        elif base is not None and snapshot.step is not None:  # a peer cannot end a doubt by leaving its step out
+            self._doubts.pop(digest, None)
+
+    async def _remade(self, manifest: Manifest, step: RoundStep | None, peer: Peer) -> tuple[Snapshot, list[str]]:
+        """A peer's state, and the names of its parts that do not follow from the step."""
         known, own = self._tensors(), Snapshot.of(self._arrays, {})
         if step is not None and step.base in self._held:
             own = await self.snapshot(*await self._keeper.replay(self._held[step.base].state, step, peer))
@@ -277,18 +321,13 @@ class Replica:
         is_same_mean = step is not None and step.mean == own.mean
         kept = filter(None, (*manifest.tensors.values(), own.mean if is_same_mean else None))
         snapshot = Snapshot(manifest, {entry: known[entry] for entry in kept}, step=step if is_same_mean else None)
-        self._keeper.check(theirs := snapshot.state)
-        wrong = [name for name, value in own.state.items() if not self._are_close(value, theirs.get(name))]
-        if step is not None and wrong:
-            peer.node.emit(StateDiffers(step.round + 1, peer.name, ", ".join(wrong)))
-        self.add(snapshot)
-
-    def _are_close(self, own: Any, theirs: Any) -> bool:
-        if not isinstance(own, _PLAIN):
-            return theirs is not None and not isinstance(theirs, _PLAIN) and self._arrays.are_close(own, theirs)
-        if isinstance(own, float) and isinstance(theirs, float):
-            return math.isclose(own, theirs, rel_tol=1e-4)
-        return isinstance(theirs, _PLAIN) and own == theirs
+        self._keeper.check(snapshot.state)
+        arrays = {name: own.tensors[entry] for name, entry in own.manifest.tensors.items()}
+        wrong = await offload(math.prod(snapshot.state["params"].shape), self._arrays.wrong_in, snapshot.state, arrays)
+        wrong += [
+            name for name, value in own.manifest.values.items() if not _is_close(value, manifest.values.get(name))
+        ]
+        return snapshot, wrong
 
     async def fetch(self, entry: TensorHash, peer: Peer) -> Any:
         """A peer's tensor. Raises a P2pflError."""

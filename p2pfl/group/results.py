@@ -9,13 +9,16 @@ import numpy as np
 
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.group.replica import HeldState
-from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.layout import FLOATS, TreeLayout, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 
 __all__ = ["ByteArrays", "GroupState", "StepResult"]
 
 _MAX_KINDS = 16  # the result of the kind that was used longest ago is forgotten
+_STEPS = {"f16": 2.0**-10, "bf16": 2.0**-7, "f32": 2.0**-23}  # between two numbers of a type, relative to them
+_TINY = {"f16": 2.0**-24, "bf16": 2.0**-133, "f32": 2.0**-149}  # the same, near zero
+_WIDE_ROUNDING = 2.0**-40  # of a leaf's largest entry; a result is made in long doubles, which differ between CPUs
 
 
 class StepResult(NamedTuple):
@@ -97,5 +100,35 @@ class ByteArrays:
             raise RemoteProtocolError("the state of a group has only flat bytes")
         return raw
 
-    def are_close(self, one: Vector, other: Vector) -> bool:
-        return one is other or np.array_equal(one, other)
+    def wrong_in(self, state: HeldState, own: HeldState) -> list[str]:
+        """Only the newest result is made from a sum. The tree that a group starts from may have any numbers."""
+        results = GroupState.of(state).results
+        if not results or own.get("params") is state["params"]:
+            return []
+        kind, result = max(results.items(), key=lambda each: each[1].version)
+        if result.is_start and not own:
+            return []
+        expected = own.get("params", result.content)
+        if expected.shape != result.content.shape:
+            return ["the shapes of the tree"]
+        layout = TreeLayout.parse(result.layout)
+        pairs = zip(layout.views(expected), layout.views(result.content), strict=True)
+        is_mean = kind.startswith("mean")
+        return [leaf.name for (leaf, ours), (_, theirs) in pairs if not _are_close(ours, theirs, leaf.dtype, is_mean)]
+
+
+def _are_close(ours: Vector, theirs: Vector, dtype: DType, is_mean: bool) -> bool:
+    """Whether a leaf of a result is finite, and differs from ours only as another CPU may round it."""
+    ours = values_of(ours, dtype)
+    theirs = values_of(theirs, dtype)
+    if dtype in FLOATS and not np.isfinite(theirs).all():
+        return False
+    if np.array_equal(ours, theirs):
+        return True
+    if dtype not in FLOATS and not is_mean:
+        return False
+    wide = ours.astype(np.float64)
+    sizes = np.abs(wide)
+    step = _STEPS.get(dtype, 0.0) * sizes + _TINY.get(dtype, 0.0) if dtype in FLOATS else 1.0
+    with np.errstate(over="ignore"):
+        return bool((np.abs(wide - theirs) <= step + _WIDE_ROUNDING * sizes.max()).all())

@@ -8,11 +8,13 @@ from itertools import count
 from random import Random
 
 from p2pfl.errors import CourseError, JournalError, LinkError
-from p2pfl.group.actions import Blame, Claim, Fail, HoldState, Resolve, SaveVote, SendRequest
+from p2pfl.group.actions import Blame, Claim, Fail, FetchChain, HoldState, Resolve, SaveVote, SendRequest
 from p2pfl.group.consensus import Consensus
 from p2pfl.group.events import LeaderElected
 from p2pfl.group.messages import Endorse, Endorsed, Follow, Promised
+from p2pfl.group.objections import StateRefused
 from p2pfl.group.voter import Voter
+from p2pfl.group.voter_chain import VoterChain
 from p2pfl.sim.signer import SimulatedSigner
 from tests.group.certificates import RUN, peer, sign
 
@@ -51,6 +53,14 @@ class Ledger:
             assert chosen and value(chosen) == value(voter.committed), "a round is committed that no quorum has saved"
         if voter.accepted is not None and voter.accepted != before.accepted:
             self._endorsed(member, voter.accepted)
+        if voter.accepted is None and before.accepted is not None and voter.rounds == before.rounds:
+            self._retracted(member, before.accepted)
+
+    def _retracted(self, member, certificate):
+        """Only its leader could have completed it. If anybody learns it all the same, `saved` notices."""
+        self.endorsers[certificate.round, certificate.term, value(certificate)].remove(member)
+        if self.chosen.get(certificate.round) == certificate:
+            del self.chosen[certificate.round]
 
     def _endorsed(self, member, certificate):
         round, term, content = certificate.round, certificate.term, value(certificate)
@@ -94,6 +104,7 @@ class Host:
     id: str
     seat: int | None
     vote: Voter = field(default_factory=lambda: Voter(RUN))
+    chain: VoterChain = field(default_factory=VoterChain)
     held: set[str] = field(default_factory=set)
     machine: Consensus | None = None
     outputs: deque = field(default_factory=deque)
@@ -129,6 +140,7 @@ class Cluster:
         self.letters = []
         self.cuts = set()
         self.is_lost = lambda letter: False
+        self.refuses = lambda host, certificate: False  # to endorse its state
         self.disk_failures = 0.0  # the probability for each write
         self._admissions = {}  # by ticket
         self._given = {0}
@@ -142,6 +154,7 @@ class Cluster:
         if host.machine is None and host.seat is not None:
             vote = Voter.restored(RUN, host.vote.state())
             host.machine = Consensus(vote, host.seat, self.first_voters, self.rng.random, is_open=self.is_open)
+            host.machine.chain = host.chain
             host.machine.start(SimulatedSigner(host.id))
             self.relink()
 
@@ -156,6 +169,7 @@ class Cluster:
         self.crash(host)
         host.seat = None
         host.vote = Voter(RUN)
+        host.chain = VoterChain()
         host.held = set()
 
     def part(self, *numbers):
@@ -200,9 +214,16 @@ class Cluster:
         match host.outputs.popleft():
             case HoldState() | SaveVote() if self.rng.random() < self.disk_failures:
                 self.tell(host, "failed", JournalError("the disk is full"))
+            case FetchChain(source) if self.links(host.id, source.id):
+                self.tell(host, "done", self.by_id[source.id].chain)
+            case FetchChain():
+                self.tell(host, "failed", LinkError("that member is gone"))
+            case HoldState(certificate) if not certificate.signatures and self.refuses(host, certificate):
+                self.tell(host, "failed", StateRefused("it differs"))
             case HoldState(certificate, source):
                 self._hold(host, certificate.state, source)
-            case SaveVote(voter):
+            case SaveVote(voter, chain):
+                host.chain = chain or host.chain
                 self.ledger.saved(host.claim, host.vote, voter, host.held)
                 host.vote = voter
                 self.tell(host, "done")
@@ -281,6 +302,7 @@ class Cluster:
             signatures = [{each: SimulatedSigner(each).sign(forged.statement) for each in signers}]
         else:
             forged = replace(forged, round=voter.rounds + rng.randrange(3))
+            signatures.append({peer(90): sign(90, forged)})
         self.tell(host, "learn", None, host.claim, replace(forged, signatures=rng.choice(signatures)))
 
     def wait(self, seconds):

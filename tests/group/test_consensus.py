@@ -8,12 +8,13 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.errors import CourseError, JournalError, LinkError
-from p2pfl.group.actions import Blame, Claim, Deposed, Fail, HoldState, Resolve, SaveVote, SendRequest
+from p2pfl.group.actions import Blame, Claim, Deposed, Fail, FetchChain, HoldState, Resolve, SaveVote, SendRequest
 from p2pfl.group.consensus import Consensus
 from p2pfl.group.events import LeaderElected, LeaderStalled, VotersChanged
 from p2pfl.group.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
 from p2pfl.group.seating import MOST_SEATS
 from p2pfl.group.voter import Refusal, Voter
+from p2pfl.group.voter_chain import VoterChain
 from p2pfl.sim.signer import SimulatedSigner
 from tests.group.certificates import RUN, certificate, committed, named, peer, sign
 
@@ -29,6 +30,7 @@ class Bench:
         first = [0] if options.get("is_open") else range(size)
         self.machine = Consensus(voter or Voter(RUN), seat, first, lambda: 0.5, **options)
         self.writes = True
+        self.chain = VoterChain()  # of the other members
         self.out = []
         self.known = [member(other) for other in range(size) if other not in (seat, own)]
         self.machine.start(SimulatedSigner(peer(seat if own is None else own)))
@@ -41,6 +43,8 @@ class Bench:
             self.out += actions
             if self.writes and any(isinstance(each, HoldState | SaveVote) for each in actions):
                 self.machine.done()
+            if any(isinstance(each, FetchChain) for each in actions):
+                self.machine.done(self.chain)
         return self
 
     def link(self, *seats):
@@ -192,11 +196,12 @@ def test_a_round_without_the_signatures_of_a_quorum_is_ignored(forged, is_open):
     assert bench.of(HoldState) == [HoldState(committed(1, by=(0, 2)), member(0), "ticket")]
 
 
-def test_after_missed_rounds_a_closed_group_still_needs_a_quorum_and_an_open_one_a_signer():
+def test_after_missed_rounds_a_group_still_needs_a_quorum():
     assert Bench(1).ask(0, Follow(1, committed(5, by=(0,)))).rounds == 0
     assert Bench(1).link(0).ask(0, Follow(1, committed(5, by=(1, 2)))).rounds == 6
     bench = in_open_group(1)
-    assert bench.ask(0, Follow(1, committed(5, by=(7,), voters=named(1, 7)))).rounds == 6
+    assert bench.ask(0, Follow(1, committed(5, by=(7,), voters=named(1, 7)))).rounds == 1
+    assert bench.ask(0, Follow(1, committed(5, by=(0, 2), voters=named(1, 7)))).rounds == 6
     assert bench.of(VotersChanged) == [VotersChanged((1, 7), 2)]
     assert Bench(1, is_open=True).ask(0, Follow(1, certificate())).rounds == 0
 

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.errors import RemoteProtocolError
+from p2pfl.group.replica import HeldState
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 
@@ -15,6 +16,8 @@ _TYPES: dict[DType, torch.dtype] = {
     "bool": torch.bool, "u8": torch.uint8, "i8": torch.int8, "i16": torch.int16, "i32": torch.int32, "i64": torch.int64,
     "f16": torch.float16, "bf16": torch.bfloat16, "f32": torch.float32, "f64": torch.float64,
 }  # fmt: skip
+_ROUNDING = 1e-4  # of a tensor's norm: a thousand times that of one operation in float32
+_AT_AN_EDGE = 100  # at most one in so many numbers lies so near the middle of two half-precision ones that CPUs differ
 
 
 class TorchArrays:
@@ -33,7 +36,32 @@ class TorchArrays:
         flat = torch.from_numpy(raw).view(_TYPES[dtype]) if raw.size else torch.empty(0, dtype=_TYPES[dtype])
         return flat.reshape(shape)
 
-    def are_close(self, one: Tensor, other: Tensor) -> bool:
-        if one.shape != other.shape:
+    def wrong_in(self, state: HeldState, own: HeldState) -> list[str]:
+        wrong = [name for name, array in own.items() if not self.are_close(array, state.get(name))]
+        return wrong if "params" in wrong or _is_finite(state["params"]) else ["params", *wrong]
+
+    def are_close(self, one: Tensor, other: object) -> bool:
+        """Whether two tensors are equal, apart from the rounding of different CPUs."""
+        if one is other:
+            return True
+        if not isinstance(other, Tensor) or one.shape != other.shape:
             return False
-        return one is other or not (one.double() - other.double()).norm() > 1e-4 * one.double().norm()
+        gaps = (one.double() - other.double()).abs_()
+        gaps[(one == other) | (one.isnan() & other.isnan())] = 0
+        if (edges := _are_neighbours(one, other, gaps)).sum() <= 1 + one.numel() // _AT_AN_EDGE:
+            gaps[edges] = 0
+        return bool(gaps.norm() <= _ROUNDING * one.double().nan_to_num(0, 0, 0).norm())
+
+
+def _is_finite(tensor: Tensor) -> bool:
+    return not tensor.numel() or bool(torch.stack(tensor.aminmax()).isfinite().all())
+
+
+def _are_neighbours(one: Tensor, other: Tensor, gaps: Tensor) -> Tensor:
+    """The entries that are next to each other in half precision, to which a course may round its model."""
+    found = torch.zeros_like(gaps, dtype=torch.bool)
+    for half in (torch.float16, torch.bfloat16) if one.dtype == torch.float32 else ():
+        limits = torch.finfo(half)
+        step = limits.eps * one.abs().clamp_(min=limits.tiny)
+        found |= (one.to(half) == one) & (other.to(half) == other) & (gaps > 0) & (gaps <= step) & step.isfinite()
+    return found

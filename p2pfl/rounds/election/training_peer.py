@@ -25,8 +25,9 @@ from p2pfl.errors import (
 )
 from p2pfl.group.driver import Deposed
 from p2pfl.group.ending import Conclude, Concluded, peer_at, tell_end, was_linked
+from p2pfl.group.objections import StateDiffers, StateRefused
 from p2pfl.group.progress import ProgressWatch
-from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, StateDiffers, TensorHash
+from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, TensorHash
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import RoundEnded
@@ -98,7 +99,7 @@ class TrainingPeer:
         voters = range(1 if is_open else context.topology.n)
         self.consensus = CourseConsensus(
             self._run, context.seat, voters, self._keep_vote, self.replica.hold, self._vote(), is_open=is_open,
-            seats_early=True,
+            seats_early=True, journal=context.journal,
         )  # fmt: skip
         self._slicer = self._make_slicer()
         self.withholds = self._slicer is not None
@@ -321,13 +322,26 @@ class TrainingPeer:
         if self._leading is not None and (own := self._leading.sent) is not None:
             return own
         state, model = hashes[: len(hashes) // 2], hashes[len(hashes) // 2 :]
-        derived = (await self._leader((await self.replica.obtain(state, peer)).state, round).request(round)).params
+        derived = await self._derived(state, round, peer)
         if peer is None or await digest_of(derived) == model:
             return derived
-        fetched, down = (await peer.ask(FetchModel())).params, self._parts.strategy.down
-        if not self._arrays.are_close(down.vector(derived), down.vector(fetched)):
-            peer.node.emit(StateDiffers(round + 1, peer.name, "the model to train from"))
-        return fetched
+        fetched = (await peer.ask(FetchModel())).params
+        if self._are_close(derived, fetched):
+            return fetched
+        if await self.replica.repair(state, peer) and self._are_close(await self._derived(state, round, peer), fetched):
+            return fetched
+        peer.node.emit(StateDiffers(round + 1, peer.name, "the model to train from"))
+        await self.consensus.dissent(peer, round)
+        raise StateRefused("the model to train from does not follow from the committed state")
+
+    async def _derived(self, state: str, round: int, peer: Peer | None) -> Tensors:
+        """The model that a leader sends from the state with this hash."""
+        snapshot = await self.replica.obtain(state, peer)
+        return (await self._leader(snapshot.state, round).request(round)).params
+
+    def _are_close(self, one: Tensors, other: Tensors) -> bool:
+        down = self._parts.strategy.down
+        return self._arrays.are_close(down.vector(one), down.vector(other))
 
     @FetchModel.handler
     async def fetch_model(self, request: FetchModel, peer: Peer) -> Fetched:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import secrets
 import time
 from collections import deque
 from dataclasses import dataclass, field, replace
@@ -19,6 +18,7 @@ from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.crypto.identity import peer_id_of
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, CourseError, NotAdmitted, UntrustedPeer
+from p2pfl.group.voter_chain import chained_name
 from p2pfl.link.base import Link
 from p2pfl.link.successors import Successors
 from p2pfl.link.trust import AllowList
@@ -67,7 +67,7 @@ def new_run() -> str:
     The number is part of the name, because older releases pass on only the fields of a course that they know.
     """
     earlier = (card.since for card in AccessFiles.cards(ACCESS) if card.id == card.author)
-    return f"{secrets.token_hex(8)}-{max(int(time.time()), max(earlier, default=0) + 1)}"
+    return f"{chained_name()}-{max(int(time.time()), max(earlier, default=0) + 1)}"
 
 
 def _number_of(run: str) -> int:

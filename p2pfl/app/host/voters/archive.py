@@ -10,8 +10,10 @@ from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.voters.stored_runs import GrantedSeat, elected_runs, has_rounds, stored_seats
 from p2pfl.errors import CourseError, JournalError
+from p2pfl.group.chain_transfer import ShowVoters, VotersShown, page_of
 from p2pfl.group.replica import Fetched, Manifest, Snapshot, TensorHash, saved_state
 from p2pfl.group.voter import VOTE, Voter
+from p2pfl.group.voter_chain import VoterChain
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -20,7 +22,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
-__all__ = ["AskRun", "FetchLastRound", "FetchLastTensor", "LastRound", "RunArchive", "RunStanding"]
+__all__ = ["AskRun", "FetchLastRound", "FetchLastTensor", "FetchLastVoters", "LastRound", "RunArchive", "RunStanding"]
 
 
 class RunStanding(Message, reveals=Reveals.NODE):
@@ -57,6 +59,13 @@ class FetchLastTensor(Request[Fetched], reveals=Reveals.NOTHING, task="hand over
     entry: TensorHash
 
 
+class FetchLastVoters(Request[VotersShown], reveals=Reveals.NOTHING, task="hand over the result"):
+    """Asks for that run's chain of voters, as ShowVoters does."""
+
+    run: str
+    round: int
+
+
 class RunArchive:
     """The role that tells the members of a run how it stands, and hands its result to those that have missed it."""
 
@@ -81,6 +90,16 @@ class RunArchive:
         async with self._turn:
             raw = await asyncio.to_thread(self._last_tensor, request.run, peer.id, entry)
         return Fetched(Tensors((TensorSpec("params", entry.dtype, entry.shape),), (raw.data,)))
+
+    @FetchLastVoters.handler
+    async def show_voters(self, request: FetchLastVoters, peer: Peer) -> VotersShown:
+        return page_of(await asyncio.to_thread(self._chain, request.run, peer.id), ShowVoters(request.round))
+
+    def _chain(self, name: str, asker: str) -> VoterChain:
+        run = self._run_of(name, asker)
+        if run is None or (certificate := _committed(run)) is None:
+            raise CourseError("this node has no result of that run for the asker")
+        return VoterChain.saved(run.journal, certificate.round + 1)
 
     def _standing(self, name: str, asker: str) -> RunStanding:
         if (run := self._run_of(name, asker)) is None:

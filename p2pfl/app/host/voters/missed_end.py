@@ -7,10 +7,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from p2pfl.app.host.voters.archive import AskRun, FetchLastRound, FetchLastTensor, LastRound
+from p2pfl.app.host.voters.archive import AskRun, FetchLastRound, FetchLastTensor, FetchLastVoters, LastRound
 from p2pfl.app.host.voters.stored_runs import GrantedSeat, genuine_seats, stored_seats
 from p2pfl.errors import LinkError, P2pflError, RemoteProtocolError, RemoteUnready, UnknownRequest
 from p2pfl.group.actions import Claim
+from p2pfl.group.chain_transfer import ShowVoters
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.replica import DescribeState, Fetch, StateDescribed
 from p2pfl.journal.journal import Journal
@@ -97,5 +98,7 @@ async def _from_archive(peer: Peer, run: str, last: LastRound, request: Request[
     """Answer a request that a member would, from the archive of one that has left."""
     if isinstance(request, DescribeState):
         return StateDescribed(last.manifest, None)
-    assert isinstance(request, Fetch), "a state is learnt by these two"
+    if isinstance(request, ShowVoters):
+        return await peer.ask(FetchLastVoters(run, request.round))
+    assert isinstance(request, Fetch), "a round is learnt by these three"
     return await peer.ask(FetchLastTensor(run, request.entry))

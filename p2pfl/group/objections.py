@@ -1,0 +1,72 @@
+"""A member's refusal of a state that does not follow from its round's sum, and what the leader does about it.
+
+One refusal proves nothing, since the member that refuses may be the one that computes wrongly. So only the count
+decides: a leader gives way once the voters that are left are no quorum.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pfl.errors import CourseError
+from p2pfl.node.events import Trouble
+
+__all__ = ["LeaderRefused", "StateDiffers", "StateRefused", "StateRepaired", "StateTaken"]
+
+
+class StateRefused(CourseError):
+    """The leader's state is not finite, or differs by more than rounding from the one that this member has made."""
+
+
+@dataclass(frozen=True, slots=True)
+class StateDiffers(Trouble):
+    """This node refuses what a leader has made of a round. Either may be at fault. Rounds count from 1."""
+
+    round: int
+    peer: str
+    names: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this node refuses round {self.round} of {self.peer}, which is not finite or differs from its "
+            f"own result in {self.names}; if most peers do, another one leads"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderRefused(Trouble):
+    """This node gives up the lead, because the voters in these seats refuse its round. Rounds count from 1."""
+
+    round: int
+    seats: tuple[int, ...]
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this node no longer leads, because seats {', '.join(map(str, self.seats))} get another result "
+            f"for round {self.round}; test this host's memory, and that the state() of an algorithm of your own is "
+            "complete"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class StateTaken(Trouble):
+    """A quorum has committed another state than this node has made, so it goes on with theirs. Rounds count from 1."""
+
+    round: int
+    names: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this node's own result for round {self.round} differs in {self.names} from the one that most "
+            "peers have signed, so it takes theirs; test this host's memory"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class StateRepaired(Trouble):
+    """A state has changed in this node's memory, and a peer has given it again."""
+
+    names: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.names} had changed in memory, and was fetched again; test this host's memory"

@@ -172,6 +172,7 @@ def test_a_voter_that_has_forgotten_its_votes_abstains_until_it_is_readmitted_in
     voter = Voter.restored(RUN, Voter.forgetful(RUN).state())
     proposal = replace(certificate(), term=3)
     assert voter.stand(3, 1, 0)[1] is not None and voter.endorse(proposal, 1)[1] is not None
+    assert voter.endorse(certificate(), 0)[1].term < certificate().term, "the leader of that term would give up"
     voter = voter.readmitted(3, None)
     assert voter.endorse(replace(proposal, term=2), 1)[1] is not None and voter.stand(3, 1, 0)[1] is not None
     assert voter.endorse(proposal, 1)[1] is None

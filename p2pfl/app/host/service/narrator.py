@@ -40,6 +40,7 @@ _ROUTINE = (
 )  # fmt: skip
 _OF_PEERS = (LeaderElected, VotersChanged, SlowPeersChanged, PeerPaceChanged)  # the news about the peers tell of them
 _QUIET_SECONDS = 30.0
+_RESTART_SECONDS = 60.0  # for which a lost peer may be starting again
 _LINE_SECONDS = 1.0  # between the lines of two rounds in an endless course
 
 
@@ -58,6 +59,7 @@ class Narrator(events.Observer):
         self._over = False  # whether the run is over on this node, so that the loss of a peer is no news
         self._active = -math.inf  # the time of the last news of a round
         self._spent = False  # whether this node has stopped training, although it is still asked
+        self._lost: dict[str, float] = {}  # by id: when a peer was lost a short time ago, on the loop's clock
         self._has_rounds = False  # whether this node has heard of a round
         self._ended = -1  # the last round whose end this node has reported
 
@@ -65,6 +67,8 @@ class Narrator(events.Observer):
         """Called by the node."""
         display, line = self._display, with_name(event, self._node.members)
         self._has_rounds |= isinstance(event, (events.RoundStarted, events.RoundAsked, events.RoundEnded))
+        if isinstance(event, events.PeerLost):
+            self._lost = self._lately_lost() | {event.peer: asyncio.get_running_loop().time()}
         self._spent |= isinstance(event, events.BudgetSpent)
         if self._spent and isinstance(event, events.RoundAsked):
             self._active = time.monotonic()
@@ -77,7 +81,9 @@ class Narrator(events.Observer):
             return
         if display.verbose:
             display.line(line)
-        elif not (self._is_busy(event) or self._is_upkeep(event) or self._is_repeated(event)):
+        elif not (
+            self._is_busy(event) or self._is_upkeep(event) or self._is_restart(event) or self._is_repeated(event)
+        ):
             self._greet()
             if self._facts().peers is None or not self._tell_as_peer(event):
                 self._tell(event, only_counts=only_counts)
@@ -140,6 +146,19 @@ class Narrator(events.Observer):
             return self._over
         return self._node.members.is_open and isinstance(event, (events.PeerJoined, events.PeerLost, NeighboursChanged))
 
+    def _lately_lost(self) -> dict[str, float]:
+        since = asyncio.get_running_loop().time() - _RESTART_SECONDS
+        return {peer: moment for peer, moment in self._lost.items() if moment > since}
+
+    def _is_restart(self, event: events.Event) -> bool:
+        """Whether a dial has failed whose peer was lost just now, which has had its own line."""
+        if not isinstance(event, events.PeerUnreached):
+            return False
+        node, address = self._node, event.address
+        owners = {member.id for member in node.members if address in member.addresses}
+        owners.add(ends[1] if (ends := through(address)) else node.dialler.answered.get(address, ""))
+        return not owners.isdisjoint(self._lately_lost())
+
     def _is_repeated(self, event: events.Event) -> bool:
         """Whether an address has failed once more whose node may be gone for good, or needs an upgrade."""
         if not isinstance(event, (events.PeerUnreached, events.PeerRefused)):
@@ -164,18 +183,9 @@ class Narrator(events.Observer):
                 self._peers.ended(event)
             case MeasuredLocally():
                 self._peers.measured(event)
-            case events.PeerUnreached(address):
-                return self._is_of_lost_peer(address)
             case _:
                 return isinstance(event, _OF_PEERS)
         return True
-
-    def _is_of_lost_peer(self, address: str) -> bool:
-        """Whether an address is that of a peer whose loss has been reported, so that a failed dial is no news."""
-        node = self._node
-        owner = ends[1] if (ends := through(address)) else node.dialler.answered.get(address)
-        owners = (member.id for member in node.members if member.id == owner or address in member.addresses)
-        return any(node.peer(each).counts().bytes_received for each in owners if each != node.id)
 
     def _tell(self, event: events.Event, *, only_counts: bool) -> None:
         members = self._node.members

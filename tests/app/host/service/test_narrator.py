@@ -13,6 +13,7 @@ from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import CourseError, LinkTruncated
 from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.ways import way
 from p2pfl.node import events
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_events import CaughtUp
@@ -151,6 +152,15 @@ async def test_a_stored_address_is_reported_once(
         for _ in range(3):
             hub.emit(events.PeerUnreached(address, "refused", 1))
         assert len(lines(capsys)) == printed
+
+
+async def test_failed_dials_are_news_only_if_a_lost_peer_stays_away(capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked() as (hub, peer, _):
+        await peer.stop()
+        for seconds, printed in ((1, 0), (60, 1)):
+            await asyncio.sleep(seconds)
+            hub.emit(events.PeerUnreached(way("relay", ID), "refused", 1))
+            assert sum("no link" in line for line in lines(capsys)) == printed
 
 
 def test_a_new_site_joins_and_a_known_one_continues() -> None:

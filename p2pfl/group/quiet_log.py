@@ -6,7 +6,16 @@ import logging
 from collections.abc import Callable, Collection
 
 from p2pfl.link.ways import shown
-from p2pfl.node.events import Event, HandlerFailed, Observer, PeerLost, PeerRefused, PeerUnreached, Waiting
+from p2pfl.node.events import (
+    Event,
+    HandlerFailed,
+    Observer,
+    PeerLost,
+    PeerRefused,
+    PeerUnreached,
+    UpdateMissing,
+    Waiting,
+)
 from p2pfl.node.node import Node
 from p2pfl.node.waiting import Patience
 
@@ -41,6 +50,8 @@ class QuietLog(Observer):
                 log.info("%s", event)
                 if event.address in self._listed:
                     self._unreached[event.address] = event.reason
+            case UpdateMissing(cause="lost"):
+                log.info("%s", event)
             case PeerRefused():
                 self._refused(event)
             case Waiting() if event.seconds >= (_STEP_SECONDS if self._is_member() else _JOINING_SECONDS):

@@ -77,7 +77,7 @@ def _census(peer: TrainingPeer, settings: FedAvgSettings, node: Node) -> PeerCen
         voters=voters,
         trainers=frozenset(seat for seat in voters | alive if seat or settings.server_trains),
         alive=alive,
-        fewest=max(1, settings.min_clients, max(3, peer.fewest_in_a_sum) * (settings.privacy != "plain")),
+        fewest=peer.fewest_updates,
         is_masked=settings.privacy != "plain",
         last_sum=frozenset(each.seat for each in contributions),
         strangers=frozenset(seat for seat in voters - alive if not was_linked(peer_at(node, seat))),

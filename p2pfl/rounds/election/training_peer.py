@@ -51,6 +51,7 @@ from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sliced.recipe import Slice
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sliced.slicing import Slicing
@@ -310,6 +311,16 @@ class TrainingPeer:
         settings = self._settings
         trainers = sum(bool(seat or settings.server_trains) for seat in self.consensus.voters)
         return (settings.enough(trainers) // (settings.robust.groups or 1) + 1) // 2
+
+    @property
+    def fewest_updates(self) -> int:
+        """The fewest updates with which a round can end, by the course and by this site's own minimums."""
+        of_course = max(1, self._settings.min_clients)
+        if (secrecy := self._parts.secrecy) is None:
+            return of_course
+        own = self._context.floors or SiteMinimums()
+        of_site = own.min_cohort + (not own.counts_server)
+        return max(of_course, of_site, self.fewest_in_a_sum, secrecy.terms.encoding.least(0))
 
     async def obey(self, peer: Peer) -> None:
         await self.consensus.obey(peer)

@@ -139,7 +139,7 @@ async def test_an_author_that_has_missed_the_end_fetches_it(tmp_path: Path) -> N
         assert await sites.tasks["hub"] == result
 
 
-@pytest.mark.parametrize("topology", [CLOSED])
+@both_kinds
 async def test_a_result_needs_the_signatures_of_a_majority(tmp_path: Path, topology: dict[str, Any]) -> None:
     async with voters(tmp_path, elected(topology, rounds=6)) as sites:
         await sites.finish_without("c")

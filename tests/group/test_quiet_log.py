@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from p2pfl import MemoryNetwork, Node, PeerLost, PeerRefused, PeerUnreached, Waiting
 from p2pfl.group.quiet_log import QuietLog
+from p2pfl.node.events import UpdateMissing
+from tests.group.members import Hosts
+from tests.group.test_group_faults import until
 
 
 def log_of(*, is_member):
@@ -37,3 +42,35 @@ def test_each_reason_for_a_refusal_is_told_once(caplog):
     for reason in ("key", "key", "version", "key"):
         log.push(PeerRefused("south", reason))
     assert caplog.messages == ["turned south away: key", "turned south away: version"]
+
+
+def test_a_lost_update_is_no_warning_but_an_unusable_one_is(caplog):
+    log = log_of(is_member=True)
+    log.push(UpdateMissing(1, "north", "it has died", "lost"))
+    log.push(unusable := UpdateMissing(1, "north", "it is malformed", "unusable"))
+    assert caplog.messages == [str(unusable)]
+
+
+@pytest.mark.slow
+async def test_deaths_and_returns_during_a_sum_print_nothing(tmp_path, caplog):
+    async def program(group, number):
+        group.node.observe(QuietLog(group.node, hosts.addresses, lambda: True))
+        while True:
+            await group.average(1.0)
+
+    hosts = Hosts(4, tmp_path, latency=0.05)
+    for number in range(4):
+        hosts.start(number, program)
+    for victim, moment in (("leader", 0.25), ("follower", 0.25), ("leader", 0.65)):
+        await until(
+            lambda: len(hosts.groups) == 4 and all(len(each.contributors) == 4 for each in hosts.groups.values())
+        )
+        await asyncio.sleep(moment)
+        dead = hosts.leader if victim == "leader" else (hosts.leader + 1) % 4
+        await hosts.kill(dead)
+        del hosts.groups[dead]
+        await asyncio.sleep(1)
+        hosts.start(dead, program)
+    for number in range(4):
+        await hosts.kill(number)
+    assert caplog.messages == []

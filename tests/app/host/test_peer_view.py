@@ -27,6 +27,7 @@ from p2pfl.journal.json_lines import rows_of
 from p2pfl.learn.params import model_hash
 from p2pfl.node.events import Waiting
 from p2pfl.rounds.election.local_meter import LocalMeter
+from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.wire.message import Request
 from tests.app.host.kit import course
 from tests.app.host.test_open_entry import OpenSites
@@ -53,6 +54,7 @@ class NarratedSites(OpenSites):
     def __init__(self, base: Path, **settings: Any) -> None:
         usual = {"rounds": 8, "rejoin_seconds": 1, "privacy": "secagg+consistency"}
         super().__init__(base, course(course=usual | settings, model={"name": "logistic"}))
+        self.minimums = SiteMinimums()
         self.training: dict[str, float] = {}
         self.measuring: dict[str, Callable[[Any], float]] = {}
 
@@ -61,7 +63,7 @@ class NarratedSites(OpenSites):
             enrolled = self._open[name] = await self.enrolment(node).enrol()
             setup, kept, seat = enrolled.setup, enrolled.kept, enrolled.kept.mark.seat
             compute = Timed(lambda job: self.training.get(name, 1) * isinstance(job, FitJob))
-            roles = setup.roles(seat, compute, journal=kept.journal)
+            roles = setup.roles(seat, compute, journal=kept.journal, floors=self.minimums)
             learner = setup.learner(seat, Timed(self.measuring.get(name, lambda job: 0)))
             meter = LocalMeter(node, roles[0], learner, setup.config.course)
             board = self.boards[name] = StatusBoard(node)
@@ -127,13 +129,29 @@ async def test_no_round_waits_for_a_measurement_that_hangs_crawls_or_fails(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     sites = NarratedSites(tmp_path, **PEERS)
+    sites.minimums = SiteMinimums(min_cohort=4)
     sites.measuring = {"ann": lambda job: 1e6, "bob": lambda job: 1.5, "cleo": lambda job: 1 / 0}
     async with started(sites):
         await sites.end()
     assert sum("ended with 4 of 4" in line for line in sites.lines["ann"]) == 8
+    assert "hub leads; all 4 peers are alive; no more may fail" in sites.lines["ann"]
     assert [sites.measured(name) for name in NAMES[1:]] == [[], [1, 8], []]
     assert any(line.endswith("here after round 1") for line in sites.lines["bob"])
     assert ["was not measured" in record.getMessage() for record in caplog.records] == [True]
+
+
+async def test_all_peers_learn_who_is_slow(tmp_path: Path) -> None:
+    async with started(NarratedSites(tmp_path, **PEERS, rounds=10)) as sites:
+        await sites.round("ann", 2)
+        sites.training["bob"] = 20
+        await sites.round("ann", 5)
+        for board in sites.boards.values():
+            assert [member.name for member in board.status().members if member.slow] == ["bob"]
+        del sites.training["bob"]
+        await sites.end()
+    for name, slow in (("hub", "bob"), ("ann", "bob"), ("bob", "this peer")):
+        news = [line for line in sites.lines[name] if "slow" in line or "keep" in line]
+        assert news == [f"{slow} is slow", "all keep up again"]
 
 
 @pytest.mark.slow
@@ -158,10 +176,12 @@ async def test_recovery_prints_no_warning_and_no_name_of_a_message(
             sites.start(name)
             await sites.round(name, sites.boards["ann"].tracker.round + 2)
         await sites.end()
-    printed = "\n".join(line for lines in sites.lines.values() for line in lines if "aggregates nothing" not in line)
+    printed = "\n".join(line for lines in sites.lines.values() for line in lines)
     classes = "|".join(kind.__name__ for kind in Request.__subclasses__() if kind.__module__.startswith("p2pfl."))
-    unwanted = rf"WARNING|Traceback|failed|\b({classes})\b" + r"|\bclient|he server|no link" * (settings is PEERS)
-    assert re.findall(rf".*(?:{unwanted}).*".replace(f"({classes})", f"(?:{classes})"), printed) == []
+    unwanted = rf"WARNING|Traceback|failed|\b(?:{classes})\b" + r"|\bclient(?!s have)|he server|no link" * (
+        settings is PEERS
+    )
+    assert re.findall(rf".*(?:{unwanted}).*", printed) == []
     assert "cleo to finish training" in printed
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 

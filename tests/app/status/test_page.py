@@ -24,6 +24,7 @@ from p2pfl.app.status.status import (
     MemberChange,
     MemberStatus,
     NodeStatus,
+    PeerSummary,
     Phrase,
     PrivacyStatus,
     TroubleRow,
@@ -121,6 +122,20 @@ def test_dots_show_progress_weight_and_carrier(browser: Browser, show: Show) -> 
     assert browser.each("#round .picture", "it.ariaLabel") == ["2 of 5 updates are here."]
     browser.sees("#round .picture", "2of 5 came in")
     assert browser.each("#round tbody tr > *")[:2] == ["Tartu", "gone for 17 min"]
+
+
+def test_a_follower_draws_all_peers_on_one_circle(browser: Browser, show: Show) -> None:
+    members = [
+        member(0, "idle", leads=True), member(1, own=True, link="none"), member(2, "idle", slow=True),
+        member(3, "missing", since=NOW - 30),
+    ]  # fmt: skip
+    show(view="client", members=members, peers=PeerSummary(leader=0, alive=3, may_fail=0, quorum=3, fewest=3))
+    distances = [distance for distance, _ in polar(browser, ":is(.peer, .cross)")]
+    assert distances == pytest.approx([distances[0]] * 4, abs=1)
+    states = ["node-3", "gone for 30 s", "node-0", "leads", "this node", "alive", "node-2", "slow"]
+    assert browser.each("#round tbody tr > *") == states
+    assert {"leads", "slow", "of 4 alive"} <= set(browser.each("#round text"))
+    assert len(browser.each("#history .row")) == 4
 
 
 def test_a_node_that_left_between_rounds_is_crossed_out_only_for_the_next_one(browser: Browser, show: Show) -> None:

@@ -4,7 +4,11 @@ from random import Random
 
 import pytest
 
+from p2pfl.group.actions import HoldState
+from p2pfl.group.messages import Endorse
+from tests.group.certificates import committed
 from tests.group.cluster import Cluster
+from tests.group.test_consensus import Bench
 from tests.group.test_histories import batches, recover, shake
 from tests.sweeps import full
 
@@ -44,6 +48,12 @@ def test_the_wrong_proposal_of_a_leader_that_has_heard_no_refusal_is_not_inherit
     cluster.tell(leader, "resign")
     cluster.run_until(lambda: rounds(cluster, 0, 1, 2) >= 2)
     assert not wrong & {each.state for each in cluster.ledger.chosen.values()}
+
+
+def test_a_leader_cannot_pass_its_proposal_off_as_committed():
+    bench = Bench(1)
+    bench.ask(0, Endorse(committed(by=(0,))))
+    assert [each.certificate.signatures for each in bench.of(HoldState)] == [{}]
 
 
 def test_one_voter_that_refuses_everything_deposes_nobody_and_keeps_up():

@@ -6,15 +6,16 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.group import chain_transfer
-from p2pfl.group.chain_transfer import fetch_chain, page_of
+from p2pfl.group.chain_transfer import ShowVoters, VotersShown, fetch_chain, page_of
 from p2pfl.group.messages import Follow
 from p2pfl.group.voter import Voter
 from p2pfl.group.voter_chain import VoterChain, VoterChange, chained_name
 from p2pfl.journal.journal import Journal
-from tests.group.certificates import RUN, committed, named, verify
+from tests.group.certificates import RUN, committed, named, peer, verify
 from tests.group.cluster import Cluster
 from tests.group.members import Hosts
 from tests.group.test_consensus import Bench
+from tests.group.test_driver_io import staged
 
 
 def change(round, before, after, by=None, **fields):
@@ -52,6 +53,27 @@ def test_a_round_without_a_signed_way_to_its_voters_is_ignored(certificate, chai
     assert not learns(certificate, chain)
 
 
+class Shower:
+    """A member that shows this chain."""
+
+    def __init__(self, chain):
+        self.chain = chain
+
+    @ShowVoters.handler
+    async def show(self, request: ShowVoters, peer) -> VotersShown:
+        return page_of(self.chain, request)
+
+
+@pytest.mark.parametrize(("founder", "is_learnt"), [(0, True), (8, False)])
+async def test_the_chain_must_begin_with_the_absent_founder_and_may_come_from_another_member(founder, is_learnt):
+    async with staged(4, [2, 3], is_open=True) as stage:
+        stage.node.members.reserve({0: peer(founder)})
+        stage.nodes[3].add(Shower(VoterChain()))
+        stage.nodes[2].add(Shower(CHAIN))
+        await stage.ask(3, Follow(1, LATE))
+        assert (stage.driver.committed == LATE) == is_learnt
+
+
 def test_a_member_goes_on_from_the_voters_that_it_knows_and_not_from_earlier_ones():
     voter = Voter(RUN).learn(CHAIN.changes[1].certificate)
     assert learns(LATE, VoterChain(CHAIN.changes[2:]), voter)
@@ -66,6 +88,21 @@ def test_only_a_run_that_a_release_has_begun_may_lack_its_chain():
     assert not learns(replace(LATE, signatures={}), unrecorded)
     new = committed(9, by=(2, 3), voters=named(1, 2, 3), run=f"{chained_name()}-1700000000")
     assert VoterChain().extended(new, unrecorded, named(0), 0, verify) is None
+
+
+def test_a_run_without_a_chain_admits_members_after_its_founder_has_gone():
+    cluster = Cluster(6, is_open=True)
+    founder, *early, late, later = cluster.hosts
+    cluster.part(4, 5)
+    cluster.run_until(lambda: len(founder.machine.voters) == 4 and all(host.vote.rounds > 3 for host in early))
+    for host in (founder, *early):
+        cluster.crash(host)
+    for host in early:
+        host.chain = VoterChain.saved(None, host.vote.rounds)
+        cluster.start(host)
+    for cut_off, host in (((5,), late), ((), later)):
+        cluster.part(*cut_off)
+        cluster.run_until(lambda host=host: host.machine is not None and host.seat in host.machine.voters)
 
 
 def test_a_peer_that_comes_and_goes_does_not_make_the_chain_longer():

@@ -66,10 +66,10 @@ class Shower:
 
 @pytest.mark.parametrize(("founder", "is_learnt"), [(0, True), (8, False)])
 async def test_the_chain_must_begin_with_the_absent_founder_and_may_come_from_another_member(founder, is_learnt):
-    async with staged(4, [2, 3], is_open=True) as stage:
+    async with staged(4, [3, 5], is_open=True) as stage:
         stage.node.members.reserve({0: peer(founder)})
         stage.nodes[3].add(Shower(VoterChain()))
-        stage.nodes[2].add(Shower(CHAIN))
+        stage.nodes[5].add(Shower(CHAIN))
         await stage.ask(3, Follow(1, LATE))
         assert (stage.driver.committed == LATE) == is_learnt
 

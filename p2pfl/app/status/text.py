@@ -84,7 +84,7 @@ def _member(member: MemberStatus, status: NodeStatus) -> tuple[str, ...]:
     since = ""
     if member.since is not None:
         since = f"{clock(member.since, status.utc_offset_seconds)}, {span(status.time - member.since)}"
-    state = "coordinates" if member is status.coordinator and member.state != "missing" else member.state
+    state: str = "coordinates" if member is status.coordinator and member.state != "missing" else member.state
     if status.peers is not None and member.state != "missing":
         flags = {"leads": member.leads, "slow": member.slow, "left out": member.left_out}
         state = ", ".join(word for word, is_set in flags.items() if is_set) or "alive"

@@ -34,12 +34,13 @@ LOOK_SECONDS = 0.25
 
 _RECENT = 20  # rounds that are remembered
 _ROUNDS_FOR_AN_OUTLIER = 8
+_ROUNDS_TO_KNOW = 2  # one may be the round under way, or the start of a group
 _ROUNDS_TO_KNOW_PAUSES = 3
 _MAX_RECORDS = 1024
 _MAX_DOUBLINGS = 6
 _MARGIN = 10  # over the longest recent round
-_FIRST_SECONDS = 3600.0  # the least time for an answer while no round is known ...
-_PATIENT_SECONDS = 300.0  # ... for a peer that has never answered ...
+_FIRST_SECONDS = 3600.0  # the least time for an answer in the first round ...
+_PATIENT_SECONDS = 300.0  # ... for a peer whose pace is not known ...
 _LEAST_SECONDS = 60.0  # ... and for any other
 _PROBATION_MARGIN = 2  # over a usual round
 _PROBATION_LEAST_SECONDS = 2.0
@@ -49,7 +50,7 @@ _REFILL = 0.02  # seconds of credit for each second
 _SHARE_OF_A_ROUND = 0.25  # that a peer without credit may still be cut off for
 _PROBE_SECONDS = 0.75  # of silence, before a peer is pinged ...
 _SILENT_SECONDS = 1.5  # ... and before it counts as frozen
-_PAUSE_MARGIN = 1.5  # over a usual round, for a peer that may train on its event loop
+_PAUSE_MARGIN = 1.5  # over a usual round, since a peer may train on its event loop
 
 Punctuality = Literal["in time", "slow", "not awaited"]
 
@@ -189,7 +190,7 @@ class Pace:
     def limit(self, *, is_known: bool = True) -> float:
         """The seconds after which work counts as hung. `is_known`: whether such work has been seen to end."""
         least = self._least_seconds if is_known else _PATIENT_SECONDS
-        if not self._rounds:
+        if len(self._rounds) < _ROUNDS_TO_KNOW:
             least = _FIRST_SECONDS
         return max(least, 2 * self._rejoin_seconds, self._deadline_seconds, _MARGIN * self._rounds.longest)
 
@@ -207,7 +208,8 @@ class Pace:
             usual = max(self._rounds.usual, record.answers.usual, others_seconds)
             return max(_PROBATION_LEAST_SECONDS, _PROBATION_MARGIN * usual)
         longest = max(record.answers.longest, others_seconds)
-        return record.leniency * max(self.limit(is_known=bool(record.answers)), _MARGIN * longest)
+        limit = self.limit(is_known=len(record.answers) >= _ROUNDS_TO_KNOW)
+        return record.leniency * max(limit, _MARGIN * longest)
 
     def awaited_until(self, peer: Peer) -> float:
         """The time until which a peer that is cut off is waited for. That is charged to its credit; see `returned`."""
@@ -240,9 +242,7 @@ class Pace:
         if record.silent_seconds < _PROBE_SECONDS <= record.silent_seconds + seconds:
             connection.probe()
         record.silent_seconds += seconds
-        excused = _SILENT_SECONDS + 2 * (connection.rtt_seconds or 0.0)
-        if connection.session.may_pause:
-            excused = max(excused, self._pause_seconds(record))
+        excused = max(_SILENT_SECONDS + 2 * (connection.rtt_seconds or 0.0), self._pause_seconds(record))
         if record.silent_seconds <= excused:
             return
         is_adaptive = self.uses_credit and not self._deadline_seconds
@@ -253,7 +253,7 @@ class Pace:
             self._charge(record, seconds)
 
     def _pause_seconds(self, record: _Record) -> float:
-        """The time for which a peer may block its event loop."""
+        """The time for which a peer may block its event loop. Unless it has announced pauses, its link ends sooner."""
         if len(record.answers) < _ROUNDS_TO_KNOW_PAUSES:
             return record.leniency * self.limit(is_known=False)
         return record.leniency * _PAUSE_MARGIN * max(self._rounds.usual, record.answers.usual)

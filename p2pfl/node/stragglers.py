@@ -78,7 +78,9 @@ class StragglerWatch:
         done = answered + self._idle
         if not waiting or 2 * done < min(self._wanted, done + len(waiting)):
             return
-        self._half_seconds = min(self._half_seconds, self.seconds)
+        if math.isinf(self._half_seconds):
+            self._half_seconds = self.seconds
+            self._pace.note(self._round, self.seconds)  # nobody reads the answers while this node's own part hangs
         is_needed = answered < self._fewest
         can_spare = not is_needed and answered >= 2 * len(waiting)  # otherwise the fault may be here, or an outage
         for peer in waiting if can_spare else ():

@@ -79,7 +79,7 @@ async def test_long_rounds_leave_a_lost_peer_all_of_the_rejoin_time():
 
 async def test_probation_ends_and_the_time_doubles_until_the_peer_answers():
     async with linked() as (peer, _):
-        pace = after_rounds(peer, 3)
+        pace = after_rounds(peer, 3, 3)
         assert pace.time_for(peer, 3, is_needed=False) == 60
         pace.missed(peer, 60, is_needed=False)
         assert pace.time_for(peer, 3, is_needed=False) == 6
@@ -94,8 +94,8 @@ async def test_probation_ends_and_the_time_doubles_until_the_peer_answers():
 
 async def test_a_peer_without_credit_is_not_frozen_while_it_answers_pings():
     async with linked() as (peer, cut_off):
-        pace = after_rounds(peer, 1)
-        pace.missed(peer, 60, is_needed=False)
+        pace = after_rounds(peer, 1, 1, 1)
+        granted(pace, peer)
         assert await seconds_until_hung_up(pace, peer, most=10) >= 10
         cut_off()
         assert await seconds_until_hung_up(pace, peer) < 2.5
@@ -107,7 +107,7 @@ async def test_a_peer_without_credit_is_not_frozen_while_it_answers_pings():
         ((10, 10, 10), {}, 20),
         ((100, *[10] * 8), {}, 20),
         ((10, 1, 1) * 3, {}, 20),
-        ((10,), {}, 300),
+        ((10, 10), {}, 300),
         ((10, 10, 10), {"deadline_seconds": 200}, 200),
         ((10, 10, 10), {"rejoin_seconds": 1}, 100),
     ],

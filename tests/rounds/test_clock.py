@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from itertools import pairwise
 
 import pytest
@@ -150,7 +151,7 @@ def test_a_round_names_a_node_that_hangs_and_goes_on_without_it(monkeypatch, nam
     run = Run(monkeypatch, {"name": name, "rounds": 3}, {"n": 4, **topology}, seconds, weather)
     assert 300 < run.told(RoundEnded, 0)[-1][0] < 310
     assert [(event.round, event.peer[-1]) for _, event in run.told(UpdateMissing, 0)] == [(3, "3")]
-    assert [what[-1] for what in waits] == ["3"]
+    assert [re.findall(r"\d+", what)[-1] for what in waits] == ["3"]
 
 
 @pytest.mark.slow

@@ -78,10 +78,11 @@ def test_a_hung_training_is_waited_for_once_also_at_the_leader(course, seat, set
 
 
 @pytest.mark.slow
-def test_a_training_that_hangs_in_the_first_round_has_an_hour(course):
-    run = course(lambda seat, round: HOURS if (seat, round) == (0, 0) else 1.0, rounds=2).run()
-    assert updates(run) == [4, 5]
-    assert 3600 < ends(run)[0] < 3610
+@pytest.mark.parametrize(("hung", "limit"), [(0, 3600), (1, 300)])
+def test_a_training_has_more_time_in_the_first_two_rounds(course, hung, limit):
+    run = course(lambda seat, round: HOURS if (seat, round) == (0, hung) else 1.0, n=3, rounds=2).run()
+    assert updates(run)[hung] == 2
+    assert limit < ends(run)[hung] < limit + 10
 
 
 @pytest.mark.parametrize("seat", [0, slow(3)])

@@ -61,6 +61,10 @@ class SimulatedDisk:
             for name, content in writing.items():
                 self._files[name] = content[: self._rng.randrange(len(content))]
 
+    def erase(self) -> None:
+        """Lose all files."""
+        self._files.clear()
+
     def rot(self, name: str) -> None:
         """Flip one random bit of a file."""
         content = bytearray(self._files[name])

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 from p2pfl.errors import is_mistake
 from p2pfl.link.memory import MemoryNetwork, MemoryTransport
@@ -25,6 +25,7 @@ from p2pfl.sim.calls import Switchboard
 from p2pfl.sim.devices import Device, DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.draws import uniform
+from p2pfl.sim.health import Health
 from p2pfl.sim.loop import Stalled
 from p2pfl.sim.network import Losses, Network, NetworkSpec
 from p2pfl.sim.presence import Presence
@@ -87,6 +88,8 @@ class World:
     `make_roles(seat, compute)` makes the roles of a seat. A world needs a VirtualLoop.
     """
 
+    begins_at: ClassVar[float] = 0.0
+    """The virtual time at which the roles of the first nodes begin."""
     n: int
     make_roles: Callable[[int, Compute], Sequence[object]]
     compute: Compute
@@ -117,6 +120,8 @@ class World:
     """Whether the nodes elect their server. The course is then over as soon as any node has reached its end."""
     strict: bool = field(default=False, kw_only=True)
     """Whether a mistake in a handler ends the run. Otherwise only its request fails, as on a host."""
+    health: Mapping[int, Health] = field(default_factory=dict, kw_only=True)
+    """The health of the hosts that may fall ill, by seat. It acts where `make_roles` has built it in."""
     seats: dict[int, Seat] = field(default_factory=dict, init=False)
     wire: Network = field(init=False)
     memory: MemoryNetwork = field(init=False)
@@ -204,6 +209,10 @@ class World:
         self._killed.add(number)
         if not for_good and number not in self._down:
             self._down[number] = asyncio.get_running_loop().create_future()
+
+    def lose_folder(self, number: int) -> None:
+        """Delete the files of a killed node."""
+        self.disks[number].erase()
 
     async def restart(self, number: int) -> None:
         """Restart a killed node: make a new node with new roles from `make_roles`."""

@@ -34,8 +34,9 @@ from p2pfl.compute.daemons import spawning
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.rounds.algorithm import Algorithm
-from p2pfl.sim.faults.invariants import checked, checked_when_open
+from p2pfl.sim.faults.invariants import checked, checked_when_open, has_one_server
 from p2pfl.sim.faults.nemesis import FAULTS, Fault, schedule, shrink
+from p2pfl.sim.faults.sickness import RESTARTS, SICKNESS, WRONG_SLICES
 from p2pfl.sim.faults.turnover import AMBUSHES, TURNOVER
 from p2pfl.topology.families import AnySchedule, build
 from p2pfl.topology.file import loads
@@ -109,7 +110,8 @@ class FuzzOptions(CodeOptions):
     """Run only this seed; the environment variable P2PFL_SEED does the same."""
     faults: str = ""
     """Kinds of faults, separated by commas: crash, vanish, cut, partition, oneway, delay, flip, repeat, disk, rot,
-    clock, swizzle, with an elected server ambush, and in an open course join, leave, remove. By default all."""
+    clock, swizzle; with one server also raise, hang, crawl, nan, full, and if it is closed restart, wipe; with an
+    elected one ambush, slice; in an open course join, leave, remove. By default all."""
     topologies: str = ""
     """Families and their seats, such as star:5,ring:6; by default the topology of the course."""
     invariants: str = ""
@@ -149,6 +151,7 @@ def fuzz_command(arguments: list[str]) -> int:
 
 def _subject(options: FuzzOptions) -> Subject:
     """Prepare this process, and make the trials that the options ask for. Raises ConfigError."""
+    from p2pfl.app.host.hosted_world import HostedWorld  # noqa: PLC0415 - loads torch
     from p2pfl.app.simulation.fault_trial import Trial  # noqa: PLC0415 - loads torch
     from p2pfl.sim.faults.checkers import CHECKERS  # noqa: PLC0415 - loads torch
 
@@ -158,11 +161,7 @@ def _subject(options: FuzzOptions) -> Subject:
     course, config, own = _course(options.course, options.code)
     require(not course.of_tables, f"{course.name} has no model, whose safety fuzz checks; name another algorithm")
     opening = config.topology if config.topology.open else None
-    asked = _names("--faults", options.faults, {**FAULTS, **AMBUSHES, **TURNOVER})
-    only_open = "which only an open course has; name a course file with topology.open = true"
-    require(opening is not None or TURNOVER.keys().isdisjoint(asked), f"--faults has joining or leaving, {only_open}")
-    fixed = "--faults has ambush, which needs an elected server; name a course file with course.coordinator = 'elect'"
-    require(config.shape.settings.is_elected or AMBUSHES.keys().isdisjoint(asked), fixed)
+    asked = _asked_faults(options.faults, course, config)
     require(opening is None or not options.topologies, "--topologies is given, but an open course has no fixed graph")
     settings, privacy, compress = config.course, config.privacy, config.compress
     holds = checked(course, settings, privacy, compress)
@@ -179,10 +178,27 @@ def _subject(options: FuzzOptions) -> Subject:
             privacy=privacy,
             compress=compress,
             opening=opening,
+            hosts=HostedWorld,
         )
         for topology in topologies
     ]
     return trials, asked or trials[0].bears
+
+
+def _asked_faults(given: str, course: Algorithm, config: Config[Any]) -> tuple[str, ...]:
+    """The kinds that --faults names. Raises ConfigError for one that this course cannot have."""
+    is_open, is_elected = config.topology.open, config.shape.settings.is_elected
+    needs: list[tuple[Collection[str], bool, str]] = [
+        (TURNOVER, is_open, "an open course; name a course file with topology.open = true"),
+        ((*AMBUSHES, *WRONG_SLICES), is_elected, "an elected server; name a course with course.coordinator = 'elect'"),
+        ((*SICKNESS, *RESTARTS), has_one_server(course), f"one server with common rounds, unlike {course.name}"),
+        (RESTARTS, not is_open, "a closed course; use crash, leave and join"),
+    ]
+    asked = _names("--faults", given, {**FAULTS, **SICKNESS, **RESTARTS, **AMBUSHES, **WRONG_SLICES, **TURNOVER})
+    for kind in asked:
+        for kinds, is_met, what in needs:
+            require(is_met or kind not in kinds, f"--faults has {kind}, which needs {what}")
+    return asked
 
 
 def _course(name: str, code: Sequence[str] = ()) -> tuple[Algorithm, Config[Any], AnySchedule]:

@@ -50,6 +50,8 @@ class Founder:
         self.node, self.options, self.display = opener.node, opener.options, opener.display
         self.seat_allocator: SeatAllocator | None = None
         """The role that gives the seats, once this node does that."""
+        self.name_run = new_run
+        """Gives the name of a new run. A simulation needs the same ones each time."""
 
     async def found(self, config: Config[Any]) -> Enrolled:
         """Be the hub, which passes on the course and gives seats. Or resume a run without its hub."""
@@ -68,7 +70,7 @@ class Founder:
         if before is None and setup is not None and await asyncio.to_thread(_keeps_raw_data, setup):
             config = replace(config, data=replace(config.data, standardise=False))
             setup = await self._own_setup(config, seat, like, before)
-        run = new_run() if before is None else before.mark.run
+        run = self.name_run() if before is None else before.mark.run
         if before is not None:
             own = before.own
         else:

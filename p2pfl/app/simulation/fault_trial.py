@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
@@ -27,6 +27,7 @@ from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.messages import Promised, Stand
 from p2pfl.group.replica import Snapshot
+from p2pfl.journal.disk import Disk
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.model import Model, build_model
@@ -41,7 +42,9 @@ from p2pfl.rounds.election.torch_states import TorchArrays
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.secure.session import distributed
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
+from p2pfl.rounds.server.clients import unseen_seats
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy
@@ -50,15 +53,30 @@ from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.faults.checkers import Evidence, Violation, check
 from p2pfl.sim.faults.history import History, Sent, WatchedDisk, WatchedLedger
-from p2pfl.sim.faults.invariants import checked
+from p2pfl.sim.faults.invariants import checked, has_one_server
 from p2pfl.sim.faults.nemesis import FAULTS, Draw, Fault, Ground, Rot, haunt
+from p2pfl.sim.faults.sickness import (
+    RESTARTS,
+    SICKNESS,
+    WRONG_SLICES,
+    HostRestart,
+    LostFolder,
+    Sick,
+    SickCompute,
+    miscounting,
+)
 from p2pfl.sim.faults.tracer import Tracer
 from p2pfl.sim.faults.turnover import AMBUSHES, NEWCOMERS, TURNOVER, Guards
+from p2pfl.sim.health import Health
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.process import wall_clocks
 from p2pfl.sim.world import World
+from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.sliced.slicer import Slicer
+from p2pfl.sums.sum_record import SumRecord
 from p2pfl.topology.families import AnySchedule
 from p2pfl.topology.graph import OPEN
 from p2pfl.topology.mixing import keeps_mean
@@ -72,6 +90,7 @@ _PATIENCE_SECONDS = 300.0  # after the last fault; a course that can still end d
 _FAULTY = 3.0  # the period with faults, as a multiple of the course's duration without faults
 _LINGER_SECONDS = 1.0  # after the end, for tasks that are still finishing
 _DIAL_SECONDS = (0.1, 0.1, 1.0, 3.0)  # in an open course, where links come and go meanwhile; TCP may need retries
+_SLICED_EVERY = 3  # seeds, of which the last adds by slices where the course could
 _RUN = "trial"
 _LAST = ("3.*",)  # the last layer of Layered
 
@@ -121,6 +140,8 @@ class Trial:
     compress: CompressSpec = field(default_factory=CompressSpec)
     opening: TopologySpec | None = None
     """The settings of an open course. `topology` then has the seats with which it begins."""
+    hosts: Callable[..., World] | None = None
+    """Makes a world whose nodes enrol as hosts do, such as app.host.hosted_world. RESTARTS need it."""
 
     def __post_init__(self) -> None:
         """Raises ConfigError if the course cannot run on the topology, or does not support the compression."""
@@ -159,11 +180,18 @@ class Trial:
         Elections and secure aggregation rely on what a node has written down, so their nodes do not survive "rot".
         """
         forgetful = self._elects or CommonSettings(self.settings).has_secure_sums
-        return tuple(kind for kind in (*FAULTS, *self._turnover) if not forgetful or kind != "rot")
+        return tuple(kind for kind in (*FAULTS, *self._further) if not forgetful or kind != "rot")
 
     @property
-    def _turnover(self) -> Mapping[str, tuple[float, Draw]]:
-        return {**({} if self.opening is None else TURNOVER), **(AMBUSHES if self._elects else {})}
+    def _further(self) -> Mapping[str, tuple[float, Draw]]:
+        """The kinds of faults besides FAULTS."""
+        kinds = {} if self.opening is None else dict(TURNOVER)
+        if self._elects:
+            kinds |= {**AMBUSHES, **WRONG_SLICES}
+        if has_one_server(self.course):
+            kinds |= SICKNESS
+            kinds |= RESTARTS if self.opening is None and self.hosts is not None else {}
+        return kinds
 
     @property
     def _is_personal(self) -> bool:
@@ -183,7 +211,8 @@ class Trial:
             links = tuple(permutations(range(self.n), 2))
         steps = tuple(sorted({Stand.tag, Promised.tag, *(sent.tag for _, sent in self._plain.of(Sent) if sent.tag)}))
         tears = not self._elects  # a node with a torn vote does not restart
-        return Ground(self.n, links, _FAULTY * self._plain.entries[-1].seconds, tears, self._turnover, steps)
+        seconds = _FAULTY * self._plain.entries[-1].seconds
+        return Ground(self.n, links, seconds, tears, self._further, steps, () if self._elects else self.leading)
 
     @cached_property
     def leading(self) -> tuple[int, ...]:
@@ -224,8 +253,8 @@ class Trial:
         history = self.run(seed, faults)
         equal = CommonSettings(self.settings).edge_rounds <= 1  # a client that misses an edge's round weighs less
         equal &= "I12" in (*self.invariants, *checked(self.course, self.settings, self.privacy, self.compress))
-        # A client's own model exists nowhere else. After a damaged file, it may lack a round or have one twice.
-        lost = self._is_personal and any(isinstance(fault, Rot) for fault in faults)
+        # A client's own model exists nowhere else. After a damaged or lost file, it may lack a round or have one twice.
+        lost = self._is_personal and any(isinstance(fault, Rot | LostFolder) for fault in faults)
         resilience = self.settings.secagg.resilience(self.settings.privacy) if self._elects else None
         only_votes = self._elects and self.settings.privacy != "plain" and not self.settings.server_trains
         evidence = Evidence(
@@ -234,34 +263,53 @@ class Trial:
             keeps_mean=self._keeps_mean, is_open=self.opening is not None, in_steps=self.privacy.in_steps,
             voters=tuple(range(self.n if self.opening is None else 1)) if self._elects else (), resilience=resilience,
             outside_sums=frozenset([0] if only_votes else []), planned=self._planned,
+            rounds=CommonSettings(self.settings).rounds, trainers=self._trainers, fewest=self._fewest,
+            longest_round=self._longest_round,
         )  # fmt: skip
         return check(evidence, self.invariants), history
 
     def run(self, seed: int, faults: Sequence[Fault]) -> History:
         """Run the course once. Equal arguments give equal histories."""
         history = History(self._seats, self.numel, None if self._strategy is None else self._strategy.up)
+        miscounts = any(isinstance(fault, Sick) and fault.symptom == "slice" for fault in faults)
+        always_slices = miscounts or seed % _SLICED_EVERY == _SLICED_EVERY - 1
+        is_hosted = any(isinstance(fault, HostRestart) for fault in faults)
         with wall_clocks():
-            run_virtual(self.haunted(self.world(seed, history), history, faults))
+            world = self.world(seed, history, always_slices=always_slices, is_hosted=is_hosted)
+            later = [replace(each, at=each.at + world.begins_at, until=each.until + world.begins_at) for each in faults]
+            run_virtual(self.haunted(world, history, later))
         return history
 
-    def world(self, seed: int, history: History) -> World:
+    def world(self, seed: int, history: History, *, always_slices: bool = False, is_hosted: bool = False) -> World:
         """Make the world of one run. It records everything in `history` except the faults."""
         disks = {seat: SimulatedDisk(Random(f"{seed}/disk/{seat}")) for seat in range(self._seats)}
         accounts = {} if self._budgets is None else dict(self._accounts(self._budgets, history))
+        health = {seat: Health() for seat in disks}
+        minimums = {seat: SiteMinimums(record=SumRecord()) for seat in disks}  # the record lies with the ledgers
+
+        def roles_in(seat: int, device: Compute, disk: Disk, run: str) -> tuple[object, ...]:
+            journal = Journal(WatchedDisk(disk, seat, history), run)
+            compute = SickCompute(Tracer(device, seat, self._seats, partial(history.trains, seat)), health[seat])
+            context = self._context(seat, compute, journal, accounts.get(seat))
+            made = roles_of(self.course, replace(context, floors=minimums[seat], always_slices=always_slices))
+            for slicer in (role for role in made if isinstance(role, Slicer)):
+                slicer.combine = miscounting(slicer.combine, health[seat])
+            return made
 
         def roles(seat: int, device: Compute) -> tuple[object, ...]:
-            journal = Journal(WatchedDisk(disks[seat], seat, history), _RUN)
-            trains = partial(history.trains, seat)
-            return self._roles(seat, Tracer(device, seat, self._seats, trains), journal, accounts.get(seat))
+            return () if is_hosted else roles_in(seat, device, disks[seat], _RUN)
 
         network = NetworkSpec(latency_ms=30.0, latency_spread=0.5, jitter=0.5)
         devices = DeviceSpec(examples_per_second=8.0, spread=0.5, coordinator_examples_per_second=100.0)
-        kind = World if self.opening is None else partial(OpenWorld, contacts=self.n)
+        kind: Callable[..., World] = World if self.opening is None else partial(OpenWorld, contacts=self.n)
+        if is_hosted:
+            assert self.hosts is not None, "only a trial with hosts has their faults"
+            kind = partial(self.hosts, roles_in=roles_in)
         all_train = self._elects and self.settings.server_trains
         world = kind(
             self.n, roles, Inline(), network, devices, seed,
             coordinators=() if all_train else self.leading, settings=NodeSettings(), mortal=True, disks=disks,
-            elects=self._elects,
+            elects=self._elects, health=health,
         )  # fmt: skip
         world.memory.watch = history.packet
         if isinstance(world, OpenWorld):
@@ -275,7 +323,8 @@ class Trial:
         if not self.leading or not self.privacy.plain or CommonSettings(self.settings).has_secure_sums:
             return None
         try:
-            roles = self._roles(self.leading[0], Inline(), Journal(SimulatedDisk(Random(0)), _RUN), None)
+            journal = Journal(SimulatedDisk(Random(0)), _RUN)
+            roles = roles_of(self.course, self._context(self.leading[0], Inline(), journal, None))
         except ConfigError as error:
             raise _refused(error) from error
         return next((role.strategy for role in roles if isinstance(role, Server | TrainingPeer)), None)
@@ -285,6 +334,35 @@ class Trial:
         """The number of clients that a server trains with."""
         clients, settings = len(self._shards), self.settings
         return clients - (settings.rules.unseen_of(clients) if isinstance(settings, FedAvgSettings) else 0)
+
+    @property
+    def _trainers(self) -> frozenset[int]:
+        if not isinstance(self.settings, FedAvgSettings):
+            return frozenset(self._shards)
+        return frozenset(self._shards) - unseen_seats(sorted(self._shards)[: self.n], self.settings.rules, 0)
+
+    @cached_property
+    def _fewest(self) -> int:
+        """The healthy trainers that the settings of the course ask for in a round."""
+        settings = self.settings
+        if not isinstance(settings, FedAvgSettings):
+            return 1
+        clients = len(self._trainers.intersection(range(self.n)))
+        if not settings.robust.plain or not self.compress.plain:  # rules and running sums that may need every client
+            return clients
+        fewest = max(1, settings.min_clients)
+        if CommonSettings(settings).has_secure_sums:
+            fewest = max(fewest, MIN_MASKED)
+        if self._budgets is not None and self.privacy.mode == "ddp":
+            noise = distributed(settings, self.privacy, clients, self.numel, self._budgets.plan(0).multiplier)
+            fewest = max(fewest, noise.least(0))
+        return fewest
+
+    @property
+    def _longest_round(self) -> float:
+        if not isinstance(self.settings, FedAvgSettings):
+            return 0.0
+        return self.settings.deadline_seconds + self.settings.round_seconds + self.settings.rejoin_seconds
 
     @cached_property
     def _keeps_mean(self) -> bool:
@@ -309,8 +387,8 @@ class Trial:
         for seat, plan in (dict.fromkeys(range(self.n, self._seats), last) | dict(budgets.plans)).items():
             yield seat, Account(WatchedLedger(seat, history), plan, _RUN, owner=seat in self._shards)
 
-    def _roles(self, seat: int, compute: Compute, journal: Journal, account: Account | None) -> tuple[object, ...]:
-        """Make the roles of a seat as a host does. They resume from the last round in the journal."""
+    def _context(self, seat: int, compute: Compute, journal: Journal, account: Account | None) -> SeatContext:
+        """The arguments for the roles of a seat, as on a host. They resume from the last round in the journal."""
         shard, test = self._shards.get(seat), self.dataset.test
         public = Shard(self.dataset, test.indices[:_EXAMPLES])  # for algorithms that distil
         learner = Learner(
@@ -324,11 +402,12 @@ class Trial:
             from p2pfl.rounds.gossip.open_roles import on_overlay  # noqa: PLC0415 - loads the overlay
 
             place = replace(place, least=spec.least) if self.leading else on_overlay(place, spec.degree, spec.least)
-        return roles_of(self.course, place)
+        return place
 
     async def haunted(self, world: World, history: History, faults: Sequence[Fault]) -> None:
         """Run a world with these faults, and record how it ends. Needs a VirtualLoop."""
         loop = asyncio.get_running_loop()
+        vars(loop)["is_virtual"] = False  # all faults end, so leaders wait for sick nodes as they do on hosts
         loop.set_exception_handler(history.unhandled)
         course = loop.create_task(world.run(history.event))
         nemesis = loop.create_task(haunt(world, faults, history.fault))
@@ -356,7 +435,11 @@ def _note_results(world: World, history: History) -> None:
         if seat.tap.over or not is_present:
             history.gone.add(number)
         has_ended = seat.through and is_present
+        if world.elects and not seat.roles:
+            history.abstaining.add(number)
         for role in seat.roles:
+            if isinstance(role, TrainingPeer) and role.consensus.voter.abstains:
+                history.abstaining.add(number)
             if isinstance(role, PushSumNode):
                 history.purses[number] = role.purse
             if isinstance(role, OwnPace):

@@ -27,13 +27,16 @@ from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Score, Update
 from p2pfl.rounds.server.strategy import Seatwise, SingleUpdate, Strategy, mean_of
 from p2pfl.sim.faults.history import Charged, History, HistoryEntry, Injected, Opened, Sent, TrainingBegun
-from p2pfl.sim.faults.nemesis import Crash, Rot
+from p2pfl.sim.faults.nemesis import Crash, Fault, FullDisk, Rot
+from p2pfl.sim.faults.sickness import LostFolder, Sick
 from p2pfl.sim.faults.tracer import traces
-from p2pfl.sim.register import id_of, seat_of
+from p2pfl.sim.faults.turnover import Departure, Expulsion
+from p2pfl.sim.register import id_of, name_of, seat_of
 from p2pfl.sim.report import Departed
 from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.sums.protocols.exposure import view
+from p2pfl.sums.sliced.events import SliceWrong
 from p2pfl.sums.sliced.slicer import PlainSlice
 from p2pfl.sums.thresholds import Resilience, plan
 from p2pfl.wire.session import SessionLimits
@@ -44,6 +47,7 @@ _TOLERANCE = 1e-3  # rounding error of a weight of 1
 _MAX_CLEAR = 0.25  # the tolerated share of a masked update's entries that look unmasked
 _RELEASES = (Update.tag, Masked.tag, Model.tag)  # messages with results of a node's own data
 _CONTROL_BYTES = 64 * 1024  # the most that cancellations, pings and credit take up on a link
+_STALL_SECONDS = 1000.0  # without a round; enough for three default deadlines, and less than a lasting fault
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +84,14 @@ class Evidence:
     """With secure sums, the voters that do not train."""
     planned: Mapping[int, float] = field(default_factory=dict)
     """The epsilon that the course has planned, by seat."""
+    rounds: int = 0
+    """The rounds of the course."""
+    trainers: frozenset[int] = frozenset()
+    """The seats that train for a single server."""
+    fewest: int = 1
+    """The healthy trainers that a round needs, for the course's privacy or its other rules."""
+    longest_round: float = 0.0
+    """The seconds for which the course's own settings let a round wait."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +199,9 @@ def monotone(evidence: Evidence) -> Iterator[Violation]:
     started: dict[int, tuple[int, HistoryEntry]] = {}  # by seat, since its process began
     for entry in evidence.history.entries:
         match entry.what:
+            case Injected(LostFolder(seat=seat)):
+                started.pop(seat, None)
+                committed.pop(seat, None)  # it learns the rounds anew; I19 checks that they are the same
             case Injected(Crash(seat=seat), True) | LeaderElected(seat=seat):
                 started.pop(seat, None)  # a restarted or new server repeats the uncommitted round
             case Injected(Rot(seat=seat), True):
@@ -357,13 +372,13 @@ def progress(evidence: Evidence) -> Iterator[Violation]:
     lacks_summands = history.gone and evidence.outside_sums and len(living - evidence.outside_sums) < MIN_MASKED
     if history.failure is not None:
         yield Violation("I11", f"the run failed with {type(history.failure).__name__}: {history.failure}")
-    elif voters and (len(living) < majority(len(voters)) or lacks_summands):
+    elif voters and (len(living - history.abstaining) < majority(len(voters)) or lacks_summands):
         return
     elif history.waits:
         yield Violation("I11", f"the run does not end; nodes wait: {'; '.join(history.waits)}")
     elif voters:
         informed = {entry.seat for entry, event in history.of(RoundCommitted) if last and event.round == last.round}
-        for seat in sorted(living - informed - history.models.keys()):
+        for seat in sorted(living - informed - history.models.keys() - _still_full(history)):
             yield Violation("I11", f"seat {seat} has not learned the last round")
     else:
         ended = {entry.seat for entry, _ in history.of(CourseEnded)}
@@ -480,6 +495,95 @@ def unaccused(evidence: Evidence) -> Iterator[Violation]:
         yield Violation("I16", f"seat {entry.seat} accuses seat {seat_of(event.peer)}: {event.reason}", (entry,))
 
 
+def complete(evidence: Evidence) -> Iterator[Violation]:
+    """I17: a finished course has all its rounds, unless it says why it ends early, and each of them has a sum."""
+    history = evidence.history
+    for entry, event in history.of(RoundEnded):
+        if not event.participants:
+            yield Violation("I17", f"round {event.round} is used up without a sum", (entry,))
+    for entry, ended in history.of(CourseEnded):
+        if ended.rounds < evidence.rounds and ended == CourseEnded.after(ended.rounds, "", 0, ""):
+            yield Violation("I17", f"seat {entry.seat} ends after {ended.rounds} of {evidence.rounds} rounds", (entry,))
+
+
+def blameless(evidence: Evidence) -> Iterator[Violation]:
+    """I18: a node is named for an unusable update or a wrong slice only after it has had that fault itself."""
+    seats = {name: seat for seat in range(evidence.history.n) for name in (name_of(seat), id_of(seat))}
+    symptoms: set[tuple[int | None, str]] = set()
+    for entry in evidence.history.entries:
+        match entry.what:
+            case Injected(Sick(seat=seat, symptom=symptom), True):
+                symptoms.add((seat, symptom))
+            case SliceWrong(seat) if (seat, "slice") not in symptoms:
+                yield Violation("I18", f"seat {entry.seat} blames the sound seat {seat} for a wrong slice", (entry,))
+            case UpdateMissing(_, peer, reason, "unusable") if (seats.get(peer), "nan") not in symptoms:
+                yield Violation("I18", f"seat {entry.seat} blames the sound {peer}: {reason}", (entry,))
+
+
+def unforked(evidence: Evidence) -> Iterator[Violation]:
+    """I19: a round has one model, and a term one leader. No voter signs two results of a round in one term.
+
+    This holds over all lives of a node, also if it has lost its folder. Only a damaged file may undo a round.
+    """
+    history = evidence.history
+    models: dict[int, str] = {}
+    leaders: dict[int, int] = {}
+    for entry in history.entries:
+        match entry.what:
+            case Injected(Rot(seat=seat), True) if seat in evidence.leading:
+                models.clear()
+            case RoundCommitted(round, Certificate(aggregate_hash=model)) if models.setdefault(round, model) != model:
+                yield Violation("I19", f"seat {entry.seat} commits a second model of round {round}", (entry,))
+            case LeaderElected(term, seat) if leaders.setdefault(term, seat) != seat:
+                yield Violation("I19", f"seats {leaders[term]} and {seat} both lead in term {term}", (entry,))
+    signed: dict[tuple[int, int, int], Certificate] = {}
+    for vote in history.votes:
+        round, term = vote.certificate.round, vote.certificate.term
+        if not same_round(signed.setdefault((vote.seat, round, term), vote.certificate), vote.certificate):
+            yield Violation("I19", f"seat {vote.seat} has signed two results of round {round + 1} in term {term}")
+
+
+def goes_on(evidence: Evidence) -> Iterator[Violation]:
+    """I20: while some nodes are sick, the others go on, if they are a majority and enough for the course's privacy."""
+    active: list[Fault] = []
+    lost: set[int] = set()  # the seats that may never vote or train again
+    last: Certificate | None = None
+    rounds = 0
+    since: HistoryEntry | None = None  # the last round, or change of the faults, after which the course could go on
+    for entry in evidence.history.entries:
+        if since is not None and entry.seconds - since.seconds > _STALL_SECONDS + evidence.longest_round:
+            why = "; ".join(fault.what for fault in active) or "no fault is left"
+            sentence = f"no round ends after {since.seconds:.0f} s, although enough nodes are healthy: {why}"
+            yield Violation("I20", sentence, (since,))
+            return
+        match entry.what:
+            case CourseEnded():
+                return
+            case Injected(fault, True):
+                active.append(fault)
+                lost |= {fault.seat} if isinstance(fault, LostFolder | Departure | Expulsion) else set()
+            case Injected(fault, False):
+                active.remove(fault)
+            case RoundCommitted(round, certificate) if round > rounds:
+                rounds, last = round, certificate
+            case RoundEnded() if not evidence.voters:  # a fixed server goes on even if it cannot save its rounds
+                pass
+            case _:
+                continue
+        since = entry if _can_go_on(evidence, active, lost, last) else None
+
+
+def _can_go_on(evidence: Evidence, active: Sequence[Fault], lost: set[int], last: Certificate | None) -> bool:
+    """Whether only single hosts have faults, and the other ones are enough for a round."""
+    sick = [fault.seat for fault in active if isinstance(fault, Sick | FullDisk)]
+    if len(sick) < len(active):
+        return False
+    voters = set(map(seat_of, _voters(evidence, last)))
+    healthy = (voters or evidence.trainers) - lost - set(sick)
+    has_majority = not voters or len(healthy) >= majority(len(voters))
+    return has_majority and len(healthy & evidence.trainers) >= evidence.fewest
+
+
 CHECKERS: Mapping[str, Checker] = {
     "I1": once,
     "I2": certified,
@@ -499,6 +603,10 @@ CHECKERS: Mapping[str, Checker] = {
     "I14": unanimous,
     "I15": unsolved,
     "I16": unaccused,
+    "I17": complete,
+    "I18": blameless,
+    "I19": unforked,
+    "I20": goes_on,
 }
 
 
@@ -516,6 +624,12 @@ def _shares(evidence: Evidence) -> Iterator[tuple[int, Tensor]]:
 
 def _killed(history: History) -> set[int]:
     return {injected.fault.seat for _, injected in history.of(Injected) if isinstance(injected.fault, Crash)}
+
+
+def _still_full(history: History) -> set[int]:
+    """The seats whose disks were still full at the end. They cannot save the last round before that fault is over."""
+    faults = Counter(injected.fault for _, injected in history.of(Injected))
+    return {fault.seat for fault, turns in faults.items() if isinstance(fault, FullDisk) and turns == 1}
 
 
 def _participants(history: History) -> dict[tuple[int, int], int]:

@@ -12,6 +12,8 @@ from torch import Tensor
 
 from p2pfl.compute.job import FitJob
 from p2pfl.errors import JournalError
+from p2pfl.group.messages import Endorse, Endorsed
+from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Disk
 from p2pfl.learn.params import from_buffer, model_hash
 from p2pfl.link.memory import MemoryLink
@@ -34,7 +36,7 @@ from p2pfl.wire.codec import decode, unpack
 from p2pfl.wire.packet import Packet
 
 __all__ = [
-    "Charged", "History", "HistoryEntry", "Injected", "Opened", "Sent", "TrainingBegun", "WatchedDisk",
+    "Charged", "History", "HistoryEntry", "Injected", "Opened", "Sent", "TrainingBegun", "Vote", "WatchedDisk",
     "WatchedLedger", "Wrote",
 ]  # fmt: skip
 
@@ -75,6 +77,14 @@ class Opened:
     session: str
     own: frozenset[str]
     mask: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Vote:
+    """A seat has signed a certificate."""
+
+    seat: int
+    certificate: Certificate
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +175,10 @@ class History:
     """The secret shares revealed in secure aggregations."""
     sessions: dict[str, dict[str, str]] = field(default_factory=dict)
     """The members of each secure aggregation in the order of its list, with a hash of the model they trained from."""
+    votes: list[Vote] = field(default_factory=list)
+    """The certificates that voters have signed for a leader."""
+    abstaining: set[int] = field(default_factory=set)
+    """The seats that had lost their folders, and did not vote again by the end."""
     purses: dict[int, PushSumAccount] = field(default_factory=dict)
     """The push-sum account of each node at the end, by seat."""
     repeats: int = 0
@@ -181,6 +195,7 @@ class History:
     """Tasks that still ran after all nodes had stopped, and exceptions that were never handled."""
     _starts: dict[int, str] = field(default_factory=dict)  # a hash of the model that each seat has last trained from
     _adding: dict[str, Opened] = field(default_factory=dict)  # the sum of shares that each peer was last asked for
+    _proposed: dict[tuple[bytes, str, int], Certificate] = field(default_factory=dict)  # by link, voter and request
 
     # -- recording -------------------------------------------------------------------------------------------------
 
@@ -207,6 +222,10 @@ class History:
             models = (buffer for buffer in packet.buffers if buffer.nbytes == self.numel * _FLOAT_BYTES)
             hashes = tuple(self._note(from_buffer(buffer, self.numel)) for buffer in models)
         self._note_step(link, content.tag, content.fields)
+        if content.tag == Endorse.tag:
+            self._proposed[link.channel_id, link.remote, number] = decode(Endorse, content).certificate
+        elif content.tag == Endorsed.tag and content.fields.get("signature"):
+            self.votes.append(Vote(seat_of(link.local), self._proposed.pop((link.channel_id, link.local, number))))
         sent = Sent(link.remote, kind, content.tag, number, round if isinstance(round, int) else None, hashes)
         self.add(seat_of(link.local), sent)
 

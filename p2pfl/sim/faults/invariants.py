@@ -10,9 +10,16 @@ from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
 
-__all__ = ["checked", "checked_when_open"]
+__all__ = ["checked", "checked_when_open", "has_one_server"]
 
 _ANY = {"I3", "I7", "I8", "I11", "I16"}  # for every algorithm
+_DESPITE_SICKNESS = {"I17", "I18", "I19", "I20"}
+
+
+def has_one_server(algorithm: Algorithm) -> bool:
+    """Whether a single server, fixed or elected, certifies common rounds. Such a course must survive sick nodes."""
+    traits = algorithm.traits
+    return algorithm.family == "star" and traits is not None and "I2" in (traits.invariants or ())
 
 
 def checked(
@@ -46,6 +53,8 @@ def checked(
         names = (names - {"I10"}) | {"I4", "I6"}
     if CommonSettings(settings).is_elected:
         names |= {"I14", "I15"} if "I6" in names else {"I14"}
+    if has_one_server(algorithm):
+        names |= _DESPITE_SICKNESS
     return tuple(sorted(names, key=lambda name: (len(name), name)))
 
 

@@ -260,6 +260,7 @@ class Ground:
     tears: bool = True  # whether disks may keep truncated files after a crash
     more: Mapping[str, tuple[float, Draw]] = field(default_factory=dict)  # kinds besides FAULTS
     steps: tuple[str, ...] = ()  # the tags of the messages at which a node may be ambushed
+    servers: tuple[int, ...] = ()  # the seats of servers that are not elected
 
     def moment(self, rng: Random) -> float:
         """Draw the start of a fault. Most start early, while nodes exchange many messages."""

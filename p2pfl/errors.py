@@ -24,6 +24,7 @@ P2pflError
 ├── RemoteError               the peer's handler failed; names the node, the request and the reason
 │   ├── RemoteUnready         the peer does not handle the request yet: it is still starting
 │   ├── UnknownRequest        the peer does not handle the request: its program may be older or newer
+│   ├── RemoteSpent           the peer refuses the request, because its privacy budget is spent
 │   ├── RemoteDiverged        the peer's training has given NaN or infinite numbers
 │   └── MessageMismatch       the two programs define the request, or its reply, differently
 ├── CourseError               the course cannot continue
@@ -180,6 +181,10 @@ class RemoteUnready(RemoteError):
 
 class UnknownRequest(RemoteError):
     """The peer does not handle the request. It may run an older or a newer version of the program."""
+
+
+class RemoteSpent(RemoteError):
+    """The peer refuses the request, because its privacy budget is spent."""
 
 
 class RemoteDiverged(RemoteError):

@@ -18,6 +18,7 @@ from p2pfl.errors import (
     RemoteDiverged,
     RemoteError,
     RemoteProtocolError,
+    RemoteSpent,
     RemoteUnready,
     RequestOutdated,
     TrainingDiverged,
@@ -270,6 +271,8 @@ class Dispatch:
         for_peers = isinstance(error, (CourseError, LinkError)) and not isinstance(error, PrivacySpent)
         if isinstance(error, self.private) and not for_peers:
             reason = f"{type(error).__name__}; the log of that node has the details"
+        if isinstance(error, PrivacySpent):
+            return HandlerError(reason, RemoteSpent)
         return HandlerError(reason, RemoteDiverged if isinstance(error, TrainingDiverged) else RemoteError)
 
 

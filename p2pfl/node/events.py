@@ -11,7 +11,15 @@ from dataclasses import dataclass, field, replace
 from types import TracebackType
 from typing import ClassVar, Literal, Protocol, Self
 
-from p2pfl.errors import LinkError, RemoteDiverged, RemoteProtocolError, TrainingDiverged, UserError
+from p2pfl.errors import (
+    LinkError,
+    PrivacySpent,
+    RemoteDiverged,
+    RemoteProtocolError,
+    RemoteSpent,
+    TrainingDiverged,
+    UserError,
+)
 from p2pfl.link.tcp.admission import LINES_PER_SECOND, TokenBucket
 from p2pfl.link.ways import shown
 from p2pfl.text import plain
@@ -260,11 +268,14 @@ class UpdateMissing(Trouble):
     peer: str
     reason: str
     cause: Cause
+    is_spent: bool = field(default=False, kw_only=True, repr=False)
+    """Whether the peer has refused, because its privacy budget is spent."""
 
     @classmethod
     def because(cls, round: int, peer: str, error: Exception) -> Self:
         """The event for an error at the sender or at the receiver."""
-        return cls(round, peer, str(error) or "no answer in time", _cause(error))
+        is_spent = isinstance(error, PrivacySpent | RemoteSpent)
+        return cls(round, peer, str(error) or "no answer in time", _cause(error), is_spent=is_spent)
 
     def __str__(self) -> str:
         return f"round {self.round} goes on without {self.peer}: {self.reason}"

@@ -29,6 +29,7 @@ from p2pfl.errors import (
     RemoteDiverged,
     RemoteError,
     RemoteProtocolError,
+    RemoteSpent,
     RemoteUnready,
     UnknownRequest,
 )
@@ -90,6 +91,7 @@ Event = Incoming | Asked | Replied | Failed | Cancelled | Credited | Pinged | Po
 
 _CAUSES: dict[str, type[RemoteError]] = {
     "unready": RemoteUnready, "unknown": UnknownRequest, "mismatch": MessageMismatch, "diverged": RemoteDiverged,
+    "spent": RemoteSpent,
 }  # fmt: skip
 
 MAX_PAUSE_SECONDS = 3600

@@ -88,7 +88,7 @@ class LossHistory:
 
     def notice(self, event: Event) -> None:
         """Count the updates that a host has rejected, or that clients could not mask. A lost client is no such sign."""
-        if isinstance(event, UpdateMissing):
+        if isinstance(event, UpdateMissing) and not event.is_spent:
             self._missing.append(event)
         if not isinstance(event, RoundEnded):
             return

@@ -68,7 +68,7 @@ from p2pfl.sim.faults.sickness import (
 from p2pfl.sim.faults.tracer import Tracer
 from p2pfl.sim.faults.turnover import AMBUSHES, NEWCOMERS, TURNOVER, Guards
 from p2pfl.sim.health import Health
-from p2pfl.sim.loop import run_virtual
+from p2pfl.sim.loop import VirtualLoop, run_virtual
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.process import wall_clocks
@@ -407,7 +407,8 @@ class Trial:
     async def haunted(self, world: World, history: History, faults: Sequence[Fault]) -> None:
         """Run a world with these faults, and record how it ends. Needs a VirtualLoop."""
         loop = asyncio.get_running_loop()
-        vars(loop)["is_virtual"] = False  # all faults end, so leaders wait for sick nodes as they do on hosts
+        assert isinstance(loop, VirtualLoop), "faults happen on virtual time"
+        loop.is_virtual = False  # all faults end, so leaders wait for sick nodes as they do on hosts
         loop.set_exception_handler(history.unhandled)
         course = loop.create_task(world.run(history.event))
         nemesis = loop.create_task(haunt(world, faults, history.fault))

@@ -91,6 +91,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         self._rules, self._learner = clients.rules, clients.learner
         clients.masked_rating = MaskedScores(clients).rating
         self._secrecy = secrecy
+        self.fewest = max(self.fewest, secrecy.terms.encoding.least(0))
         self._spent_models = 0  # from which sums may have been revealed since the last one that was used
         self._is_model_spent = False  # whether the model of this attempt is another one
         self._refused = False  # whether a client has refused the model of this attempt
@@ -286,7 +287,8 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         """Raise AggregationAborted if these clients are too few, before any of them sends its update."""
         have_all_answered = len(needs) == self._clients.available(node)
         may_grow = self._secrecy.opening is not None or len(needs) < self._clients.total
-        fewest = max(self.fewest, self._secrecy.terms.encoding.least(0))
+        fewest = self.fewest
+        self.demanded = min(needs, default=0)
         if any(needs) and may_grow and not self._can_be_summed(needs):
             fewest = max(fewest, *needs)
             if have_all_answered:

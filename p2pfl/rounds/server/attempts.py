@@ -62,12 +62,24 @@ class RoundAttempts:
         self._announce = announce
         self._retries: Retries[int] = Retries(_MAX_PAUSE_SECONDS)
         self._announced: set[Event] = set()
+        self._spent: dict[int, str] = {}  # the names of clients without a privacy budget, by seat
 
     async def cohort(self, node: Node, round: int) -> Cohort:
         """The clients of a further attempt."""
         if not self._retries.count:
             return await self._clients.cohort(node, round)
         return await self._clients.redraw(node, round, self._retries.count, but=self._retries.left_out)
+
+    def note_spent(self, collected: Collected) -> None:
+        """Remember the clients that have refused an attempt for their privacy budget."""
+        self._spent |= {seat: each.peer for seat, each in self._clients.missing.items() if each.is_spent}
+        for seat in self._spent.keys() & collected.senders:  # its host has raised the limit
+            del self._spent[seat]
+
+    def too_many_spent(self, needed: int) -> str:
+        """The clients without a privacy budget, if the others are fewer than a sum needs; otherwise empty."""
+        spent = [self._spent[seat] for seat in self._clients.trainers if seat in self._spent] if self._spent else []
+        return some(spent) if self._clients.total - len(spent) < needed else ""
 
     async def go_on(self, node: Node, round: int, asked: Set[int], collected: Collected, *, is_first: bool) -> bool:
         """Whether to try a round again, after an attempt with these seats. If so, this returns after a pause.

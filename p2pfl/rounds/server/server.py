@@ -13,6 +13,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.offload import offload
+from p2pfl.privacy.account import PlanUsed
 from p2pfl.rounds.algorithm import RoleState, as_tensor, below, prefixed
 from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
@@ -34,9 +35,10 @@ from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["CENTRAL", "Best", "Leader", "Server"]
+__all__ = ["CENTRAL", "OUT_OF_BUDGET", "Best", "Leader", "Server"]
 
 _FIRST_TERM = 1
+OUT_OF_BUDGET = "the privacy budget is spent"  # begins the reason of a course that has ended for that
 CENTRAL = "central."  # prefix for the state of the server's half
 _CHAIN = "best_chain."  # prefix for the state of a MeritChain
 _SAMPLER = "sampler."  # prefix for the state of the sampler
@@ -94,6 +96,10 @@ class Best:
 
 def _all_done(rounds: int) -> str:
     return f"all {rounds} rounds are done"
+
+
+def _out_of_budget(round: int, spent: str) -> str:
+    return f"{OUT_OF_BUDGET} at {spent}, so round {round + 1} has no sum, and the course ends with the model before it"
 
 
 class Leader(ABC):
@@ -174,6 +180,11 @@ class Leader(ABC):
         return collected
 
     async def _tries_again(self, node: Node, round: int, asked: Set[int], collected: Collected) -> bool:
+        self._attempts.note_spent(collected)
+        needed = max(self._aggregation.fewest, self._aggregation.demanded)
+        if not collected.count and (spent := self._attempts.too_many_spent(needed)):
+            self._reason = _out_of_budget(round, spent)
+            return False
         return await self._attempts.go_on(node, round, asked, collected, is_first=not self._updates)
 
     async def _announce(self, node: Node, retry: RoundRetried | RoundHeldUp) -> None:
@@ -219,10 +230,14 @@ class Leader(ABC):
         return self._strategy.diagnosis(request.params) if self._settings.diagnose else None
 
     async def _run_round(self, node: Node, round: int) -> None:
-        collected = await self._collect(node, round)
+        try:
+            collected = await self._collect(node, round)
+        except PlanUsed:  # it adds the noise itself, and a restart has cost it a round
+            collected = Collected(None, 0, 0, None)
+            self._reason = _out_of_budget(round, "the server")
         await self._round_model()
         self._updates += collected.count
-        self._idle += not collected.count
+        self._idle += not (collected.count or self._reason)
         evaluated = await self._evaluate(node, round)
         loss = None if self._learner.tables.other_tasks else collected.loss  # a mean over tasks says nothing
         found = {"train_loss": loss, **collected.metrics, **self._central.figures(), **evaluated}
@@ -231,7 +246,7 @@ class Leader(ABC):
             self._goal.check(metrics, self._learner.metrics.own)
         self._best.note(self.params, metrics, self._basis(metrics, collected))
         self._round = round + 1
-        self._reason = self._best.ended(metrics) or self._ended()
+        self._reason = self._reason or self._best.ended(metrics) or self._ended()
         await self._commit(node, collected, metrics)
         node.emit(RoundEnded(self._round, collected.count, metrics))
 
@@ -267,6 +282,8 @@ class Leader(ABC):
 
     def require_updates(self) -> None:
         """Raise NoUpdates if no round has changed the model."""
+        if not self._updates and self._reason.startswith(OUT_OF_BUDGET):
+            raise NoUpdates(f"no round brought an update: {self._reason.partition(', so ')[0]}")
         if not self._updates:
             raise NoUpdates(
                 f"none of {self._round} rounds brought an update; the log says why each client's update is missing; "

@@ -25,6 +25,7 @@ from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.gossip.push_sum_account import owed, whole
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Score, Update
+from p2pfl.rounds.server.server import OUT_OF_BUDGET
 from p2pfl.rounds.server.strategy import Seatwise, SingleUpdate, Strategy, mean_of
 from p2pfl.sim.faults.history import Charged, History, HistoryEntry, Injected, Opened, Sent, TrainingBegun
 from p2pfl.sim.faults.nemesis import Crash, Fault, FullDisk, Rot
@@ -496,10 +497,16 @@ def unaccused(evidence: Evidence) -> Iterator[Violation]:
 
 
 def complete(evidence: Evidence) -> Iterator[Violation]:
-    """I17: a finished course has all its rounds, unless it says why it ends early, and each of them has a sum."""
+    """I17: a finished course has all its rounds, unless it says why it ends early, and each of them has a sum.
+
+    The exception is the round that ends a course because its privacy budget is spent.
+    """
     history = evidence.history
+    refused = {
+        ended.rounds for _, ended in history.of(CourseEnded) if OUT_OF_BUDGET in ended.reason and evidence.planned
+    }
     for entry, event in history.of(RoundEnded):
-        if not event.participants:
+        if not event.participants and event.round not in refused:
             yield Violation("I17", f"round {event.round} is used up without a sum", (entry,))
     for entry, ended in history.of(CourseEnded):
         if ended.rounds < evidence.rounds and ended == CourseEnded.after(ended.rounds, "", 0, ""):

@@ -355,7 +355,7 @@ def test_who_has_spent_its_budget_gives_no_share() -> None:
             for run in itertools.count():
                 replace(paying, run=f"earlier {run}").charge(0)
     told: list[str] = []
-    with pytest.raises(CourseError, match="none of 2 rounds brought an update"):
+    with pytest.raises(CourseError, match="no round brought an update: the privacy budget is spent at"):
         simulate(setup, told=lambda at, seat, event: told.append(str(event)) if _missing(event) else None)
     assert any("the privacy budget is spent" in sentence for sentence in told)
 
@@ -414,7 +414,7 @@ def test_a_spent_client_is_missing_and_says_why() -> None:
         for round in range(2):
             paying.charge(round)
     told: list[str] = []
-    with pytest.raises(CourseError, match="none of 2 rounds brought an update"):
+    with pytest.raises(CourseError, match="no round brought an update: the privacy budget is spent at"):
         simulate(setup, told=lambda at, seat, event: told.append(str(event)) if _missing(event) else None)
     assert any("the privacy budget is spent" in sentence for sentence in told)
 

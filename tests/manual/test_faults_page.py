@@ -19,7 +19,7 @@ def rows(kind: str) -> list[list[str]]:
 
 def test_every_fault_and_every_invariant_is_there() -> None:
     assert [cells[0] for cells in rows("F")] == [f"F{number}" for number in range(1, 35)]
-    assert sorted({int(cells[0][1:]) for cells in rows("I")}) == list(range(1, 17))
+    assert sorted({int(cells[0][1:]) for cells in rows("I")}) == list(range(1, 21))
 
 
 def test_each_row_names_a_test() -> None:

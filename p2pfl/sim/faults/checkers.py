@@ -502,9 +502,8 @@ def complete(evidence: Evidence) -> Iterator[Violation]:
     The exception is the round that ends a course because its privacy budget is spent.
     """
     history = evidence.history
-    refused = {
-        ended.rounds for _, ended in history.of(CourseEnded) if OUT_OF_BUDGET in ended.reason and evidence.planned
-    }
+    spent = (ended for _, ended in history.of(CourseEnded) if evidence.planned and OUT_OF_BUDGET in ended.reason)
+    refused = {ended.rounds for ended in spent}
     for entry, event in history.of(RoundEnded):
         if not event.participants and event.round not in refused:
             yield Violation("I17", f"round {event.round} is used up without a sum", (entry,))

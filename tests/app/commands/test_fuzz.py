@@ -59,7 +59,7 @@ def test_a_sound_course_passes(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["fuzz", "fedavg", "--seeds", "3", "--topologies", "star:4"]) == 0
     said = capsys.readouterr().out
     assert "fedavg on <Topology star: 4 seats" in said
-    assert "I1, I2, I3, I7, I8, I9, I10, I11, I12, I16 must hold" in said
+    assert "I1, I2, I3, I7, I8, I9, I10, I11, I12, I16, I17, I18, I19, I20 must hold" in said
     assert "3 of 3 runs, of which 0 failed" in said
 
 

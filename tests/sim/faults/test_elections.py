@@ -101,7 +101,7 @@ def test_invariants_hold_whoever_dies(case: str, seeds: int, request: pytest.Fix
 
 @pytest.mark.slow
 @pytest.mark.parametrize("down", [None, 0.3])
-@pytest.mark.parametrize("step", ["Seeds", "Enlist", "Keys", "Share", "Shares", "Mask", "Masked", "Reveal"])
+@pytest.mark.parametrize("step", ["Seeds", "Enlist", "Keys", "Share", "Shares", "Mask", "Masked", "group/reveal"])
 @pytest.mark.parametrize("of_sender", [True, False])
 def test_a_death_at_any_step_of_a_session_costs_one_round_at_most(
     step: str, of_sender: bool, down: float | None
@@ -125,7 +125,7 @@ def test_a_peer_resumes_with_committed_rounds_in_its_journal() -> None:
 
 @pytest.mark.slow
 def test_a_second_ambush_meets_the_successor() -> None:
-    faults = [Ambush(0, 0, "Mask", True), Ambush(1.5, 1.5, "Reveal", True)]
+    faults = [Ambush(0, 0, "Mask", True), Ambush(1.5, 1.5, "group/reveal", True)]
     violations, history = trial_of(**SECRET).violations(0, faults)
     assert not violations and history.gone == {0, 1}
     assert [event.seat for entry, event in history.of(LeaderElected) if entry.seat == event.seat] == [0, 1, 2]

@@ -20,7 +20,7 @@ from p2pfl.rounds.gossip.assemble import symmetric
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.server.strategy import averaging
 from p2pfl.sim.faults.checkers import CHECKERS
-from p2pfl.sim.faults.invariants import checked
+from p2pfl.sim.faults.invariants import checked, has_one_server
 from p2pfl.sim.faults.nemesis import Crash, Lag, Rot
 from p2pfl.topology.families import build
 from tests.matrix.table import tables_of
@@ -45,7 +45,8 @@ def trial(name: str) -> Trial:
 def beyond_the_common(algorithm: Algorithm, *settings: Any) -> set[str]:
     found = set(checked(algorithm, *settings))
     assert {"I3", "I7", "I8", "I11", "I16"} <= found <= set(CHECKERS)
-    return found - {"I3", "I7", "I8", "I11", "I16"}
+    assert ({"I17", "I18", "I19", "I20"} <= found) == has_one_server(algorithm)
+    return found - {"I3", "I7", "I8", "I11", "I16", "I17", "I18", "I19", "I20"}
 
 
 @pytest.mark.slow

@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from p2pfl.app.commands.fuzz import fuzz_command
-from p2pfl.app.simulation.fault_trial import settled_memory
+from p2pfl.app.host.hosted_world import HostedWorld
+from p2pfl.app.host.joining.seats import Join
+from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
+from p2pfl.group import consensus
+from p2pfl.group.events import LeaderElected
 from p2pfl.node.events import RoundEnded, UpdateMissing
-from p2pfl.sim.faults.history import History
-from p2pfl.sim.faults.nemesis import Crash, Fault, FullDisk, schedule
-from p2pfl.sim.faults.sickness import LASTING_SECONDS, LostFolder, Sick
+from p2pfl.node.node import Node
+from p2pfl.rounds.server.attempts import RoundAttempts
+from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.server import Leader
+from p2pfl.sim.faults import checkers
+from p2pfl.sim.faults.checkers import Evidence, check
+from p2pfl.sim.faults.history import History, Sent
+from p2pfl.sim.faults.nemesis import Fault, FullDisk, Partition, schedule
+from p2pfl.sim.faults.sickness import LASTING_SECONDS, HostRestart, LostFolder, Sick
 from p2pfl.sim.health import Symptom
 from p2pfl.sums.sliced import slicer
 from p2pfl.sums.sliced.events import SliceWrong
@@ -20,6 +33,7 @@ from tests.sim.faults.test_elections import SECRET, sentences, trial_of
 
 pytestmark = pytest.mark.slow
 
+_STALL_SECONDS = 40.0  # in place of the checker's, which would take seconds to simulate
 FIXED = {"coordinator": "fixed", "server_trains": False}
 
 
@@ -29,14 +43,18 @@ def settled() -> Iterator[None]:
         yield
 
 
-def survived(fault: Fault, **settings: object) -> History:
-    violations, history = trial_of(**settings).violations(0, [fault])
+def hosted(*invariants: str, **settings: Any) -> Trial:
+    return replace(trial_of(*invariants, **settings), hosts=HostedWorld)
+
+
+def survived(fault: Fault, **settings: Any) -> History:
+    violations, history = hosted(**settings).violations(0, [fault])
     assert not violations, "\n".join(map(str, violations))
     return history
 
 
 def test_each_kind_is_drawn_at_leaders_and_followers_and_some_last() -> None:
-    trial = trial_of()
+    trial = hosted()
     faults = [fault for seed in range(300) for fault in schedule(seed, trial.ground, trial.bears)]
     drawn = {(fault.symptom, fault.seat == 0, fault.until > LASTING_SECONDS) for fault in faults if type(fault) is Sick}
     assert len(drawn) == 5 * 2 * 2
@@ -45,9 +63,9 @@ def test_each_kind_is_drawn_at_leaders_and_followers_and_some_last() -> None:
 
 
 def test_a_fixed_server_keeps_its_folder() -> None:
-    ground = trial_of(**FIXED).ground
+    ground = hosted(**FIXED).ground
     faults = [fault for seed in range(20) for fault in schedule(seed, ground, ["wipe"])]
-    assert {(type(fault), fault.seat == 0) for fault in faults} == {(Crash, True), (LostFolder, False)}
+    assert {(type(fault), fault.seat == 0) for fault in faults} == {(HostRestart, True), (LostFolder, False)}
 
 
 @pytest.mark.parametrize(("symptom", "cause"), [("raise", "failed"), ("nan", "unusable"), ("hang", "late")])
@@ -68,6 +86,23 @@ def test_a_wrong_adder_is_named(settings: dict[str, object]) -> None:
     assert {event.seat for _, event in history.of(SliceWrong)} == {2}
 
 
+@pytest.mark.parametrize("settings", [{}, FIXED], ids=["elected", "fixed"])
+def test_a_host_resumes_through_its_enrolment(settings: dict[str, object]) -> None:
+    history = survived(HostRestart(1.5, 1.6, 0), **settings)
+    assert len(history.models) == 5 and not history.abstaining
+
+
+def test_a_voter_without_its_folder_asks_for_a_seat_and_abstains() -> None:
+    history = survived(LostFolder(1.5, 1.6, 2))
+    assert [entry.seat for entry, sent in history.of(Sent) if sent.tag == Join.tag][4:] == [2]
+    assert len(history.models) == 5 and history.abstaining == {2}
+
+
+def test_a_run_of_hosts_can_be_repeated() -> None:
+    first, second = (hosted(rounds=2).run(0, [LostFolder(0.2, 0.4, 0)]) for _ in range(2))
+    assert [*map(str, first.entries)] == [*map(str, second.entries)]
+
+
 def test_other_algorithms_are_spared_sickness() -> None:
     with pytest.raises(ConfigError, match="--faults has hang"):
         fuzz_command(["dpsgd", "--faults", "hang"])
@@ -78,12 +113,59 @@ def test_other_algorithms_are_spared_sickness() -> None:
 # -- planted bugs ------------------------------------------------------------------------------------------------------
 
 
+def test_i17_sees_a_round_that_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    trial, sick = trial_of("I17", **FIXED, **SECRET, rounds=2), [Sick(0, 5, seat, "raise") for seat in (1, 2)]
+    assert not sentences(trial, *sick)
+    monkeypatch.setattr(RoundAttempts, "_patience", lambda *given, **more: 0)
+    assert "round 1 is used up without a sum" in sentences(trial, *sick)
+
+
+def test_i17_sees_a_course_that_ends_too_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Leader, "_ended", lambda self: f"all {self._round} rounds are done")
+    assert "seat 0 ends after 1 of 3 rounds" in sentences(trial_of("I17", **FIXED))
+
+
 def test_i18_sees_a_sound_adder_that_is_blamed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slicer, "SliceWrong", lambda seat, name: SliceWrong(seat + 1, name))
-    assert "blames the sound seat 3 for a wrong slice" in sentences(trial_of("I18"), Sick(0, 1, 2, "slice"))
+    assert "blames the sound seat 3 for a wrong slice" in sentences(trial_of("I18"), Sick(0, 9, 2, "slice"))
 
 
 def test_i18_sees_a_sound_trainer_that_is_blamed(monkeypatch: pytest.MonkeyPatch) -> None:
     because = UpdateMissing.because
     monkeypatch.setattr(UpdateMissing, "because", lambda round, peer, error: because(round, "seat 1", error))
     assert "blames the sound seat 1" in sentences(trial_of("I18", **FIXED), Sick(0, 1, 2, "nan"))
+
+
+def test_i19_sees_two_models_of_one_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(consensus, "majority", lambda voters: 2)
+    assert "commits a second model of round" in sentences(
+        trial_of("I19", rejoin_seconds=1.0), Partition(0.3, 20, (0, 1))
+    )
+
+
+def test_i19_sees_a_double_vote_and_a_second_leader() -> None:
+    history = trial_of(rounds=1).run(0, ())
+    evidence = Evidence(history, history.models[0])
+    assert not check(evidence, ("I19",))
+    vote = history.votes[0]
+    history.votes.append(replace(vote, certificate=replace(vote.certificate, aggregate_hash="0" * 64)))
+    history.event(9.0, 1, LeaderElected(1, 1))
+    assert [each.sentence for each in check(evidence, ("I19",))] == [
+        "seats 0 and 1 both lead in term 1",
+        f"seat {vote.seat} has signed two results of round 1 in term 1",
+    ]
+
+
+def test_i20_sees_a_server_that_waits_for_one_sick_client_but_not_for_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    collect = Leader._collect
+
+    async def waiting(self: Leader, node: Node, round: int) -> Collected:
+        await asyncio.sleep(_STALL_SECONDS + 1)
+        return await collect(self, node, round)
+
+    trial, sick = trial_of("I20", **FIXED, **SECRET, rounds=1), [Sick(0, 99, seat, "raise") for seat in (1, 2)]
+    monkeypatch.setattr(checkers, "_STALL_SECONDS", _STALL_SECONDS)
+    monkeypatch.setattr(Leader, "_collect", waiting)
+    assert "enough nodes are healthy: the training of seat 1 raises" in sentences(trial, sick[0])
+    monkeypatch.setattr(Leader, "_collect", collect)
+    assert not sentences(trial, *sick)

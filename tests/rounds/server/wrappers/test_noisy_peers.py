@@ -116,8 +116,8 @@ def test_the_noise_is_enough_after_the_author_has_died(server_trains: bool, vari
         ("ldp", "example", "Train", [5, 4, 4, 4], [0, 1, 2, 3]),
         ("ddp", "node", "Enlist", [5, 4, 4, 4], [0, 1, 2, 3]),
         ("ddp", "example", "Share", [5, 4, 4, 4], [0, 1, 2, 3]),
-        ("ddp", "example", "Mask", [5, 0, 4, 4], [0, 1, 2, 3]),
-        ("ddp", "node", "Reveal", [5, 4, 4, 0], [0, 1, 1, 2]),  # the dead leader may have got a sum of its own
+        ("ddp", "example", "Mask", [5, 4, 4, 0], [0, 1, 1, 2]),  # the dead leader may have got these updates
+        ("ddp", "node", "group/reveal", [5, 5, 4, 4], [0, 1, 2, 3]),  # the next leader finishes the sum
     ],
 )
 def test_a_dead_leader_costs_at_most_one_round_and_no_epsilon(
@@ -145,7 +145,7 @@ def test_too_few_peers_for_the_noise_wait_and_spend_nothing() -> None:
         for seat in (3, 4):
             await run.world.restart(seat)
 
-    assert [each.participants >= 4 for each in run.run(story()).told(RoundEnded)] == [False, True, True, True]
+    assert [each.participants >= 4 for each in run.run(story()).told(RoundEnded)] == [True] * 4
 
 
 def test_an_open_course_charges_each_peer_for_its_local_noise() -> None:

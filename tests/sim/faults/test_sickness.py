@@ -15,6 +15,7 @@ from p2pfl.app.host.joining.seats import Join
 from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
 from p2pfl.group import consensus
+from p2pfl.group.readmission import Readmitted
 from p2pfl.group.events import LeaderElected
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
@@ -95,7 +96,7 @@ def test_a_host_resumes_through_its_enrolment(settings: dict[str, object]) -> No
 def test_a_voter_without_its_folder_asks_for_a_seat_and_abstains() -> None:
     history = survived(LostFolder(1.5, 1.6, 2))
     assert [entry.seat for entry, sent in history.of(Sent) if sent.tag == Join.tag][4:] == [2]
-    assert len(history.models) == 5 and history.abstaining == {2}
+    assert len(history.models) == 5 and [entry.seat for entry, _ in history.of(Readmitted)] == [2]
 
 
 def test_a_run_of_hosts_can_be_repeated() -> None:
@@ -160,7 +161,7 @@ def test_i20_sees_a_server_that_waits_for_one_sick_client_but_not_for_too_many(m
     collect = Leader._collect
 
     async def waiting(self: Leader, node: Node, round: int) -> Collected:
-        await asyncio.sleep(_STALL_SECONDS + 1)
+        await asyncio.sleep(2 * _STALL_SECONDS)
         return await collect(self, node, round)
 
     trial, sick = trial_of("I20", **FIXED, **SECRET, rounds=1), [Sick(0, 99, seat, "raise") for seat in (1, 2)]

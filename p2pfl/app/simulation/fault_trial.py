@@ -284,12 +284,14 @@ class Trial:
         """Make the world of one run. It records everything in `history` except the faults."""
         disks = {seat: SimulatedDisk(Random(f"{seed}/disk/{seat}")) for seat in range(self._seats)}
         accounts = {} if self._budgets is None else dict(self._accounts(self._budgets, history))
+        varies = CommonSettings(self.settings).has_secure_sums
         health = {seat: Health() for seat in disks}
         minimums = {seat: SiteMinimums(record=SumRecord()) for seat in disks}  # the record lies with the ledgers
 
         def roles_in(seat: int, device: Compute, disk: Disk, run: str) -> tuple[object, ...]:
             journal = Journal(WatchedDisk(disk, seat, history), run)
-            compute = SickCompute(Tracer(device, seat, self._seats, partial(history.trains, seat)), health[seat])
+            tracer = Tracer(device, seat, self._seats, partial(history.trains, seat), varies=varies)
+            compute = SickCompute(tracer, health[seat])
             context = self._context(seat, compute, journal, accounts.get(seat))
             made = roles_of(self.course, replace(context, floors=minimums[seat], always_slices=always_slices))
             for slicer in (role for role in made if isinstance(role, Slicer)):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from random import Random
 from typing import Any
 
 from torch import Tensor
@@ -15,10 +16,13 @@ from torch import Tensor
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import CallJob, Compute, EvaluateJob, FitJob, Job
 from p2pfl.learn.evaluation.evaluate import Evaluation
+from p2pfl.learn.params import model_hash
 from p2pfl.learn.specs import metric_name
 from p2pfl.learn.training.train import FitResult
 
 __all__ = ["Tracer", "traces"]
+
+_VARIATION = 1e-4  # of a mark; far below the tolerance of the checkers
 
 
 def traces(params: Tensor, initial: Tensor, n: int) -> Tensor:
@@ -27,10 +31,10 @@ def traces(params: Tensor, initial: Tensor, n: int) -> Tensor:
     return (params - initial)[: rounds * n].reshape(rounds, n)
 
 
-def _traced(job: FitJob, coordinate: int) -> FitResult:
+def _traced(job: FitJob, coordinate: int, *, varies: bool) -> FitResult:
     """Replaces a training: only adds the mark."""
     params = job.params.clone()
-    params[coordinate] += 1
+    params[coordinate] += 1 + (_VARIATION * Random(model_hash(job.params)).random() if varies else 0)
     return FitResult(params, len(job.shard), 1 / (1 + job.round), 1)
 
 
@@ -44,10 +48,20 @@ class Tracer(ComputeDecorator):
     """The compute backend of one of `n` seats. Trainings and evaluations are replaced, but take as long."""
 
     def __init__(
-        self, compute: Compute, seat: int, n: int, trains: Callable[[FitJob], None] = lambda job: None
+        self,
+        compute: Compute,
+        seat: int,
+        n: int,
+        trains: Callable[[FitJob], None] = lambda job: None,
+        *,
+        varies: bool = False,
     ) -> None:
-        """`trains`: is told of each training before it begins."""
+        """`trains`: is told of each training before it begins.
+
+        `varies`: whether a mark depends a little on the model, as training does. A secure sum takes no update twice.
+        """
         super().__init__(compute)
+        self._varies = varies
         self._trains = trains
         self._seat = seat
         self._n = n
@@ -57,7 +71,7 @@ class Tracer(ComputeDecorator):
             self._trains(job)
             rounds = len(job.params) // self._n  # later rounds use the same coordinates again
             coordinate = job.round % rounds * self._n + self._seat
-            return CallJob(partial(_traced, job, coordinate), job.examples, job.result_bytes)
+            return CallJob(partial(_traced, job, coordinate, varies=self._varies), job.examples, job.result_bytes)
         return CallJob(partial(_glanced, job), job.examples) if isinstance(job, EvaluateJob) else job
 
     def __repr__(self) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -20,6 +21,7 @@ from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election import training_peer as candidate
+from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.server.client import Outbox
 from p2pfl.sim.faults.history import History, Injected, Sent
@@ -233,6 +235,7 @@ def test_i15_sees_two_sums_that_differ_by_one_update(privacy: str, monkeypatch: 
     """The leader dies when all have revealed, and the others add the same updates again."""
     ambush = Ambush(0, 0, "Endorse", of_sender=True)
     assert not sentences(trial_of("I6", "I15", privacy=privacy), ambush)
+    monkeypatch.setattr(PeerMasks, "_find_holders", AsyncMock(return_value={}))
     monkeypatch.setattr(pledges, "_MAX_REMEMBERED", 0)
     monkeypatch.setattr(Pledges, "is_used", lambda self, model: False)
     monkeypatch.setattr(SumRecord, "use", lambda self, model: True)

@@ -37,7 +37,7 @@ LASTING_SECONDS = 1200.0
 _LASTING = 0.3  # the share of symptoms that last
 _OF_THE_LEADER = 0.3  # the share of faults that are aimed at seat 0, which leads first
 _CRAWL_SECONDS = 40.0  # that a crawling training takes longer
-_HIGH_BIT = np.uint32(1 << 30)  # in a float, it is in the exponent: no rounding error explains the change
+_HIGH_BIT = 1 << 30  # in a float, it is in the exponent: no rounding error explains the change
 _WORDS: Mapping[Symptom, str] = {
     "raise": "the training of seat {} raises",
     "hang": "the training of seat {} hangs",

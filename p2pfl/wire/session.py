@@ -321,11 +321,6 @@ class Session:
         """Ask the peer for a sign of life."""
         return pack("ping", int(now * 1000) & 0xFFFFFFFF)
 
-    @property
-    def may_pause(self) -> bool:
-        """Whether the peer has announced that it may be silent."""
-        return self._pause > 0
-
 
 def _printable(reason: str) -> str:
     """Limit the length of a text, and replace characters that UTF-8 cannot encode, such as in some file names."""

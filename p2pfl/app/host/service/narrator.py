@@ -88,6 +88,7 @@ class Narrator(events.Observer):
             if self._facts().peers is None or not self._tell_as_peer(event):
                 self._tell(event, only_counts=only_counts)
         if self._may_change_peers(event) and (news := self._peers.news()):
+            self._tell_goodbyes()
             display.log(news)
             self._peers.line(news)
 

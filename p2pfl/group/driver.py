@@ -249,6 +249,7 @@ class ConsensusDriver:
         """The seat of a member that sends a request, once `run` has begun. Raises RemoteProtocolError for others."""
         await self.begun()
         if not self._machine.is_open:
+            await wait_while(self._node, lambda: self._node.members.get(peer.id) is None, _SEATING_SECONDS)
             return require_seat(peer, *self.voters)
         if self._is_adjourned and peer.seat is None and peer.id in self.seats:  # this node has left the run
             return self.seats[peer.id]
@@ -311,12 +312,16 @@ class ConsensusDriver:
         `voters`: those of a closed group, as the caller has verified them; they too may have left.
         """
         self._former[peer.id] = ask
-        self._former_voters = voters
-        self._looked = -1
+        self.recall(voters)
         try:
             await self._call(VoterState, self._machine.learn, Claim(peer.id, _NO_SEAT), certificate)
         finally:
             del self._former[peer.id]
+
+    def recall(self, voters: Collection[Claim]) -> None:
+        """Count the signatures of these voters of a closed group, even while nobody claims their seats."""
+        self._former_voters = voters
+        self._looked = -1
 
     async def ask(self, peer: Peer, request: Request[AnswerT]) -> AnswerT:
         """Ask a peer for a part of a round that it has reported."""

@@ -435,7 +435,8 @@ def _note_results(world: World, history: History) -> None:
     """Record what the roles of all seats have at the end."""
     for number, seat in world.seats.items():
         is_present = number in getattr(world, "present", world.seats)
-        if seat.tap.over or not is_present:
+        lacks_seat = not seat.roles and world.has_left(0)  # in a closed course, only the author gives seats
+        if seat.tap.over or not is_present or lacks_seat:
             history.gone.add(number)
         has_ended = seat.through and is_present
         if world.elects and not seat.roles:

@@ -15,8 +15,8 @@ from p2pfl.app.host.joining.seats import Join
 from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
 from p2pfl.group import consensus
-from p2pfl.group.readmission import Readmitted
 from p2pfl.group.events import LeaderElected
+from p2pfl.group.readmission import Readmitted
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.rounds.server.attempts import RoundAttempts
@@ -25,8 +25,9 @@ from p2pfl.rounds.server.server import Leader
 from p2pfl.sim.faults import checkers
 from p2pfl.sim.faults.checkers import Evidence, check
 from p2pfl.sim.faults.history import History, Sent
-from p2pfl.sim.faults.nemesis import Fault, FullDisk, Partition, schedule
+from p2pfl.sim.faults.nemesis import Crash, Fault, FullDisk, Partition, schedule
 from p2pfl.sim.faults.sickness import LASTING_SECONDS, HostRestart, LostFolder, Sick
+from p2pfl.sim.faults.turnover import Ambush
 from p2pfl.sim.health import Symptom
 from p2pfl.sums.sliced import slicer
 from p2pfl.sums.sliced.events import SliceWrong
@@ -97,6 +98,22 @@ def test_a_voter_without_its_folder_asks_for_a_seat_and_abstains() -> None:
     history = survived(LostFolder(1.5, 1.6, 2))
     assert [entry.seat for entry, sent in history.of(Sent) if sent.tag == Join.tag][4:] == [2]
     assert len(history.models) == 5 and [entry.seat for entry, _ in history.of(Readmitted)] == [2]
+
+
+FOUND: dict[str, tuple[int, list[Fault]]] = {
+    "a request comes before the record with its sender's seat": (130, [HostRestart(5.52, 12.402, 4)]),
+    "a request comes from the run that its author has forgotten": (0, [LostFolder(0.158, 0.432, 0)]),
+    "a voter needs the signature of one that has lost its seat": (
+        126,
+        [Ambush(0.025, 0.025, "MeasureExtents", True), Crash(3.412, 15.148, 2), LostFolder(10.841, 10.894, 4)],
+    ),
+}
+
+
+@pytest.mark.parametrize("what", FOUND)
+def test_what_seeds_have_found_stays_mended(what: str) -> None:
+    violations, _ = hosted(privacy="secagg+consistency").violations(*FOUND[what])
+    assert not violations, "\n".join(map(str, violations))
 
 
 def test_a_run_of_hosts_can_be_repeated() -> None:

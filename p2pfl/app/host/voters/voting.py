@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -12,6 +12,7 @@ from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.voters.missed_end import MissedEnd
 from p2pfl.app.host.voters.stored_runs import GrantedSeat, store_absent, store_seats, stored_seats
 from p2pfl.errors import JournalError
+from p2pfl.group.actions import Claim
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.readmission import Readmission
 from p2pfl.journal.journal import Journal
@@ -33,7 +34,8 @@ async def voting(
     if consensus.voter.abstains:
         say("this seat has been in the run before; it trains, and votes once that cannot contradict its lost votes")
     fetching = MissedEnd(node, consensus, journal, say).watch
-    async with interrupted_by(fetching, partial(_regain_vote, node, readmission), partial(_keep_seats, node, journal)):
+    keeping = partial(_keep_seats, node, journal, consensus)
+    async with interrupted_by(fetching, partial(_regain_vote, node, readmission), keeping):
         yield
     try:
         await store_absent(journal, _members(consensus, journal) - consensus.informed - {node.id})
@@ -53,9 +55,10 @@ async def _regain_vote(node: Node, readmission: Readmission) -> None:
             await asyncio.sleep(_DISK_SECONDS)  # the rounds report a full disk
 
 
-async def _keep_seats(node: Node, journal: Journal) -> None:
+async def _keep_seats(node: Node, journal: Journal, consensus: ConsensusDriver) -> None:
     """Store the hub's grants. They prove who has voted when all have gone, and give a hub its lost list back."""
     stored = {each.seat: each for each in stored_seats(journal)}
+    consensus.recall(_claims(stored))
     while node.members.own.grant is not None:
         looked = node.changes
         seats = dict(stored)
@@ -64,9 +67,14 @@ async def _keep_seats(node: Node, journal: Journal) -> None:
                 seats[seat] = GrantedSeat(seat, member.id, member.grant)
         try:
             if seats != stored:
+                consensus.recall(_claims(seats))
                 await store_seats(journal, tuple(seats.values()))
         except JournalError:
             await asyncio.sleep(_DISK_SECONDS)  # the same
         else:
             stored = seats
             await node.change(looked)
+
+
+def _claims(seats: Mapping[int, GrantedSeat]) -> list[Claim]:
+    return [Claim(each.holder, seat) for seat, each in seats.items()]

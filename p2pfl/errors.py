@@ -33,6 +33,7 @@ P2pflError
 │   ├── NotAdmitted           this site was removed, or its invitation is refused
 │   ├── RunReplaced           the server of this client has started another run
 │   ├── AggregationAborted    a secure aggregation was stopped; names the peers that caused it
+│   │   ├── SessionOutdated   a request belongs to a sum that this node has left
 │   │   └── SessionsExceeded  the site's policy allows no further sum within this hour
 │   ├── SumLost               a group's sum failed while its masks came off
 │   └── PrivacySpent          the privacy budget is spent
@@ -231,6 +232,10 @@ class AggregationAborted(CourseError):
 
 class SumLost(CourseError):
     """A sum has failed after its masks had begun to come off. Its values must not be added again."""
+
+
+class SessionOutdated(AggregationAborted, RequestOutdated):
+    """A request belongs to a secure sum that this node has left, or has forgotten in a restart."""
 
 
 class SessionsExceeded(AggregationAborted):

@@ -66,8 +66,8 @@ class ModelShifted(Event):
 
     def __str__(self) -> str:
         return (
-            f"round {self.round} trains from a slightly different model, because clients have given a sum from this "
-            "one before"
+            f"round {self.round} trains from a slightly different model, because a sum from this one may have been "
+            "revealed"
         )
 
 

@@ -90,7 +90,7 @@ class SumSession(Generic[AggregatorT]):
                 return self.of(members)
             members = list(summands)  # their masks cancel only without the lost ones
             summands.clear()
-        raise AggregationAborted(f"only {len(members)} clients have measured; {roster.plan.threshold} are needed")
+        raise AggregationAborted(f"only {len(members)} members have measured; {roster.plan.threshold} are needed")
 
 
 class MaskedSum(SumSession[Aggregator]):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
 from p2pfl.crypto.signing import Signer
-from p2pfl.errors import AggregationAborted, ConfigError, JournalError
+from p2pfl.errors import AggregationAborted, ConfigError, JournalError, SessionOutdated
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -54,7 +54,7 @@ class AggregationLeft(Trouble):
         return cls(round, f"{error}: {error.__cause__}" if isinstance(error.__cause__, JournalError) else str(error))
 
     def __str__(self) -> str:
-        return f"WARNING: this client has left the secure aggregation of round {self.round}: {self.reason}"
+        return f"WARNING: this node has left the secure aggregation of round {self.round}: {self.reason}"
 
 
 class SecretVector(Protocol):
@@ -123,7 +123,7 @@ class SumMember(Generic[ClientT]):
     def _asked(self, peer: Peer, session: str) -> SessionPledge[ClientT]:
         """The pledge for a session that this peer leads. Raises AggregationAborted if there is none."""
         if (pledge := self._pledged(session)).leader != peer.id:
-            raise AggregationAborted("another node runs this session")
+            raise SessionOutdated("another node runs this session")
         return pledge
 
     async def _listed(self, peer: Peer, session: str, members: Sequence[str]) -> SessionPledge[ClientT]:
@@ -135,7 +135,7 @@ class SumMember(Generic[ClientT]):
     def _pledged(self, session: str) -> SessionPledge[ClientT]:
         """The current pledge. Raises AggregationAborted if `session` is not the current session."""
         if self._pledge is None or self._pledge.client.session.nonce != session:
-            raise AggregationAborted("this client does not take part in this session")
+            raise SessionOutdated("this node does not take part in this session")
         return self._pledge
 
     @contextmanager

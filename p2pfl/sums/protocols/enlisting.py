@@ -109,4 +109,4 @@ class ListKeeper:
     def _enough(self, peers: Sized, what: str) -> None:
         threshold = self.roster.plan.threshold
         if len(peers) < threshold:
-            raise AggregationAborted(f"only {len(peers)} clients {what}; {threshold} are needed")
+            raise AggregationAborted(f"only {len(peers)} members {what}; {threshold} are needed")

@@ -178,9 +178,7 @@ async def test_recovery_prints_no_warning_and_no_name_of_a_message(
         await sites.end()
     printed = "\n".join(line for lines in sites.lines.values() for line in lines)
     classes = "|".join(kind.__name__ for kind in Request.__subclasses__() if kind.__module__.startswith("p2pfl."))
-    unwanted = rf"WARNING|Traceback|failed|\b(?:{classes})\b" + r"|\bclient(?!s have)|he server|no link" * (
-        settings is PEERS
-    )
+    unwanted = rf"WARNING|Traceback|failed|\b(?:{classes})\b" + r"|\bclient|he server|no link" * (settings is PEERS)
     assert re.findall(rf".*(?:{unwanted}).*", printed) == []
     assert "cleo to finish training" in printed
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []

@@ -129,7 +129,7 @@ async def test_updates_and_scores_in_the_clear_are_refused_and_told() -> None:
         with pytest.raises(AggregationAborted, match=r"which course.privacy forbids"):
             await table.ask(1, ask)
         assert table.alarms(1)[-1] == f"the server asked for this client's {what} in the clear"
-    assert "WARNING: this client has left the secure aggregation of round 1" in str(table.told[1][0])
+    assert "WARNING: this node has left the secure aggregation of round 1" in str(table.told[1][0])
     stranger = SimpleNamespace(seat=2, node=table.peers[1].node, label="other")
     with pytest.raises(RemoteProtocolError, match="may not send this"):
         await table.trainers[1].train(Train(0, params), stranger)

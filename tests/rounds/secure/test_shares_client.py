@@ -43,7 +43,7 @@ def test_who_asks_in_the_clear_or_out_of_turn_gets_nothing() -> None:
     played = replace(fedavg(4), recast=recast).play()
     assert played.world.seats[0].roles[0].refused == 6
     assert [str(event) for event in played.told(AggregationLeft)] == [
-        "WARNING: this client has left the secure aggregation of round 1: the server asked for this client's update in "
+        "WARNING: this node has left the secure aggregation of round 1: the server asked for this client's update in "
         "the clear"
     ] * 3
 
@@ -70,5 +70,5 @@ def test_what_is_given_is_written_down_before_shares_leave() -> None:
     played = replace(fedavg(4), recast=recast).play()
     assert [event.round for event in played.told(AggregationFailed)] == [1]
     assert [str(event) for event in played.told(AggregationLeft)] == [
-        "WARNING: this client has left the secure aggregation of round 1: the client sends nothing: the disk is full"
+        "WARNING: this node has left the secure aggregation of round 1: the client sends nothing: the disk is full"
     ]

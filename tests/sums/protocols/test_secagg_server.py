@@ -167,7 +167,7 @@ def test_what_is_not_signed_does_not_fit_or_was_not_asked_for_is_refused() -> No
     server.add(one.peer_id, words, digest(words), signature)
     with pytest.raises(AggregationAborted, match="a vector that was not asked for"):
         server.add(one.peer_id, words, digest(words), signature)
-    with pytest.raises(AggregationAborted, match="only 1 clients have sent a vector; 4 are needed"):
+    with pytest.raises(AggregationAborted, match="only 1 members have sent a vector; 4 are needed"):
         server.close_sum()
 
 

@@ -37,7 +37,7 @@ class OwnWork:
         return context
 
 
-_OWN_WORK = ContextVar[OwnWork | None]("own_work", default=None)
+_OWN_WORK: ContextVar[OwnWork | None] = ContextVar("own_work", default=None)
 
 
 @contextmanager

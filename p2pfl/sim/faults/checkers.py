@@ -243,6 +243,8 @@ def hidden(evidence: Evidence) -> Iterator[Violation]:
 def _is_single(evidence: Evidence, vector: Tensor) -> bool:
     """Whether a model, or a difference of models, has the whole mark of one seat."""
     marks = (traces(vector, start, evidence.history.n) for start in (evidence.initial, 0 * evidence.initial))
+    if evidence.planned and not evidence.in_steps:  # in a noisy mean, some entry is 1 by chance
+        marks = (each for each in marks if int((each.abs() > _TOLERANCE).sum()) == 1)
     return any(((each - 1).abs() < _TOLERANCE).any() for each in marks)
 
 

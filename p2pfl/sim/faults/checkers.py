@@ -373,9 +373,11 @@ def progress(evidence: Evidence) -> Iterator[Violation]:
     voters = set(map(seat_of, _voters(evidence, last.certificate if last else None)))
     living = voters - history.gone
     lacks_summands = history.gone and evidence.outside_sums and len(living - evidence.outside_sums) < MIN_MASKED
+    shares_noise = evidence.planned and evidence.resilience is not None and not evidence.in_steps
+    lacks_noise = history.gone and shares_noise and len(living & evidence.trainers) < evidence.fewest
     if history.failure is not None:
         yield Violation("I11", f"the run failed with {type(history.failure).__name__}: {history.failure}")
-    elif voters and (len(living - history.abstaining) < majority(len(voters)) or lacks_summands):
+    elif voters and (len(living - history.abstaining) < majority(len(voters)) or lacks_summands or lacks_noise):
         return
     elif history.waits:
         yield Violation("I11", f"the run does not end; nodes wait: {'; '.join(history.waits)}")

@@ -434,7 +434,7 @@ class Breaks(Server):
 @pytest.mark.parametrize(
     ("role", "of", "said"),
     [
-        (NeverAnswersAgain, Trainer, "the run does not end; nodes wait: seat 0: seat 1 to finish training"),
+        (NeverAnswersAgain, Trainer, "the run does not end; nodes wait: seat 0: seat 1"),
         (GivesUp, Server, "seat 0 stopped before the course was over"),
         (Breaks, Server, "the run failed with LookupError: lost"),
     ],

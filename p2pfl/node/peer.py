@@ -425,11 +425,12 @@ def require_seat(peer: Peer, *seats: int) -> int:
     A role accepts messages only from its neighbours in the topology. A link alone gives no rights in a course.
     """
     seat = peer.seat
-    if seat is None and peer.node.members.former_seat(peer.id) in seats:
-        raise MismatchError(f"{peer.label} has restarted since it sent this")
-    members = peer.node.members
-    if seat is None and (member := members.get(peer.id)) is not None and member.run not in ("", members.own.run):
-        raise MismatchError(f"{peer.label} takes part in another run than this node")
+    if seat is None:
+        members = peer.node.members
+        if members.former_seat(peer.id) in seats:
+            raise MismatchError(f"{peer.label} has restarted since it sent this")
+        if (member := members.get(peer.id)) is not None and member.run not in ("", members.own.run):
+            raise MismatchError(f"{peer.label} takes part in another run than this node")
     if seat is None or seat not in seats:
         allowed = f"seat {seats[0]}" if len(seats) == 1 else "neighbours"
         raise RemoteProtocolError(f"{peer.label} in seat {seat} may not send this; only {allowed} may")

@@ -161,6 +161,9 @@ class At:
     def former_seat(self, peer_id: str) -> None:
         """It has never restarted."""
 
+    def get(self, peer_id: str) -> None:
+        """It has no record of another run."""
+
     def emit(self, event: Event) -> None:
         self.told.append(event)
 

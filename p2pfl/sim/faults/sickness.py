@@ -110,7 +110,7 @@ class SickCompute(ComputeDecorator):
         result: Any = await self._compute.run(job)
         if is_spoilt:
             result = replace(result, params=result.params * math.nan) if isinstance(job, FitJob) else result * math.nan
-        return result  # type: ignore[no-any-return]
+        return result
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         results: list[ResultT | Exception] = []

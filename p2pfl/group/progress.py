@@ -47,6 +47,7 @@ class ProgressWatch:
         has_pings = math.isfinite(self._node.settings.session.silence_seconds)
         seconds = LOOK_SECONDS if has_pings else _SIMULATED_LOOK_SECONDS
         loop = asyncio.get_running_loop()
+        timer: asyncio.Handle
 
         def look() -> None:
             nonlocal timer

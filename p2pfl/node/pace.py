@@ -266,7 +266,8 @@ class Pace:
 
     def _record(self, peer: Peer) -> _Record:
         """The record of a peer. Those that have not been needed for the longest time are forgotten."""
-        record = self._records[peer.id] = self._records.pop(peer.id, None) or _Record()
+        record = self._records.pop(peer.id) if peer.id in self._records else _Record()
+        self._records[peer.id] = record
         if len(self._records) > _MAX_RECORDS:
             del self._records[next(iter(self._records))]
         return record

@@ -101,6 +101,7 @@ class StragglerWatch:
         """
         loop = asyncio.get_running_loop()
         asked = len(asking.waiting) + len(asking.failed)
+        timer: asyncio.Handle
 
         def look() -> None:
             nonlocal timer

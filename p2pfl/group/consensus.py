@@ -327,6 +327,11 @@ class Consensus:
             seating = self._tenure.seating
             seating.waiting = {peer: each for peer, each in seating.waiting.items() if each != ticket}
 
+    def consult_again(self, member_id: str) -> None:
+        """Ask a member anew whether it leads, if no leader is known. Its announcement may have been lost."""
+        if self._search is not None:
+            self._search.consulted = frozenset(each for each in self._search.consulted if each.id != member_id)
+
     def resign(self) -> None:
         """Give up the leadership, so that another member can take it."""
         if self.leads:

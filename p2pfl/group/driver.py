@@ -191,6 +191,8 @@ class ConsensusDriver:
     async def obey(self, peer: Peer) -> None:
         """Wait until this peer leads. Raises RemoteProtocolError if it is no member, CourseError if another leads."""
         await self.asker(peer)
+        if self.leadership is None:
+            self._drive(partial(self._machine.consult_again, peer.id))
         await wait_while(peer.node, lambda: not self.is_leader(peer), _OBEY_SECONDS)
         if not self.is_leader(peer):
             raise RequestOutdated(f"{peer.label} is not the leader, as far as this node knows")

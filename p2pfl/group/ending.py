@@ -39,11 +39,15 @@ async def tell_end(node: Node, consensus: ConsensusDriver, seconds: float, nbyte
     certificate, clock, told = consensus.committed, asyncio.get_running_loop().time, set[Peer]()
     assert certificate is not None, "a finished course has a committed round"
     ended = clock()
+    voters: dict[int, Peer | None] = {}
+    seatless: set[Peer] = set()  # they may say goodbye only to start again in this run
 
     def away_since(peer: Peer | None, start: float) -> float:
         if peer is None or not was_linked(peer):
             return start
-        return -math.inf if peer in told else ended if peer.connected else peer.lost_at or -math.inf
+        if peer in told:
+            return -math.inf
+        return ended if peer.connected or peer in seatless else peer.lost_at or -math.inf
 
     while True:
         looked, untold = node.changes, [peer for peer in consensus.members() if peer not in told]
@@ -53,8 +57,10 @@ async def tell_end(node: Node, consensus: ConsensusDriver, seconds: float, nbyte
                 async for peer, _ in replies:
                     told.add(peer)
                     consensus.informed.add(peer.id)
-        voters = (peer_at(node, seat) for seat in consensus.voters if seat != node.seat)
-        others = (*voters, *consensus.members())  # a newcomer does not vote yet, and may still be starting
+        for seat in set(consensus.voters) - {node.seat}:  # one that returns without its folder claims no seat at first
+            voters[seat] = peer_at(node, seat) or voters.get(seat)
+        seatless |= {peer for peer in voters.values() if peer is not None and peer.connected and peer.seat is None}
+        others = (*voters.values(), *consensus.members())  # a newcomer does not vote yet, and may still be starting
         if began is None or all(away_since(peer, began) + seconds <= clock() for peer in others):
             return
         with node.waiting("peers that have missed the end of the course"):

@@ -25,10 +25,12 @@ from p2pfl.errors import LinkSilent
 from p2pfl.node.events import Event
 from p2pfl.node.peer import Peer
 
-__all__ = ["LOOK_SECONDS", "REJOIN_SECONDS", "Pace", "PeerPaceChanged", "hang_up"]
+__all__ = ["FIRST_SECONDS", "LOOK_SECONDS", "REJOIN_SECONDS", "Pace", "PeerPaceChanged", "hang_up"]
 
 REJOIN_SECONDS = 30.0
 """The default of `course.rejoin_seconds`. It is only an upper limit, whereas any other value is always waited out."""
+FIRST_SECONDS = 3600.0
+"""The least time for an answer in the first round, which may include downloads and compiling."""
 LOOK_SECONDS = 0.25
 """The time between two calls of `Pace.hang_up_if_frozen` for a peer."""
 
@@ -39,9 +41,8 @@ _ROUNDS_TO_KNOW_PAUSES = 3
 _MAX_RECORDS = 1024
 _MAX_DOUBLINGS = 6
 _MARGIN = 10  # over the longest recent round
-_FIRST_SECONDS = 3600.0  # the least time for an answer in the first round ...
-_PATIENT_SECONDS = 300.0  # ... for a peer whose pace is not known ...
-_LEAST_SECONDS = 60.0  # ... and for any other
+_PATIENT_SECONDS = 300.0  # the least time for an answer of a peer whose pace is not known ...
+_LEAST_SECONDS = 60.0  # ... and of any other
 _PROBATION_MARGIN = 2  # over a usual round
 _PROBATION_LEAST_SECONDS = 2.0
 _PROBATION_LASTS = 20  # times the wait that was in vain
@@ -191,12 +192,12 @@ class Pace:
         """The seconds after which work counts as hung. `is_known`: whether such work has been seen to end."""
         least = self._least_seconds if is_known else _PATIENT_SECONDS
         if len(self._rounds) < _ROUNDS_TO_KNOW:
-            least = _FIRST_SECONDS
+            least = FIRST_SECONDS
         return max(least, 2 * self._rejoin_seconds, self._deadline_seconds, _MARGIN * self._rounds.longest)
 
     def limit_within(self, lengths: Iterable[float]) -> float:
         """`limit`, for a part of a round that is not timed by itself. `lengths`: those of recent whole rounds."""
-        return max(self.limit(), max((_MARGIN * seconds for seconds in lengths), default=_FIRST_SECONDS))
+        return max(self.limit(), max((_MARGIN * seconds for seconds in lengths), default=FIRST_SECONDS))
 
     def time_for(self, peer: Peer, others_seconds: float, *, is_needed: bool) -> float:
         """The seconds that a linked peer has left, once half have answered within `others_seconds`.

@@ -98,7 +98,7 @@ class LostRun:
 
     async def _ask(self, peer: Peer, run: str) -> LivingRun | None:
         standing = await peer.ask(AskRun(run))
-        if not standing.has_rounds or standing.has_ended:
+        if not standing.has_rounds:
             return None
         course = await peer.ask(FetchCourse(placeholders=True))
         signer = self._node.transport.signer

@@ -44,7 +44,7 @@ from p2pfl.node.events import Event, Observer, RoundEnded, RoundStarted
 from p2pfl.offload import HUGE, offload
 from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.rounds.durable import CheckpointFound
-from p2pfl.rounds.election.events import MeasuredLocally
+from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.client import Trainer
 

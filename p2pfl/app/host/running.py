@@ -32,7 +32,7 @@ from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.durable import RoundCommitted
-from p2pfl.rounds.election.events import MeasuredLocally
+from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.sums.vectors import vector_hash
 

@@ -21,7 +21,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
-from p2pfl.rounds.election.events import MeasuredLocally
+from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.wire.packet import Body, Incoming

@@ -11,7 +11,7 @@ from p2pfl.node.events import Event, PeerLost, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.pace import PeerPaceChanged
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.election.events import SlowPeersChanged
+from p2pfl.rounds.election.peer_events import SlowPeersChanged
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

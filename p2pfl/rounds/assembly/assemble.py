@@ -188,9 +188,9 @@ def other_roles(settings: FedAvgSettings, server: type[Server] = Server) -> tupl
 
         leading = ROLES
     if settings.privacy != "plain":
-        from p2pfl.rounds.assembly.summing import SECURE_SUMS  # noqa: PLC0415 - loads what few courses need
+        from p2pfl.rounds.assembly.summing import secure_roles  # noqa: PLC0415 - loads what few courses need
 
-        rest = SECURE_SUMS[settings.privacy]
+        rest = secure_roles(settings)
     return (*leading, *rest)
 
 

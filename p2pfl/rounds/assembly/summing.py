@@ -17,7 +17,7 @@ from p2pfl.rounds.secure_settings import ADDITIVE, CONSISTENT, SECAGG, THRESHOLD
 from p2pfl.rounds.server.client import duties_of
 from p2pfl.rounds.server.strategy import Strategy
 
-__all__ = ["SECURE_SUMS", "secure_parts"]
+__all__ = ["SECURE_SUMS", "secure_parts", "secure_roles"]
 
 SECURE_SUMS: Mapping[str, tuple[type[SecureAggregation[Any]], type[PledgedTrainer[Any]]]] = {
     SECAGG: (MaskedAggregation, SecretTrainer),
@@ -27,6 +27,16 @@ SECURE_SUMS: Mapping[str, tuple[type[SecureAggregation[Any]], type[PledgedTraine
 }
 
 
+def secure_roles(settings: Any) -> tuple[type[SecureAggregation[Any]], type[PledgedTrainer[Any]]]:
+    """The aggregation and the client of a course. Among peers, masked sums can pass from one leader to the next."""
+    aggregation, client = SECURE_SUMS[settings.privacy]
+    if settings.coordinator != "elect" or client is not SecretTrainer:
+        return aggregation, client
+    from p2pfl.rounds.election.finishing import HoldingTrainer, PeerMasks  # noqa: PLC0415 - loads the consensus
+
+    return PeerMasks, HoldingTrainer
+
+
 def secure_parts(context: SeatContext, strategy: Strategy, server: int = 0, each: int = 1) -> SeatParts:
     """The parts of a course with secure sums. Raises ConfigError if the strategy does not allow them.
 
@@ -34,6 +44,8 @@ def secure_parts(context: SeatContext, strategy: Strategy, server: int = 0, each
     """
     secrecy = SecAggContext.of(context, strategy, server)
     aggregation, client = SECURE_SUMS[context.settings.privacy]
+    if context.settings.coordinator == "elect":  # a peer makes its aggregation itself, with its consensus
+        _, client = secure_roles(context.settings)
     member = partial(
         client, context.learner, server, context.journal, secrecy, context.floors, duties_of(context, each)
     )

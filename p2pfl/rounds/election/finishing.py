@@ -11,15 +11,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from p2pfl.errors import AggregationAborted
 from p2pfl.group.driver import ConsensusDriver
-from p2pfl.group.held_sums import FinishableSum
+from p2pfl.group.held_sums import FinishableSum, HoldingMember
 from p2pfl.node.events import Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.masked_server import MaskedAggregation
-from p2pfl.rounds.secure.messages import FindHeldSum, HeldSum
 from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.clients import Clients, Cohort
 from p2pfl.rounds.server.collector import Collected
@@ -27,8 +27,12 @@ from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AggregationSession
+from p2pfl.sums.sliced.recipe import Slice
+from p2pfl.sums.vectors import Vector
+from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 
-__all__ = ["PeerMasks", "SumTakenOver"]
+__all__ = ["FindHeldSum", "HeldSum", "HoldingTrainer", "PeerMasks", "SumTakenOver"]
 
 _ANSWER_SECONDS = 5.0
 
@@ -41,6 +45,37 @@ class SumTakenOver(Event):
 
     def __str__(self) -> str:
         return f"round {self.round} keeps the sum that the last leader had begun"
+
+
+class HeldSum(Message, reveals=Reveals.DIGESTS):
+    """The answer to FindHeldSum: the session, and the hash of the model that it began with. Both are empty if none."""
+
+    session: str
+    model: str
+
+
+class FindHeldSum(Request[HeldSum], reveals=Reveals.NOTHING, task="say whether a sum is unfinished"):
+    """A new leader asks whether the receiver holds a closed sum of this round. Earlier leaders get no more answers."""
+
+    round: int
+
+
+class HoldingTrainer(SecretTrainer, HoldingMember):
+    """A peer's client. It keeps each sum that it helps to reveal, for the next leader."""
+
+    @FindHeldSum.handler
+    async def find_held_sum(self, request: FindHeldSum, peer: Peer) -> HeldSum:
+        await self.obey(peer)
+        self._pass_to(peer)
+        if self._pledge is None or self._closed is None or self._pledge.round != request.round:
+            return HeldSum("", "")
+        session = self._pledge.client.session
+        return HeldSum(session.nonce, session.model)
+
+    async def _whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
+        if self.elected is None or not self.elected.withholds:
+            raise AggregationAborted("the sums of this course are not added by slices")
+        return await self.elected.whole(node, slices)
 
 
 class PeerMasks(MaskedAggregation):
@@ -63,7 +98,7 @@ class PeerMasks(MaskedAggregation):
         """The members that hold a closed sum of this round. One that does not answer will refuse the model later."""
         request = FindHeldSum(round)
         answers: dict[Peer, HeldSum] = {}
-        if isinstance(member := self._clients.own, SecretTrainer):
+        if isinstance(member := self._clients.own, HoldingTrainer):
             own = Peer(node, node.id)
             answers[own] = await member.answer(request, own)
         with suppress(TimeoutError):

@@ -22,7 +22,7 @@ from p2pfl.group.events import LeaderElected
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.node.events import Event, Observer, RoundEnded
 from p2pfl.node.node import Node
-from p2pfl.rounds.election.events import MeasuredLocally
+from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import FedAvgSettings

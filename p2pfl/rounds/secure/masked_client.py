@@ -12,7 +12,6 @@ import numpy as np
 from torch import Tensor
 
 from p2pfl.errors import AggregationAborted
-from p2pfl.group.held_sums import HoldingMember
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
@@ -21,21 +20,19 @@ from p2pfl.offload import offload, unhurried
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
-from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, FindHeldSum, HeldSum, Keys
+from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
 from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput, grid_of
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.sums.encoding import Doubles, ScaledEncoding, Words
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
-from p2pfl.sums.masked.member import AggregationLeft, SessionPledge, SumMember, signer_of
+from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import AggregationSession
-from p2pfl.sums.sliced.recipe import Slice
-from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
@@ -248,24 +245,10 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             await wait_while(node, lambda: not all(map(has_met, members)), _MEETING_SECONDS)
 
 
-class SecretTrainer(PledgedTrainer[Client], HoldingMember):
+class SecretTrainer(PledgedTrainer[Client], MaskingMember):
     """A client whose update is masked before it is sent."""
 
     client_type = Client
-
-    @FindHeldSum.handler
-    async def find_held_sum(self, request: FindHeldSum, peer: Peer) -> HeldSum:
-        await self.obey(peer)
-        self._pass_to(peer)
-        if self._pledge is None or self._closed is None or self._pledge.round != request.round:
-            return HeldSum("", "")
-        session = self._pledge.client.session
-        return HeldSum(session.nonce, session.model)
-
-    async def _whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
-        if self.elected is None or not self.elected.withholds:
-            raise AggregationAborted("the sums of this course are not added by slices")
-        return await self.elected.whole(node, slices)
 
     def _sent(self, words: Words, digest: str) -> Tensors:
         if self.elected is not None and self.elected.withholds:

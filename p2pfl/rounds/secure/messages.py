@@ -8,7 +8,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["AddMetrics", "Enlist", "EvaluateHidden", "FindHeldSum", "HeldSum", "Keys"]
+__all__ = ["AddMetrics", "Enlist", "EvaluateHidden", "Keys"]
 
 
 class Keys(Message, reveals=Reveals.NOTHING):
@@ -34,19 +34,6 @@ class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL, task="finish training"
     params: Tensors
     counted: int | None = None
     """As in Train."""
-
-
-class HeldSum(Message, reveals=Reveals.DIGESTS):
-    """The answer to FindHeldSum: the session, and the hash of the model that it began with. Both are empty if none."""
-
-    session: str
-    model: str
-
-
-class FindHeldSum(Request[HeldSum], reveals=Reveals.NOTHING, task="say whether a sum is unfinished"):
-    """A new leader asks whether the receiver holds a closed sum of this round. Earlier leaders get no more answers."""
-
-    round: int
 
 
 class EvaluateHidden(Request[SumKey], reveals=Reveals.EVALUATED_MODEL, task="evaluate the model"):

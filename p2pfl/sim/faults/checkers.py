@@ -20,6 +20,7 @@ from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.learn.params import model_hash
 from p2pfl.node.access.guard import AccessNews, SiteRemoved
 from p2pfl.node.events import CourseEnded, PeerMisbehaved, RoundEnded, RoundStarted, UpdateMissing
+from p2pfl.node.pace import FIRST_SECONDS
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.gossip.push_sum_account import owed, whole
@@ -561,7 +562,8 @@ def goes_on(evidence: Evidence) -> Iterator[Violation]:
     rounds = 0
     since: HistoryEntry | None = None  # the last round, or change of the faults, after which the course could go on
     for entry in evidence.history.entries:
-        if since is not None and entry.seconds - since.seconds > _STALL_SECONDS + evidence.longest_round:
+        allowed = _STALL_SECONDS + evidence.longest_round + (0.0 if rounds else FIRST_SECONDS)
+        if since is not None and entry.seconds - since.seconds > allowed:
             why = "; ".join(fault.what for fault in active) or "no fault is left"
             sentence = f"no round ends after {since.seconds:.0f} s, although enough nodes are healthy: {why}"
             yield Violation("I20", sentence, (since,))
@@ -576,8 +578,8 @@ def goes_on(evidence: Evidence) -> Iterator[Violation]:
                 active.remove(fault)
             case RoundCommitted(round, certificate) if round > rounds:
                 rounds, last = round, certificate
-            case RoundEnded() if not evidence.voters:  # a fixed server goes on even if it cannot save its rounds
-                pass
+            case RoundEnded(round) if not evidence.voters:  # a fixed server goes on even if it cannot save its rounds
+                rounds = max(rounds, round)
             case _:
                 continue
         since = entry if _can_go_on(evidence, active, lost, last) else None

@@ -109,6 +109,7 @@ TRUSTED = {  # by module, the origin of the tables that it reads
     "app.commands.init": "options",
     "app.course.config": "files, which it checks itself",
     "app.host.course_text": "peers, checked there",
+    "app.host.hosted_world": "a constant",
     "app.host.joining_sites": "the name of an algorithm that has been read before",
     "app.simulation.arguments": "a user's program",
     "app.studies.review": "peers, checked there",

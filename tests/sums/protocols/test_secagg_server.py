@@ -136,7 +136,7 @@ def test_a_vector_that_comes_late_is_not_taken_and_cannot_be_unmasked() -> None:
         session.server.add(late, words, b"", signature)
     session.confirm()
     assert np.array_equal(session.reveal(), session.clear())
-    revealed = session.server._revealed.values()
+    revealed = session.server.revealed.values()
     assert not any(late in each.own for each in revealed)  # nobody else learns the seed of its own mask
     assert all(late in each.mask for each in revealed)
 
@@ -194,7 +194,7 @@ def test_sizes_do_not_depend_on_data() -> None:
         session.run()
         revealed = [
             [len(share) for share in chain(each.own.values(), each.mask.values())]
-            for each in session.server._revealed.values()
+            for each in session.server.revealed.values()
         ]
         sealed = [sorted(map(len, each.sealed.values())) for each in session.server._dealt.values()]
         sizes.append((revealed, sealed, [len(words) for words in session.sent.values()]))

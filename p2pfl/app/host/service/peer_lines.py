@@ -10,7 +10,7 @@ from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.words import measured
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
-from p2pfl.rounds.election.events import MeasuredLocally
+from p2pfl.rounds.election.peer_events import MeasuredLocally
 
 __all__ = ["PeerLines"]
 

@@ -18,6 +18,8 @@ from p2pfl.errors import (
     P2pflError,
     RemoteError,
     RemoteProtocolError,
+    RemoteUnready,
+    UnknownRequest,
 )
 from p2pfl.link.base import Finishing, Link
 from p2pfl.node.dispatch import Dispatch, HandlerError
@@ -406,7 +408,7 @@ class Connection:
                 return
             except MessageError as error:
                 reason = f"the reply cannot be sent: {error}"
-        if failure is RemoteError:  # the others only say that this node does not know the request
+        if failure not in (RemoteUnready, UnknownRequest, MessageMismatch):  # which only say that it is not handled
             self._dispatch.release(self.peer.id, Body("failure", orjson.dumps(reason), (), (), Reveals.FAILURE))
         self.link.send(self.session.fail(number, reason, failure))
 

@@ -42,7 +42,7 @@ from p2pfl.app.studies.training_jobs import TrainingJobs
 from p2pfl.app.studies.training_links import LinkCarrier
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
-from p2pfl.errors import ConfigError, RemoteError
+from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
 from p2pfl.group.admission import Admitter
 from p2pfl.group.caller import GroupCaller
 from p2pfl.group.commits import Commits
@@ -340,8 +340,8 @@ def is_charged_before_it_leaves(kind):
 async def charges_each_update_and_gives_no_further_one(setup, seats, seat):
     await is_charged_before_it_leaves(Reveals.UPDATE)(setup, seats, seat)
     server = server_of(seats, seat)
-    refusal = "is not the leader" if terms_of(setup.config).settings.is_elected else "PrivacySpent"  # nobody leads now
-    with pytest.raises(RemoteError, match=refusal):
+    is_elected = terms_of(setup.config).settings.is_elected  # nobody leads now
+    with pytest.raises(RemoteError, match="is not the leader") if is_elected else pytest.raises(RemoteSpent):
         await server.ask(seat, replace(server.last(Train), round=0))
 
 

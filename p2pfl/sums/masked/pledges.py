@@ -24,6 +24,7 @@ __all__ = ["UNSAVED", "Pledges"]
 UNSAVED = "the node sends nothing, because it cannot save a record of it"
 _NAME = "secagg"  # in the journal
 _MAX_REMEMBERED = 1000
+_MAX_SAVED = 16  # beside a record, since the journal's file is written anew in each round
 _USED = "this node has already helped to reveal a sum with these values, or with an update from the same model"
 
 
@@ -47,6 +48,7 @@ class Pledges:
         self._journal = journal
         self._sessions_per_hour = minimums.sessions_per_hour
         self._is_endless = is_endless
+        self._saved = slice(None if minimums.record is None else -_MAX_SAVED, None)
         if journal is not None and (kept := journal.intact(_NAME)) is not None:
             self.given.extend(str(kept["given"]).split())
             self.revealed = str(kept["revealed"])
@@ -87,10 +89,10 @@ class Pledges:
         if self._journal is None:
             return
         kept = {
-            "given": " ".join(self.given),
+            "given": " ".join([*self.given][self._saved]),
             "revealed": self.revealed,
             "session": self.revealed_session,
-            "models": " ".join(self._used),
+            "models": " ".join([*self._used][self._saved]),
         }
         try:
             await self._journal.keep(_NAME, kept)

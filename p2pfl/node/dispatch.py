@@ -101,6 +101,7 @@ class Dispatch:
         self._roles: list[object] = []
         self._table: Mapping[str, _Entry] = {}
         self._emit = emit
+        self._last_failure = ""
         self._spent = False  # whether BudgetSpent has been reported
         self.streams = Streams()  # streams that answer requests
 
@@ -266,7 +267,9 @@ class Dispatch:
         elif (ending := peer.line_ending()) is not None:
             task = task_in(entry.kind)
             what = f"this node failed to {task}" if task else f"handler of {entry.kind.tag} failed"
-            log.error("%s: %s%s", what, reason, ending, exc_info=None if _says_all(error) else error)
+            is_known = _says_all(error) or reason == self._last_failure  # a round may be tried again and again
+            self._last_failure = reason
+            log.error("%s: %s%s", what, reason, ending, exc_info=None if is_known else error)
             self._emit(HandlerFailed(peer.id, entry.kind.tag, reason + ending, task=task))
         for_peers = isinstance(error, (CourseError, LinkError)) and not isinstance(error, PrivacySpent)
         if isinstance(error, self.private) and not for_peers:

@@ -99,7 +99,7 @@ class RoundAttempts:
                 node.emit(AggregationFailed(round + 1, collected.failure))
             return False
         names = some([missing[seat].peer for seat in sorted(missing)])
-        reason = (collected.failure or "it has no update") + (f"; {names} dropped out" if names else "")
+        reason = (collected.failure or "it has no update") + (f"; missing: {names}" if names else "")
         event = (RoundHeldUp if self._retries.is_lasting else RoundRetried)(round + 1, reason)
         if event not in self._announced:
             self._announced.add(event)

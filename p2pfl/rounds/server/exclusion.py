@@ -21,7 +21,8 @@ class ClientExcluded(Trouble):
     reason: str
 
     def __str__(self) -> str:
-        return f"{self.peer} is excluded for {self.rounds} rounds after round {self.round}; last failure: {self.reason}"
+        rounds = f"{self.rounds} round{'s' * (self.rounds > 1)}"
+        return f"{self.peer} is excluded for {rounds} after round {self.round}; last failure: {self.reason}"
 
 
 @dataclass(frozen=True, slots=True)

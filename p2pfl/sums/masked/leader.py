@@ -114,6 +114,7 @@ class MaskedSum(SumSession[Aggregator]):
     async def unmasked(self) -> Words:
         """The last stage of `total`, for a sum that is closed."""
         await self._reveal()
+        self.aggregator.close_reveals()
         await unhurried(self.aggregator.unmasking())
         return self.aggregator.unmask()
 
@@ -171,8 +172,9 @@ class MaskedSum(SumSession[Aggregator]):
         await self.ask(dict.fromkeys(self.of(self.aggregator.survivors), request), take)
 
     async def _reveal(self) -> None:
+        members = self.aggregator.close_confirmations()
         self.is_revealing = True
-        await self._ask_to_reveal(self.aggregator.close_confirmations())
+        await self._ask_to_reveal(members)
 
     async def _ask_to_reveal(self, members: Collection[str]) -> None:
         request = Reveal(self.nonce, self.survivors, dict(self.aggregator.confirmations))

@@ -109,4 +109,6 @@ class ListKeeper:
     def _enough(self, peers: Sized, what: str) -> None:
         threshold = self.roster.plan.threshold
         if len(peers) < threshold:
-            raise AggregationAborted(f"only {len(peers)} members {what}; {threshold} are needed")
+            raise AggregationAborted(
+                f"only {len(peers)} members {what}; {threshold} are needed in a sum that began with {len(self.roster)}"
+            )

@@ -164,8 +164,10 @@ class Aggregator(ListKeeper):
     def close_confirmations(self) -> frozenset[str]:
         """The clients that may be asked to reveal: those that confirmed, or without consistency all in the sum."""
         self._expect(SessionStage.CONFIRMED)
-        self._stage = SessionStage.DECIDED
         active = self.session.terms.resilience.active
+        if active:  # with fewer, all would refuse, and the same updates may still enter another sum
+            self._enough(self.confirmations, "have confirmed")
+        self._stage = SessionStage.DECIDED
         return frozenset(self.confirmations) if active else self.survivors
 
     # -- reveal ----------------------------------------------------------------------------------------------------
@@ -185,6 +187,10 @@ class Aggregator(ListKeeper):
         ):
             raise AggregationAborted("has not revealed exactly the shares that were asked for", culprits=(peer,))
         self.revealed[peer] = revealed
+
+    def close_reveals(self) -> None:
+        """Raise AggregationAborted if too few have revealed. `unmask` would name a client that is not at fault."""
+        self._enough(self.revealed, "have helped to unmask")
 
     def unmask(self) -> Words:
         """The sum of the vectors of all survivors. Raises AggregationAborted.

@@ -516,7 +516,7 @@ def test_who_fails_again_and_again_is_left_out_for_a_while_and_let_in_again():
     assert rounds == [0, 1, 2, 4, 7, 8, 9, 10, 11]
     out = played.told(ClientExcluded)
     assert [(event.round, event.rounds) for event in out] == [(3, 1), (5, 2)]
-    assert "seat 3 is excluded for 1 rounds after round 3" in str(out[0])
+    assert "seat 3 is excluded for 1 round after round 3" in str(out[0])
     assert [str(event) for event in played.told(ClientReadmitted)] == ["seat 3 is back in round 8"]
 
 

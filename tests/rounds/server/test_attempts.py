@@ -14,7 +14,8 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.rounds.server.attempts import RoundHeldUp, RoundRetried
 from p2pfl.sim.loop import VirtualLoop
-from p2pfl.sums.masked.member import MaskingMember
+from p2pfl.sums.masked.leader import MaskedSum
+from p2pfl.sums.masked.member import AggregationLeft, MaskingMember
 from p2pfl.sums.masked.pledges import Pledges
 from tests.rounds.election.peers import peers
 
@@ -87,6 +88,21 @@ def test_a_peer_that_spoils_each_sum_is_left_out_of_the_next_attempt(monkeypatch
     assert sizes(run) == [3, 3]
     assert [event.round for event in run.told(RoundRetried, 0)] == [1, 2]
     assert not run.told(ModelShifted) and not run.told(AggregationFailed)
+
+
+def test_a_peer_that_is_lost_before_it_confirms_spends_no_model_and_raises_no_alarm(monkeypatch):
+    confirm = MaskedSum._confirm
+
+    async def lose_one(state):
+        monkeypatch.setattr(MaskedSum, "_confirm", confirm)
+        run.world.kill(3, for_good=True)
+        await confirm(state)
+
+    monkeypatch.setattr(MaskedSum, "_confirm", lose_one)
+    run = peers(n=4, privacy=MASKED, rounds=1)
+    assert sizes(run.run()) == [3]
+    assert len(run.told(UpdateMissing)) == 1
+    assert not run.told(ModelShifted) and not run.told(AggregationLeft)
 
 
 @pytest.mark.parametrize(("privacy", "compress"), [(MASKED, {}), ("plain", {}), ("plain", {"up": {"bits": 4}})])

@@ -11,10 +11,11 @@ from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.seats import peer_at, was_linked
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["Conclude", "Concluded", "peer_at", "tell_end", "was_linked"]
+__all__ = ["Conclude", "Concluded", "tell_end"]
 
 _SLOWEST = 1 << 20  # assumed lowest total rate, in bytes per second, at which peers fetch the last state
 _RETRY_SECONDS = 1.0  # wait before asking a node again that could not save the end; its disk may have been full
@@ -65,13 +66,3 @@ async def tell_end(node: Node, consensus: ConsensusDriver, seconds: float, nbyte
             return
         with node.waiting("peers that have missed the end of the course"):
             await change_by(node, looked, clock() + _RETRY_SECONDS)
-
-
-def peer_at(node: Node, seat: int) -> Peer | None:
-    """The peer in this seat, linked or not."""
-    return None if (member := node.members.last_at(seat)) is None else node.peer(member.id)
-
-
-def was_linked(peer: Peer | None) -> bool:
-    """Whether this process has had a link with the peer."""
-    return peer is not None and (peer.connected or peer.statistics().bytes_received > 0)

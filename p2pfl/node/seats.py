@@ -8,7 +8,7 @@ from itertools import count, takewhile
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 
-__all__ = ["seat_of", "seated"]
+__all__ = ["peer_at", "seat_of", "seated", "was_linked"]
 
 
 def seat_of(holder: Node | Peer) -> int:
@@ -24,3 +24,13 @@ def seated(node: Node, parted: Mapping[str, int] | None = None) -> list[int]:
     known = (*members, *filter(None, (members.at(0), *unlisted)))
     heard = (each for each in known if each.id != node.id and (parted or {}).get(each.id) != each.version)
     return sorted({seat for each in heard if (seat := members.seat_of(each.id)) is not None})
+
+
+def peer_at(node: Node, seat: int) -> Peer | None:
+    """The peer in this seat, linked or not."""
+    return None if (member := node.members.last_at(seat)) is None else node.peer(member.id)
+
+
+def was_linked(peer: Peer | None) -> bool:
+    """Whether this process has had a link with the peer."""
+    return peer is not None and (peer.connected or peer.statistics().bytes_received > 0)

@@ -51,7 +51,10 @@ class Spent:
         >>> (Spent(0.1) * 3).is_within(Spent(0.3), 1e-5), Spent(0.31).is_within(Spent(0.3), 1e-5)
         (True, False)
         """
-        return self._is_part_of(limit) or self.epsilon(delta) <= limit.epsilon(delta) * _ROUNDING
+        if self._is_part_of(limit):
+            return True
+        most = limit.epsilon(delta)  # with enough noise it is 0 for any number of steps, and would limit nothing
+        return most > 0 and self.epsilon(delta) <= most * _ROUNDING
 
     def _is_part_of(self, whole: Spent) -> bool:
         """Whether each term is at most that of `whole`. This spares most comparisons the slow search for epsilon."""

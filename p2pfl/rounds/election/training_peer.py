@@ -24,7 +24,7 @@ from p2pfl.errors import (
     RequestOutdated,
 )
 from p2pfl.group.driver import Deposed
-from p2pfl.group.ending import Conclude, Concluded, peer_at, tell_end, was_linked
+from p2pfl.group.ending import Conclude, Concluded, tell_end
 from p2pfl.group.objections import StateDiffers, StateRefused
 from p2pfl.group.progress import ProgressWatch
 from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, TensorHash
@@ -34,7 +34,7 @@ from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
-from p2pfl.node.seats import seated
+from p2pfl.node.seats import peer_at, seated, was_linked
 from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import NotDurable, RoundStore

@@ -45,6 +45,7 @@ class TunnelSocket:
     """A MessageSocket over a tunnel. Messages are numbered, because short ones may overtake long ones on a link."""
 
     arriving = 0  # messages arrive complete
+    here = False  # whether the other end is on this host, according to a relay on this host
 
     def __init__(self, way: Way, window: int) -> None:
         self._way = way

@@ -287,6 +287,8 @@ class Membership:
             return set()
         found = {peer.id, *roster.near} & self._table.keys() - self._near
         self._near |= found
+        if found:
+            self._changed()  # their addresses can be dialled and stored now
         return found
 
     def _compare_clocks(self, members: Iterable[Member], peer: Peer) -> None:

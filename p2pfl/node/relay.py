@@ -197,7 +197,7 @@ class Relay:
             if node.addresses:  # this node listens, so a running peer would have dialled it
                 mend = "check that the peer is running and can reach this node"
             raise PeerUnreachable(f"{relay.label} opens no tunnel: {why}; {mend}")
-        socket = self._end_of(relay, tunnel.number, tunnel.window)
+        socket = self._end_of(relay, tunnel.number, tunnel.window, near=tunnel.near)
         if self._only_here and not tunnel.near:
             await socket.close(CloseCode.REFUSED)
             raise PeerUnreachable(f"{peer_id[:10]} is on another host, and {self._only_here}")
@@ -210,7 +210,8 @@ class Relay:
         """Answer the offer of a tunnel from another peer to this node."""
         refusal = self._why_not_take(offer, peer)
         if not refusal:
-            self._node.spawn(self._answer(self._end_of(peer, offer.tunnel, offer.window), peer.id, offer.source))
+            socket = self._end_of(peer, offer.tunnel, offer.window, near=offer.near)
+            self._node.spawn(self._answer(socket, peer.id, offer.source))
         return TunnelAnswer(refusal)
 
     def _why_not_take(self, offer: OfferTunnel, peer: Peer) -> str:
@@ -356,8 +357,10 @@ class Relay:
         """Whether a link is relayed although there is a direct one."""
         return bool(link.relay) and _is_straight(self._node.peer(link.remote))
 
-    def _end_of(self, relay: Peer, number: int, window: int) -> TunnelSocket:
+    def _end_of(self, relay: Peer, number: int, window: int, *, near: bool) -> TunnelSocket:
         socket = self.ends[relay.id, number] = TunnelSocket(_Way(self, relay, number), window)
+        # only a member on this host may say who else is on it
+        socket.here = near and relay.here and relay.id not in self.outsiders
         return socket
 
     def _linked(self, peer_id: str) -> Peer | None:

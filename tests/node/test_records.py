@@ -16,6 +16,7 @@ from p2pfl.link.trust import Open
 from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.membership import Membership
 from p2pfl.node.node import Node
+from p2pfl.node.own_addresses import TryAddresses
 from p2pfl.node.records import Grant, Member, Roster
 from p2pfl.wire.codec import decode, encode, pack, unpack
 from tests.node.kit import QUIET, steps, until
@@ -136,6 +137,28 @@ async def test_loopback_addresses_are_for_nodes_on_this_machine() -> None:
         known = ann.members.get(bob.id)
         assert known is not None
         assert ann.relay.places(known) == list(bob.addresses)
+
+
+@pytest.mark.sockets
+@pytest.mark.parametrize("elsewhere", ["nobody", "bob", "hub"])
+async def test_a_relayed_peer_stays_on_this_machine_if_a_relay_here_says_so(elsewhere: str) -> None:
+    """Peers that join have no port yet, so their first links are relayed."""
+
+    def node(listen: tuple[str, ...] = (), peers: tuple[str, ...] = ()) -> Node:
+        transport = WebSocketTransport(Identity.generate(), trust=Open(insecure_open=True))
+        return Node(transport=transport, listen=listen, peers=peers, settings=QUIET)
+
+    async with node(("127.0.0.1:0",)) as hub, node((), hub.addresses) as ann, node((), hub.addresses) as bob:
+        async with asyncio.timeout(30):
+            await until(lambda: ann.members.is_near(bob.id) and bob.members.is_near(ann.id))
+            if elsewhere != "nobody":
+                moved = hub.peer(bob.id) if elsewhere == "bob" else ann.peer(hub.id)
+                moved.connection().link.here = False  # type: ignore[attr-defined]  # a SealedLink
+            assert not await ann.dialler.reach(bob.id)
+            await ann.peer(bob.id).ask(TryAddresses([]))  # by its answer, both have been greeted
+        assert ann.peer(bob.id).connection().link.relay
+        assert ann.members.is_near(bob.id) == (elsewhere == "nobody")
+        assert bob.members.is_near(ann.id) == (elsewhere != "bob")
 
 
 async def test_a_peer_on_another_machine_says_nothing_of_this_one() -> None:

@@ -57,6 +57,7 @@ from p2pfl.link.tcp.listener import Door
 from p2pfl.link.tcp.peer_addresses import heard_address, why_not_own
 from p2pfl.link.tcp.port_signs import put_up_signs
 from p2pfl.link.trust import TrustPolicy
+from p2pfl.link.tunnel import TunnelSocket
 from p2pfl.link.ways import way
 from p2pfl.link.web.asgi import AsgiDoor, AsgiSocket
 from p2pfl.link.web.binary import CLOSE_SECONDS, MAX_MESSAGE, BinarySocket
@@ -347,6 +348,7 @@ class WebSocketTransport:
 
     def _tunnel(self, socket: MessageSocket, relay: str, channel: SecureChannel) -> TunnelLink:
         link = TunnelLink(socket, relay, channel, self.limits, self._room, self._transfers)
+        link.here = isinstance(socket, TunnelSocket) and socket.here
         self._tunnelled.add(link)
         self._revocation.watch()
         return link

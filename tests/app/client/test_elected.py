@@ -114,10 +114,38 @@ async def test_each_peer_evaluates_for_itself_and_a_failure_of_that_stops_nothin
                 round.done(*train(model, round, seat))
         return model.bias.item()
 
-    async with asyncio.timeout(120):
-        (bias,) = set(await asyncio.gather(*map(site, range(4))))
+    async with asyncio.timeout(120), asyncio.TaskGroup() as group:
+        ends = [group.create_task(site(seat)) for seat in range(4)]
+    (bias,) = {end.result() for end in ends}
     last = [rows(tmp_path, seat, "local.jsonl")[-1] for seat in (0, 1, 3)]
     expected = [{"loss": -0.5, "bias": bias}, {"loss": -1.0, "bias": bias}, {"train_loss": 1.0}]
     assert last == [{"round": ROUNDS, "metrics": metrics} for metrics in expected]
     assert not any("bias" in row["metrics"] for row in rows(tmp_path, 1))
     assert sent(tmp_path, 1) == sent(tmp_path, 3), "a peer that measures sends nothing more"
+
+
+async def test_a_script_that_has_finished_hands_the_result_to_one_that_missed_the_end(tmp_path: Path) -> None:
+    hub, file = f"127.0.0.1:{free_port()}", tmp_path / "course.toml"
+    file.write_text(COURSE.format(privacy="plain", topology="n = 3"))
+
+    async def site(seat: int, leaves_in: int | None = None) -> float:
+        model = nn.Linear(1, 1)
+        options = files(tmp_path, seat) | ({} if seat else {"listen": hub, "course": file})
+        async with p2pfl.join(hub, model, **options) as run:
+            async for round in run:
+                if round.number == leaves_in:
+                    break
+                round.done(*train(model, round, seat))
+        return model.bias.item()
+
+    async with asyncio.timeout(90):
+        async with asyncio.TaskGroup() as group:
+            ends = [group.create_task(each) for each in (site(0), site(1), site(2, FATAL))]
+        result, same, early = (end.result() for end in ends)
+        assert result == same != early
+        finished = asyncio.create_task(site(1))  # the author stays away
+        try:
+            assert await site(2) == result
+        finally:
+            finished.cancel()
+            await asyncio.wait([finished])

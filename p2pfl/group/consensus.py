@@ -131,6 +131,13 @@ class Consensus:
         return self._tenure is not None
 
     @property
+    def may_be_superseded(self) -> bool:
+        """Whether this is the first leader after a restart, and no quorum has yet said that its term still lasts."""
+        if self._tenure is None or self._tenure.term > 1 or not self._tenure.first_round:
+            return False
+        return 1 + sum(map(self.votes, self._rounds_of)) < self.quorum
+
+    @property
     def lineup(self) -> Lineup:
         """The voters and seats that the last committed round names. Empty in a closed group."""
         committed = self.voter.committed

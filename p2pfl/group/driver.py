@@ -168,6 +168,11 @@ class ConsensusDriver:
         """The leader and its term, as far as this node knows."""
         return self._machine.leadership
 
+    @property
+    def shown_leader(self) -> int | None:
+        """The seat to name as the leader. A restarted first leader names none until a quorum has answered."""
+        return None if self.leadership is None or self._machine.may_be_superseded else self.leadership.seat
+
     async def while_leading(self, node: Node, work: Coroutine[object, object, None]) -> None:
         """Do the leader's work until it ends, or this node no longer leads. Raises its errors, except Deposed."""
         leading = asyncio.create_task(work, context=self.own_work.context())

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.node.node import Node
 from p2pfl.node.pace import LOOK_SECONDS, Pace
+from p2pfl.node.peer import Peer
 from p2pfl.sums.sliced.slicer import Slicer
 
 __all__ = ["ProgressWatch"]
@@ -63,6 +64,12 @@ class ProgressWatch:
             yield
         finally:
             timer.cancel()
+
+    def note_given_up(self, peers: Iterable[Peer]) -> None:
+        """The leader has waited for these peers in vain, so the length of this round says nothing about the pace."""
+        self._seen_at = None
+        for peer in peers:
+            self._pace.missed_elsewhere(peer, self._rounds())
 
     def _time_rounds(self) -> None:
         """A follower learns the pace from the rounds that it sees. The leader times the answers themselves."""

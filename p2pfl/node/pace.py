@@ -36,6 +36,7 @@ LOOK_SECONDS = 0.25
 
 _RECENT = 20  # rounds that are remembered
 _ROUNDS_FOR_AN_OUTLIER = 8
+_ROUNDS_WITH_THE_FIRST = 5  # then the first one, with its downloads and compiling, is no longer recent
 _ROUNDS_TO_KNOW = 2  # one may be the round under way, or the start of a group
 _ROUNDS_TO_KNOW_PAUSES = 3
 _MAX_RECORDS = 1024
@@ -81,18 +82,22 @@ class _RecentRounds:
 
     def __init__(self) -> None:
         self._seconds: dict[int, float] = {}
+        self._first: int | None = None
 
     def __len__(self) -> int:
         return len(self._seconds)
 
     def note(self, round: int, seconds: float) -> None:
+        if self._first is None:
+            self._first = round
         self._seconds[round] = max(seconds, self._seconds.get(round, 0.0))
         if len(self._seconds) > _RECENT:
             del self._seconds[next(iter(self._seconds))]
 
     @property
     def longest(self) -> float:
-        return max(self._seconds.values(), default=0.0)
+        outdated = self._first if len(self._seconds) > _ROUNDS_WITH_THE_FIRST else None
+        return max((seconds for round, seconds in self._seconds.items() if round != outdated), default=0.0)
 
     @property
     def usual(self) -> float:
@@ -175,6 +180,12 @@ class Pace:
             record.misses += 1
         record.credit_full_at = _now() + self._full_credit / _REFILL
 
+    def missed_elsewhere(self, peer: Peer, round: int) -> None:
+        """Record that the leader has given up a late peer, so that this node would not wait for it all over again."""
+        seconds = max(self._least_seconds, _MARGIN * self._rounds.longest)
+        self.missed(peer, seconds, is_needed=False)
+        self.judge(peer, round, "not awaited", seconds)
+
     def judge(self, peer: Peer, round: int, punctuality: Punctuality, seconds: float) -> None:
         """Tell the node's observers of a change. A peer is in time only if it is so in all stages of a round."""
         record = self._record(peer)
@@ -252,6 +263,10 @@ class Pace:
             hang_up([peer], f"nothing was heard for {record.silent_seconds:.1f} s")
         if is_adaptive:
             self._charge(record, seconds)
+
+    def is_silent(self, peer: Peer) -> bool:
+        """Whether a peer did not even answer pings, when `hang_up_if_frozen` last looked."""
+        return self._record(peer).silent_seconds > _SILENT_SECONDS
 
     def _pause_seconds(self, record: _Record) -> float:
         """The time for which a peer may block its event loop. Unless it has announced pauses, its link ends sooner."""

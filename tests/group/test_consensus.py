@@ -562,6 +562,15 @@ def test_the_voters_of_a_release_that_named_no_seats_keep_theirs():
     assert in_open_group(0, voters=(0, 1, 70), seats={}, seats_early=True).link(1).commit(1).seats == named(0, 1, 70)
 
 
+def test_a_restarted_first_leader_is_in_doubt_until_a_quorum_has_answered():
+    first = Bench(0)
+    assert not first.machine.may_be_superseded
+    first.commit(1)
+    bench = Bench(0, voter=first.machine.voter)
+    assert bench.machine.leads and bench.machine.may_be_superseded
+    assert not bench.answer(1, bench.sent(Follow)[1], VoterState(1, 1)).machine.may_be_superseded
+
+
 def test_a_leader_without_progress_gives_up_and_campaigns_last():
     bench = Bench(0)
     assert bench.do("note_stall", 59.0, 60.0).machine.leads

@@ -50,6 +50,15 @@ async def seconds_until_hung_up(pace, peer, most=1000):
     return now() - began
 
 
+@pytest.mark.parametrize(
+    ("rounds", "limit"),
+    [([15, 1, 1, 1, 1], 150), ([15, 1, 1, 1, 1, 1], 60), ([1, 15, *[1] * 19], 150), ([1, 15, *[1] * 20], 60)],
+)
+async def test_twenty_rounds_are_recent_but_the_first_only_for_five(rounds, limit):
+    async with linked() as (peer, _):
+        assert after_rounds(peer, *rounds).time_for(peer, 1, is_needed=False) == limit
+
+
 async def test_credit_is_used_up_and_grows_back():
     async with linked() as (peer, _):
         pace = Pace()

@@ -55,7 +55,7 @@ class PeerCensus:
         spare_voters = len(self.voters & self.alive) - self.quorum
         spare_trainers = len(self.trainers & self.alive) - self.fewest
         if spare_trainers > 0:  # those that are left out cannot be counted on, but rounds go on without them
-            spare_trainers = max(0, spare_trainers - len(self.left_out))
+            spare_trainers = max(0, spare_trainers - len(self.left_out | (self.slow - self.last_sum)))
         return min(spare_voters, spare_trainers)
 
     def leader_words(self, name: Callable[[int], str]) -> str:

@@ -73,7 +73,7 @@ def _census(peer: TrainingPeer, settings: FedAvgSettings, node: Node) -> PeerCen
     voters = frozenset(consensus.voters)
     contributions = () if consensus.committed is None else consensus.committed.contributions
     return PeerCensus(
-        leader=None if consensus.leadership is None else consensus.leadership.seat,
+        leader=consensus.shown_leader,
         voters=voters,
         trainers=frozenset(seat for seat in voters | alive if seat or settings.server_trains),
         alive=alive,

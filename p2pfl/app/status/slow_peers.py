@@ -36,15 +36,16 @@ class SlowPeers:
     def __init__(self) -> None:
         self.seats: frozenset[int] = frozenset()
         self._leader: int | None = None
-        self._found: set[int] = set()  # by this node, in any of its terms
+        self._found: set[int] = set()  # by this node in any of its terms, or given up by another leader
+        self._is_inherited = False  # whether the peers may still show what an earlier leader has found
 
     def push(self, node: Node, event: Event) -> None:
         """Follow an event of the node."""
         match event:
-            case LeaderElected(_, seat):
+            case LeaderElected(term, seat):
                 self._leader = seat
-                self.seats = frozenset()
-            case PeerPaceChanged(_, int(seat), pace) if pace != "in time" and node.at(seat) is not None:
+                self._is_inherited = term > 1
+            case PeerPaceChanged(_, int(seat), pace) if pace != "in time" and _is_alive(node, seat):
                 self._found.add(seat)
                 self._announce(node)
             case PeerPaceChanged(_, int(seat)):
@@ -56,8 +57,9 @@ class SlowPeers:
                 self._announce(node)
 
     def _announce(self, node: Node) -> None:
-        if self._leader != node.seat or not (self._found or self.seats):
+        if self._leader != node.seat or not (self._found or self.seats or self._is_inherited):
             return
+        self._is_inherited = False
         for peer in node.peers:
             if peer.seat is not None:
                 node.spawn(_tell(peer, NoteSlow(sorted(self._found))))
@@ -67,13 +69,17 @@ class SlowPeers:
     async def note(self, request: NoteSlow, peer: Peer) -> SlowNoted:
         if peer.seat is not None and peer.seat == self._leader:
             node = peer.node
-            self._change(node, frozenset(seat for seat in request.seats if seat == node.seat or node.at(seat)))
+            self._change(node, frozenset(seat for seat in request.seats if _is_alive(node, seat)))
         return SlowNoted()
 
     def _change(self, node: Node, seats: frozenset[int]) -> None:
         if seats != self.seats:
             self.seats = seats
             node.emit(SlowPeersChanged(tuple(sorted(seats))))
+
+
+def _is_alive(node: Node, seat: int) -> bool:
+    return seat == node.seat or node.at(seat) is not None
 
 
 async def _tell(peer: Peer, request: NoteSlow) -> None:

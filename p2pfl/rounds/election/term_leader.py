@@ -23,7 +23,7 @@ from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Propose", "RoundWaits", "TermLeader", "digest_of"]
+__all__ = ["PeersGivenUp", "Propose", "RoundWaits", "TermLeader", "digest_of"]
 
 _MAX_REASON = 500  # characters
 
@@ -41,6 +41,12 @@ class RoundWaits(Message, reveals=Reveals.NOTHING):
     def event(self) -> RoundRetried | RoundHeldUp:
         """The leader's event, for the receiver."""
         return (RoundHeldUp if self.is_lasting else RoundRetried)(self.round, plain(self.reason[:_MAX_REASON]))
+
+
+class PeersGivenUp(Message, reveals=Reveals.NODE):
+    """The seats that the leader has waited for in vain in this round. So the next leader has them on probation too."""
+
+    seats: list[int]
 
 
 async def digest_of(tensors: Tensors) -> str:
@@ -72,14 +78,29 @@ class TermLeader(Leader):
         """The model of the current round, as it would be sent."""
         return self._clients.known_model and self._clients.known_model[0]
 
+    @property
+    def hung_seconds(self) -> float | None:
+        """The time after which this leader has given up its own part of the last round, if it has."""
+        return self._clients.given_up.get(self._learner.seat)
+
     async def lead_term(self, node: Node, base: str, propose: Propose) -> None:
-        """Run rounds until the course is over. `base`: the hash of this state. Raises Deposed."""
+        """Run rounds until the course is over, or `hung_seconds` is set. `base`: this state's hash. Raises Deposed."""
         self._base, self._propose = base, propose
         if not self._round and (isinstance(self._clients.absences, RollCall) or self._settings.min_clients):
             await self._clients.begin(node)
         if self._best.params is not None and self._best.value is None:  # measured on another leader's examples
             self._best.value = self._goal.merit(await self._measure(self._best.params, self._round - 1))
         await self.lead(node)
+
+    async def _run_round(self, node: Node, round: int) -> None:
+        self._clients.given_up.clear()
+        await super()._run_round(node, round)
+        if self.hung_seconds is not None:
+            self._stop = self._round
+
+    async def _evaluate(self, node: Node, round: int) -> dict[str, float]:
+        """Empty if this node's training hangs, since its evaluation would queue behind that."""
+        return await super()._evaluate(node, round) if self.hung_seconds is None else {}
 
     async def _ask(self, round: int) -> Train:
         request = await super()._ask(round)
@@ -97,6 +118,8 @@ class TermLeader(Leader):
         await node.tell_all(peers, RoundWaits(retry.round, retry.reason, isinstance(retry, RoundHeldUp)))
 
     async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
+        if seats := sorted(self._clients.given_up):
+            await node.tell_all(filter(None, map(node.at, self._clients.seats)), PeersGivenUp(seats))
         self._is_at_target = self._goal.reached(metrics) is not None
         self._base = await self._propose(node, collected, metrics)
 

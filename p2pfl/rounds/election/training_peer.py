@@ -42,7 +42,7 @@ from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.course_consensus import CourseConsensus
 from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.election.seat_parts import SeatParts
-from p2pfl.rounds.election.term_leader import RoundWaits, TermLeader, digest_of
+from p2pfl.rounds.election.term_leader import PeersGivenUp, RoundWaits, TermLeader, digest_of
 from p2pfl.rounds.election.torch_states import TorchArrays
 from p2pfl.rounds.messages import Finish
 from p2pfl.rounds.payload import Payload
@@ -92,6 +92,7 @@ class TrainingPeer:
         self._last: TermLeader | None = None  # in the state of the last committed round
         self._linger_seconds = max(_LINGER_SECONDS, self._settings.rejoin_seconds)  # to wait for nodes that are away
         self._pace = Pace(self._settings.rejoin_seconds, self._settings.deadline_seconds)
+        self._watch: ProgressWatch | None = None
         self._began = 0.0  # on the event loop's clock
         self.most_bytes = _MODELS_IN_A_TENSOR * self.common.nbytes
         self._arrays = TorchArrays()
@@ -212,7 +213,7 @@ class TrainingPeer:
             node.agree(self._parts.secrecy.schema)
         self._began, resumed = asyncio.get_running_loop().time(), self.consensus.committed
         await self.consensus.begun()
-        watch = ProgressWatch(node, self.consensus, self._pace, lambda: self.rounds)
+        self._watch = watch = ProgressWatch(node, self.consensus, self._pace, lambda: self.rounds)
         with watch.running(self._fewest, None if self._settings.deadline_seconds else self._slicer):
             while True:
                 self._keep_seats(node)
@@ -260,7 +261,8 @@ class TrainingPeer:
         lacking = _FEWEST_IN_A_SUM - len(there - set(range(first)))
         away = [seat for seat in self.consensus.voters if seat >= first and seat not in there]
         is_short = self._parts.secrecy is not None and lacking > 0 and away
-        with node.waiting(f"{missing_seats(node, away, lacking)}, for a sum") if is_short else nullcontext():
+        what = f"enough peers for a sum: {missing_seats(node, away, lacking)}" if is_short else ""
+        with node.waiting(what) if what else nullcontext():
             await node.change(looked)
 
     def _is_left_behind(self, node: Node) -> bool:
@@ -294,6 +296,12 @@ class TrainingPeer:
     def round_waits(self, news: RoundWaits, peer: Peer) -> None:
         if self.consensus.is_leader(peer):
             peer.node.emit(news.event())
+
+    @PeersGivenUp.handler
+    def peers_given_up(self, news: PeersGivenUp, peer: Peer) -> None:
+        if self._watch is not None and self.consensus.is_leader(peer):
+            seats = set(news.seats)
+            self._watch.note_given_up(each for each in self.consensus.members() if each.seat in seats)
 
     @Conclude.handler
     async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
@@ -403,6 +411,8 @@ class TrainingPeer:
                 raise JournalError("no linked node has the state of the last round")
             self._leading = leader = self._leader(start.state, self.rounds)
             await leader.lead_term(node, start.manifest.hash, partial(self._propose, leader))
+            if leader.hung_seconds is not None and not leader.reason:
+                self.consensus.note_stall(leader.hung_seconds, limit=0.0)
         except Deposed:
             return
         except JournalError as error:  # a leader must be able to save what it proposes

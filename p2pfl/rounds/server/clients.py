@@ -101,6 +101,7 @@ class Clients:
         self._known: dict[int, Peer] = {}  # clients that have been linked, except those that sleep between requests
         trains = own is not None and learner.seat not in self.unseen
         self._pace = pace or Pace(rules.rejoin_seconds, rules.deadline_seconds, is_patient=True)
+        self._is_among_peers = pace is not None
         self._roll: RollCall | None = None
         if isinstance(seats, Opening):
             self._roll = RollCall(rules, self._known, trains, opening=seats, pace=self._pace)
@@ -121,6 +122,8 @@ class Clients:
         """The number of examples behind the last metrics of clients, by the prefix of their names."""
         self.missing: dict[int, UpdateMissing] = {}
         """The clients that have failed since the last cohort was drawn, by seat."""
+        self.given_up: dict[int, float] = {}
+        """The seconds for which late clients were waited for in vain, by seat. A leader clears it each round."""
         self._reported: dict[int, UpdateMissing] = {}  # their last failures in the round of that cohort
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
 
@@ -384,8 +387,15 @@ class Clients:
             self.missed(node, round, peer, failure, clock() - began)
         outrun = () if self._too_few(came, enough) else asking.waiting  # too short a deadline is not their fault
         self._outrun(node, round, outrun, clock() - began, late=came < enough)
-        hang_up(_by_seat(asking.waiting) if watch.is_over else ())
+        self._give_up(asking.waiting, watch)
         return limit.expired()
+
+    def _give_up(self, late: Iterable[Peer], watch: StragglerWatch) -> None:
+        """End the links of late clients. A peer that answers pings keeps its link, since it still votes and relays."""
+        for peer in _by_seat(late) if watch.is_over else ():
+            self.given_up[seat_of(peer)] = watch.seconds
+            if not self._is_among_peers or self._pace.is_silent(peer):
+                hang_up([peer])
 
     async def _own_part(self, node: Node, round: int, watch: StragglerWatch, work: Callable[[], Awaitable[int]]) -> int:
         """The server's part of a stage. If that keeps hanging, it is asked less and less often, like any client."""
@@ -396,7 +406,9 @@ class Clients:
         finally:
             if watch.is_over:
                 self._attendance.failed(self.learner.seat, round)
+                self.given_up[self.learner.seat] = watch.seconds
         if came:
+            self.given_up.pop(self.learner.seat, None)  # in an earlier attempt
             self.welcome(node, own, round)
         return came
 
@@ -546,8 +558,7 @@ class Clients:
             node.emit(UpdateMissing.because(round + 1, peer.name, error))
         for peer in _by_seat(asking.waiting):
             node.emit(UpdateMissing(round + 1, peer.name, LATE, "late"))
-        if watch.is_over:
-            hang_up(_by_seat(asking.waiting))
+        self._give_up(asking.waiting, watch)
         return found
 
 

@@ -154,6 +154,23 @@ async def test_all_peers_learn_who_is_slow(tmp_path: Path) -> None:
         assert news == [f"{slow} is slow", "all keep up again"]
 
 
+async def test_a_hung_leader_is_shown_as_slow_until_it_delivers(tmp_path: Path) -> None:
+    async with started(NarratedSites(tmp_path, **PEERS, rounds=16)) as sites:
+        await sites.round("ann", 4)
+        before = {name: len(lines) for name, lines in sites.lines.items()}
+        sites.training["hub"] = 70
+        await asyncio.sleep(30)
+        for board in sites.boards.values():
+            assert [member.seat for member in board.status().members if member.slow] == [0]
+        await sites.round("ann", 10)
+        for name in NAMES:
+            lines = sites.lines[name][before[name] :]
+            news = re.findall(r"is slow|is gone|keep up|\w+ more may fail", "\n".join(lines))
+            assert news == ["is slow", "no more may fail"], lines
+        del sites.training["hub"]
+        await sites.end()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [PEERS, {"server_trains": True}], ids=["peers", "server"])
 async def test_recovery_prints_no_warning_and_no_name_of_a_message(

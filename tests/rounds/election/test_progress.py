@@ -69,12 +69,25 @@ def test_a_hung_training_is_waited_for_once_also_at_the_leader(course, seat, set
     run = course(lambda at, round: HOURS if at == seat and round >= 2 else 1.0, rounds=12, **settings).run()
     assert updates(run) == [5, 5] + [4] * 10
     assert limit < gaps(run)[1] < limit + 5
-    assert sum(gaps(run)[2:]) < 30
+    assert sum(gaps(run)[2:]) < 35
     assert [(event.seat, event.pace) for event in run.told(PeerPaceChanged)][:2] == [
         (seat, "slow"),
         (seat, "not awaited"),
     ]
-    assert not run.told(LeaderStalled)
+    assert len(run.told(LeaderStalled)) == (seat == 0 and "coordinator" not in settings)
+
+
+@pytest.mark.parametrize("settings", [{}, slow({"privacy": "secagg"})])
+def test_a_leader_whose_device_hangs_costs_one_wait(course, monkeypatch, settings):
+    async def measure(leader, params, round):
+        await asyncio.sleep(HOURS if leader._learner.seat == 0 and round >= 3 else 0)
+        return {}
+
+    monkeypatch.setattr(TermLeader, "_measure", measure)
+    run = course(lambda seat, round: HOURS if seat == 0 and round >= 3 else 1.0, **settings).run()
+    assert updates(run) == [5, 5, 5, 4, 4, 4]
+    assert 60 < sum(gaps(run)) < 80
+    assert leaders(run) == [0, 1]
 
 
 @pytest.mark.slow

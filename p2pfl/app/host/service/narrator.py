@@ -220,7 +220,10 @@ class Narrator(events.Observer):
             self._tell_goodbyes()
         now = asyncio.get_running_loop().time()
         began = self._began = now if self._began is None else self._began
-        if not line and now >= max(began, self._printed) + _QUIET_SECONDS:
+        has_own_line = (
+            self._facts().peers is not None
+        )  # and a peer may be asked before it hears of the last round's end
+        if not line and not has_own_line and now >= max(began, self._printed) + _QUIET_SECONDS:
             line = f"{verb}round {round_of(round, total)}, after {span(now - began)}"
         self._show(round, line and f"{line}  {measured(metrics)}".rstrip(), measured(metrics, 2), verb)
 

@@ -133,13 +133,13 @@ class TestARunOfHostsThatWereKilled:
     @pytest.mark.slow
     @one_release_each_time(FIRST)
     async def test_that_spends_privacy(self, release: Path, tmp_path: Path) -> None:
-        """At this limit 9 rounds may be charged, those before the kill included. The other 3 bring no update."""
+        """At this limit 9 rounds may be charged, those before the kill included. The course ends with the next."""
         home = unpacked("private", tmp_path, release)
         async with continued(home, ann="--epsilon-max 2.5") as nodes:
             pass
         rows = [row for row in nodes["first"].rows if row["kind"] == "round"]
         assert [row["round"] for row in rows if row["participants"]][-1] == 9
-        assert [row["round"] for row in rows if not row["participants"]] == [10, 11, 12]
+        assert [row["round"] for row in rows if not row["participants"]] == [10]
 
     @pytest.mark.slow
     @since_second

@@ -183,6 +183,7 @@ def test_i20_sees_a_server_that_waits_for_one_sick_client_but_not_for_too_many(m
 
     trial, sick = trial_of("I20", **FIXED, **SECRET, rounds=1), [Sick(0, 99, seat, "raise") for seat in (1, 2)]
     monkeypatch.setattr(checkers, "_STALL_SECONDS", _STALL_SECONDS)
+    monkeypatch.setattr(checkers, "FIRST_SECONDS", 0.0)
     monkeypatch.setattr(Leader, "_collect", waiting)
     assert "enough nodes are healthy: the training of seat 1 raises" in sentences(trial, sick[0])
     monkeypatch.setattr(Leader, "_collect", collect)

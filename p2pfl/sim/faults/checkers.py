@@ -378,7 +378,9 @@ def progress(evidence: Evidence) -> Iterator[Violation]:
     lacks_noise = history.gone and shares_noise and len(living & evidence.trainers) < evidence.fewest
     if history.failure is not None:
         yield Violation("I11", f"the run failed with {type(history.failure).__name__}: {history.failure}")
-    elif voters and (len(living - history.abstaining) < majority(len(voters)) or lacks_summands or lacks_noise):
+    elif (voters and (len(living - history.abstaining) < majority(len(voters)) or lacks_summands or lacks_noise)) or (
+        last is None and history.gone and _author_lost_folder(history)
+    ):
         return
     elif history.waits:
         yield Violation("I11", f"the run does not end; nodes wait: {'; '.join(history.waits)}")
@@ -636,6 +638,10 @@ def _shares(evidence: Evidence) -> Iterator[tuple[int, Tensor]]:
 
 def _killed(history: History) -> set[int]:
     return {injected.fault.seat for _, injected in history.of(Injected) if isinstance(injected.fault, Crash)}
+
+
+def _author_lost_folder(history: History) -> bool:
+    return any(isinstance(each.fault, LostFolder) and each.fault.seat == 0 for _, each in history.of(Injected))
 
 
 def _still_full(history: History) -> set[int]:

@@ -376,11 +376,12 @@ def progress(evidence: Evidence) -> Iterator[Violation]:
     lacks_summands = history.gone and evidence.outside_sums and len(living - evidence.outside_sums) < MIN_MASKED
     shares_noise = evidence.planned and evidence.resilience is not None and not evidence.in_steps
     lacks_noise = history.gone and shares_noise and len(living & evidence.trainers) < evidence.fewest
+    lacks_voters = len(living - history.abstaining) < majority(len(voters))
+    are_too_few = voters and (lacks_voters or lacks_summands or lacks_noise)
+    cannot_begin = last is None and history.gone and _author_lost_folder(history)  # its new run waits for all seats
     if history.failure is not None:
         yield Violation("I11", f"the run failed with {type(history.failure).__name__}: {history.failure}")
-    elif (voters and (len(living - history.abstaining) < majority(len(voters)) or lacks_summands or lacks_noise)) or (
-        last is None and history.gone and _author_lost_folder(history)
-    ):
+    elif are_too_few or cannot_begin:
         return
     elif history.waits:
         yield Violation("I11", f"the run does not end; nodes wait: {'; '.join(history.waits)}")

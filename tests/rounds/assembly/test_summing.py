@@ -16,7 +16,6 @@ from p2pfl.rounds.secure_settings import CONSISTENT, PRIVACY, SecAggSpec
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 
@@ -65,10 +64,9 @@ def test_a_server_that_sends_a_model_twice_gets_one_sum_from_it(privacy: str, gr
     robust = {"robust": RobustSpec(rule="median", groups=groups)} if groups else {}
     clients = 9 if groups else 6
     played = repeated(privacy, 2, clients, **robust)
-    assert {event.round for event in played.told(AggregationFailed)} == {2}
     assert [event.participants for event in played.told(RoundEnded)] == [clients, clients]
-    assert [event.round for event in played.told(ModelShifted)] == [2]
-    assert len(played.told(AggregationLeft)) == clients
+    assert [event.round for event in played.told(ModelShifted)] == [2]  # all clients have refused the first model
+    assert not played.told(AggregationFailed) and not played.missing
 
 
 @pytest.mark.slow

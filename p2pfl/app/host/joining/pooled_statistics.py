@@ -34,7 +34,7 @@ _TOPIC = "preparation"
 _PAUSE_SECONDS = 1.0
 
 
-class OfferData(Request[CourseText], reveals=Reveals.DESCRIPTION):
+class OfferData(Request[CourseText], reveals=Reveals.DESCRIPTION, task="gather the statistics of all sites"):
     """My data are of this kind, and I add to the sum that prepares them. Answer with the complete course.
 
     A hub that stops answers with the draft.

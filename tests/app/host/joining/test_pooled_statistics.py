@@ -117,7 +117,7 @@ async def test_a_site_that_has_left_is_not_awaited_in_the_sum(tmp_path):
         founding = await sites.found(hub)
         async with sites.node("gone") as gone:
             leaving = asyncio.create_task(sites.enrol(gone, files[1]))
-            while not any("OfferData" in what for what, _ in gone.waits()):
+            while not any("gather the statistics" in what for what, _ in gone.waits()):
                 await asyncio.wait([leaving], timeout=1)
             leaving.cancel()
             await asyncio.wait([leaving])

@@ -53,7 +53,7 @@ def resnet(folder: Path) -> Workload:
         tensor.data[:4] = 0
     model.save_pretrained(folder)
     (folder / "preprocessor_config.json").write_text('{"image_mean": 0.3, "image_std": 0.4}')
-    settings = {"model.parameters": {"pretrained": str(folder), "rank": 0}, "train.lr": 0.005, "course.rounds": 10}
+    settings = {"model.parameters": {"pretrained": str(folder), "rank": 0}, "train.lr": 0.005, "course.rounds": 16}
     return changed("resnet", settings, examples=partial(images, "digits"), sites=(400, 200, 100), tests=700)
 
 

@@ -173,11 +173,13 @@ async def test_a_hub_that_restarts_with_a_plain_course_gets_nothing(tmp_path):
 async def test_a_fresh_run_at_the_hub_does_not_reset_sessions_per_hour(tmp_path):
     async with federation(tmp_path, "sessions_per_hour = 5") as nodes:  # the preparation of each run is a sum
         first, *_ = await nodes.play(2)
-        second, *sites = await nodes.play(2, "--fresh", "--seed", "7")
+        second = await nodes.hub(2, "--fresh", "--seed", "7")
+        for site in await nodes.sites():
+            await site.row("event", "sessions_per_hour of this site")
+        await second.row("event", "round 2 is tried again")  # until the hour is over
     assert updates_by_round(first) == [3, 3]
-    assert updates_by_round(second) == [3, 0]
-    for name, site in zip(HOSPITALS, sites, strict=True):
-        assert any("sessions_per_hour" in text for text in events(site, "AggregationLeft"))
+    assert updates_by_round(second) == [3]
+    for name in HOSPITALS:
         assert nodes.sent(name).count(Reveals.MASKED_UPDATE.value) == 3
 
 
@@ -189,5 +191,4 @@ async def test_a_course_that_is_run_again_trains_in_every_round_but_not_from_a_u
     assert updates_by_round(first) == updates_by_round(second) == [3] * 3
     assert not events(first, "ModelShifted")
     assert len(events(second, "ModelShifted")) == 1
-    for site in sites:
-        assert any("already helped to reveal a sum" in text for text in events(site, "AggregationLeft"))
+    assert not any(events(site, "AggregationLeft") for site in sites)

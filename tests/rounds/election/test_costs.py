@@ -24,4 +24,5 @@ def test_eight_peers_need_a_quarter_of_the_time_of_a_star(privacy: str, monkeypa
 @pytest.mark.parametrize("privacy", [full("plain"), "secagg"])
 def test_the_busiest_of_32_peers_sends_about_two_models(privacy: str) -> None:
     among, star = (cost(each, privacy, 32, 1_000_000) for each in ("elect", "fixed"))
-    assert among.models <= 2.3 and star.models == pytest.approx(31, rel=0.01)
+    # Keys, checksums and the held sum do not shrink with the model. Here they are 0.4 of this small one.
+    assert among.models <= 2.4 and star.models == pytest.approx(31, rel=0.01)

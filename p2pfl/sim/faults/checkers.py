@@ -6,8 +6,7 @@ Their docstrings state the invariants, which are numbered as in docs/explanation
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 import torch
@@ -20,28 +19,25 @@ from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.learn.params import model_hash
 from p2pfl.node.access.guard import AccessNews, SiteRemoved
 from p2pfl.node.events import CourseEnded, PeerMisbehaved, RoundEnded, RoundStarted, UpdateMissing
-from p2pfl.node.pace import FIRST_SECONDS
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.gossip.push_sum_account import owed, whole
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Score, Update
-from p2pfl.rounds.server.server import OUT_OF_BUDGET
-from p2pfl.rounds.server.strategy import Seatwise, SingleUpdate, Strategy, mean_of
+from p2pfl.rounds.server.strategy import Seatwise, SingleUpdate, mean_of
+from p2pfl.sim.faults.evidence import Checker, Evidence, Violation, voters_after
 from p2pfl.sim.faults.history import Charged, History, HistoryEntry, Injected, Opened, Sent, TrainingBegun
-from p2pfl.sim.faults.nemesis import Crash, Fault, FullDisk, Rot
-from p2pfl.sim.faults.sickness import LostFolder, Sick
+from p2pfl.sim.faults.nemesis import Crash, FullDisk, Rot
+from p2pfl.sim.faults.sickness import LostFolder
+from p2pfl.sim.faults.sickness_checkers import blameless, complete, goes_on, unforked
 from p2pfl.sim.faults.tracer import traces
-from p2pfl.sim.faults.turnover import Departure, Expulsion
-from p2pfl.sim.register import id_of, name_of, seat_of
+from p2pfl.sim.register import seat_of
 from p2pfl.sim.report import Departed
 from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.sums.protocols.exposure import view
-from p2pfl.sums.sliced.events import SliceWrong
 from p2pfl.sums.sliced.slicer import PlainSlice
-from p2pfl.sums.thresholds import Resilience, plan
-from p2pfl.wire.session import SessionLimits
+from p2pfl.sums.thresholds import plan
 
 __all__ = ["CHECKERS", "Evidence", "Violation", "check"]
 
@@ -49,66 +45,6 @@ _TOLERANCE = 1e-3  # rounding error of a weight of 1
 _MAX_CLEAR = 0.25  # the tolerated share of a masked update's entries that look unmasked
 _RELEASES = (Update.tag, Masked.tag, Model.tag)  # messages with results of a node's own data
 _CONTROL_BYTES = 64 * 1024  # the most that cancellations, pings and credit take up on a link
-_STALL_SECONDS = 1000.0  # without a round; enough for three default deadlines, and less than a lasting fault
-
-
-@dataclass(frozen=True, slots=True)
-class Evidence:
-    """A run to check, and the facts needed for it. Its nodes must have trained with a Tracer."""
-
-    history: History
-    initial: Tensor
-    """The initial model."""
-    leading: tuple[int, ...] = ()
-    """Seats of servers; none in gossip."""
-    equal: bool = True
-    """Whether all updates of a round have the same weight in the final models."""
-    plain: History | None = None
-    """The history of the same run without faults."""
-    limits: SessionLimits = field(default_factory=SessionLimits)
-    central: bool = False
-    """Whether the server adds the noise (central differential privacy), so that its models are charged to a ledger."""
-    strategy: Strategy | None = None
-    """The server's strategy; None: the mean of the updates is the next model."""
-    clients: int = 0
-    """The number of clients that train, for strategies that need it."""
-    keeps_mean: bool = True
-    """Whether averaging on this graph keeps the mean; one-way links may change it."""
-    is_open: bool = False
-    """Whether nodes may join and leave."""
-    in_steps: bool = False
-    """Whether nodes train by DP-SGD, so that trainings are charged, and what follows from them is free."""
-    voters: tuple[int, ...] = ()
-    """The seats that vote on the first round; none if the server is not elected."""
-    resilience: Resilience | None = None
-    """The faults that secure sums survive. The number of shares that give a secret follows from them."""
-    outside_sums: frozenset[int] = frozenset()
-    """With secure sums, the voters that do not train."""
-    planned: Mapping[int, float] = field(default_factory=dict)
-    """The epsilon that the course has planned, by seat."""
-    rounds: int = 0
-    """The rounds of the course."""
-    trainers: frozenset[int] = frozenset()
-    """The seats that train for a single server."""
-    fewest: int = 1
-    """The healthy trainers that a round needs, for the course's privacy or its other rules."""
-    longest_round: float = 0.0
-    """The seconds for which the course's own settings let a round wait."""
-
-
-@dataclass(frozen=True, slots=True)
-class Violation:
-    """A violated invariant, with an explanation and the entries of the history that show it."""
-
-    invariant: str
-    sentence: str
-    entries: tuple[HistoryEntry, ...] = ()
-
-    def __str__(self) -> str:
-        return f"{self.invariant} is violated: {self.sentence}"
-
-
-Checker = Callable[[Evidence], Iterator[Violation]]
 
 
 def once(evidence: Evidence) -> Iterator[Violation]:
@@ -371,7 +307,7 @@ def progress(evidence: Evidence) -> Iterator[Violation]:
     history = evidence.history
     commits = (event for entry, event in history.of(RoundCommitted) if entry.seat not in history.gone)
     last = max(commits, key=lambda event: event.round, default=None)
-    voters = set(map(seat_of, _voters(evidence, last.certificate if last else None)))
+    voters = set(map(seat_of, voters_after(evidence, last.certificate if last else None)))
     living = voters - history.gone
     lacks_summands = history.gone and evidence.outside_sums and len(living - evidence.outside_sums) < MIN_MASKED
     shares_noise = evidence.planned and evidence.resilience is not None and not evidence.in_steps
@@ -462,16 +398,11 @@ def unanimous(evidence: Evidence) -> Iterator[Violation]:
         if not same_round(first.setdefault(event.round, certificate), certificate):
             yield Violation("I14", f"seat {entry.seat} commits another round {event.round} than others", (entry,))
         if event.round == 1 or event.round - 1 in first:
-            voters = _voters(evidence, first.get(event.round - 1))
+            voters = voters_after(evidence, first.get(event.round - 1))
             if len(voters.intersection(certificate.signatures)) < majority(len(voters)):
                 yield Violation("I14", f"round {event.round} is committed without a majority of its voters", (entry,))
     if len(set(evidence.history.states.values())) > 1:
         yield Violation("I14", f"the final states differ: {_by_seat(evidence.history.states)}")
-
-
-def _voters(evidence: Evidence, before: Certificate | None) -> set[str]:
-    """The ids of the voters of the round after this one."""
-    return set(before.voters if before is not None and before.voters else map(id_of, evidence.voters))
 
 
 def unsolved(evidence: Evidence) -> Iterator[Violation]:
@@ -502,101 +433,6 @@ def unaccused(evidence: Evidence) -> Iterator[Violation]:
     """I16: no node says that another broke the protocol. Faults make no node dishonest."""
     for entry, event in evidence.history.of(PeerMisbehaved):
         yield Violation("I16", f"seat {entry.seat} accuses seat {seat_of(event.peer)}: {event.reason}", (entry,))
-
-
-def complete(evidence: Evidence) -> Iterator[Violation]:
-    """I17: a finished course has all its rounds, unless it says why it ends early, and each of them has a sum.
-
-    The exception is the round that ends a course because its privacy budget is spent.
-    """
-    history = evidence.history
-    spent = (ended for _, ended in history.of(CourseEnded) if evidence.planned and OUT_OF_BUDGET in ended.reason)
-    refused = {ended.rounds for ended in spent}
-    for entry, event in history.of(RoundEnded):
-        if not event.participants and event.round not in refused:
-            yield Violation("I17", f"round {event.round} is used up without a sum", (entry,))
-    for entry, ended in history.of(CourseEnded):
-        if ended.rounds < evidence.rounds and ended == CourseEnded.after(ended.rounds, "", 0, ""):
-            yield Violation("I17", f"seat {entry.seat} ends after {ended.rounds} of {evidence.rounds} rounds", (entry,))
-
-
-def blameless(evidence: Evidence) -> Iterator[Violation]:
-    """I18: a node is named for an unusable update or a wrong slice only after it has had that fault itself."""
-    seats = {name: seat for seat in range(evidence.history.n) for name in (name_of(seat), id_of(seat))}
-    symptoms: set[tuple[int | None, str]] = set()
-    for entry in evidence.history.entries:
-        match entry.what:
-            case Injected(Sick(seat=seat, symptom=symptom), True):
-                symptoms.add((seat, symptom))
-            case SliceWrong(seat) if (seat, "slice") not in symptoms:
-                yield Violation("I18", f"seat {entry.seat} blames the sound seat {seat} for a wrong slice", (entry,))
-            case UpdateMissing(_, peer, reason, "unusable") if (seats.get(peer), "nan") not in symptoms:
-                yield Violation("I18", f"seat {entry.seat} blames the sound {peer}: {reason}", (entry,))
-
-
-def unforked(evidence: Evidence) -> Iterator[Violation]:
-    """I19: a round has one model, and a term one leader. No voter signs two results of a round in one term.
-
-    This holds over all lives of a node, also if it has lost its folder. Only a damaged file may undo a round.
-    """
-    history = evidence.history
-    models: dict[int, str] = {}
-    leaders: dict[int, int] = {}
-    for entry in history.entries:
-        match entry.what:
-            case Injected(Rot(seat=seat), True) if seat in evidence.leading:
-                models.clear()
-            case RoundCommitted(round, Certificate(aggregate_hash=model)) if models.setdefault(round, model) != model:
-                yield Violation("I19", f"seat {entry.seat} commits a second model of round {round}", (entry,))
-            case LeaderElected(term, seat) if leaders.setdefault(term, seat) != seat:
-                yield Violation("I19", f"seats {leaders[term]} and {seat} both lead in term {term}", (entry,))
-    signed: dict[tuple[int, int, int], Certificate] = {}
-    for vote in history.votes:
-        round, term = vote.certificate.round, vote.certificate.term
-        if not same_round(signed.setdefault((vote.seat, round, term), vote.certificate), vote.certificate):
-            yield Violation("I19", f"seat {vote.seat} has signed two results of round {round + 1} in term {term}")
-
-
-def goes_on(evidence: Evidence) -> Iterator[Violation]:
-    """I20: while some nodes are sick, the others go on, if they are a majority and enough for the course's privacy."""
-    active: list[Fault] = []
-    lost: set[int] = set()  # the seats that may never vote or train again
-    last: Certificate | None = None
-    rounds = 0
-    since: HistoryEntry | None = None  # the last round, or change of the faults, after which the course could go on
-    for entry in evidence.history.entries:
-        allowed = _STALL_SECONDS + evidence.longest_round + (0.0 if rounds else FIRST_SECONDS)
-        if since is not None and entry.seconds - since.seconds > allowed:
-            why = "; ".join(fault.what for fault in active) or "no fault is left"
-            sentence = f"no round ends after {since.seconds:.0f} s, although enough nodes are healthy: {why}"
-            yield Violation("I20", sentence, (since,))
-            return
-        match entry.what:
-            case CourseEnded():
-                return
-            case Injected(fault, True):
-                active.append(fault)
-                lost |= {fault.seat} if isinstance(fault, LostFolder | Departure | Expulsion) else set()
-            case Injected(fault, False):
-                active.remove(fault)
-            case RoundCommitted(round, certificate) if round > rounds:
-                rounds, last = round, certificate
-            case RoundEnded(round) if not evidence.voters:  # a fixed server goes on even if it cannot save its rounds
-                rounds = max(rounds, round)
-            case _:
-                continue
-        since = entry if _can_go_on(evidence, active, lost, last) else None
-
-
-def _can_go_on(evidence: Evidence, active: Sequence[Fault], lost: set[int], last: Certificate | None) -> bool:
-    """Whether only single hosts have faults, and the other ones are enough for a round."""
-    sick = [fault.seat for fault in active if isinstance(fault, Sick | FullDisk)]
-    if len(sick) < len(active):
-        return False
-    voters = set(map(seat_of, _voters(evidence, last)))
-    healthy = (voters or evidence.trainers) - lost - set(sick)
-    has_majority = not voters or len(healthy) >= majority(len(voters))
-    return has_majority and len(healthy & evidence.trainers) >= evidence.fewest
 
 
 CHECKERS: Mapping[str, Checker] = {

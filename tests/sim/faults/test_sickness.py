@@ -22,7 +22,7 @@ from p2pfl.node.node import Node
 from p2pfl.rounds.server.attempts import RoundAttempts
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.server import Leader
-from p2pfl.sim.faults import checkers
+from p2pfl.sim.faults import sickness_checkers
 from p2pfl.sim.faults.checkers import Evidence, check
 from p2pfl.sim.faults.history import History, Sent
 from p2pfl.sim.faults.nemesis import Crash, Fault, FullDisk, Partition, schedule
@@ -182,8 +182,8 @@ def test_i20_sees_a_server_that_waits_for_one_sick_client_but_not_for_too_many(m
         return await collect(self, node, round)
 
     trial, sick = trial_of("I20", **FIXED, **SECRET, rounds=1), [Sick(0, 99, seat, "raise") for seat in (1, 2)]
-    monkeypatch.setattr(checkers, "_STALL_SECONDS", _STALL_SECONDS)
-    monkeypatch.setattr(checkers, "FIRST_SECONDS", 0.0)
+    monkeypatch.setattr(sickness_checkers, "_STALL_SECONDS", _STALL_SECONDS)
+    monkeypatch.setattr(sickness_checkers, "FIRST_SECONDS", 0.0)
     monkeypatch.setattr(Leader, "_collect", waiting)
     assert "enough nodes are healthy: the training of seat 1 raises" in sentences(trial, sick[0])
     monkeypatch.setattr(Leader, "_collect", collect)

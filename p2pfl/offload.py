@@ -1,4 +1,4 @@
-"""Runs long calculations on another thread. On the event loop, a model of gigabytes would delay pings for seconds."""
+"""Runs long calculations on another thread. On the event loop, a large model would delay pings and the application."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import ParamSpec, TypeVar
 
 __all__ = ["HUGE", "offload", "on_thread_if", "unhurried"]
 
-HUGE = 1 << 24
-"""Calculations on this many numbers take up to a tenth of a second. Smaller ones run on the event loop, without a
-thread.
+HUGE = 1 << 20
+"""Calculations on this many numbers take up to 10 ms, and several may follow each other. Smaller ones run on the event
+loop, because a thread would cost more than they do.
 """
 _STEPS_AT_ONCE = 16
 

@@ -44,6 +44,7 @@ from p2pfl.node.shutdown import close_gracefully
 from p2pfl.node.waiting import Change, Waits, missing_seats
 from p2pfl.wire.arrays import Array, schema_of
 from p2pfl.wire.codec import encode
+from p2pfl.wire.memory import trim_regularly
 from p2pfl.wire.message import Message, Request, Statement, statement
 from p2pfl.wire.tensor import Schema, TensorSpec, schema_bytes
 
@@ -227,6 +228,8 @@ class Node:
             raise
         for address in self._dial:
             self.dialler.want_address(address)
+        if not self._in_process and not getattr(asyncio.get_running_loop(), "is_virtual", False):
+            self.spawn(trim_regularly())
         return self
 
     async def listen(self, *addresses: str) -> None:

@@ -1,21 +1,28 @@
-"""Allocates large pieces of memory quickly.
+"""Allocates large pieces of memory quickly, and gives unused memory back to the system.
 
-New memory of 100 MB causes 25,000 page faults, which take longer than writing to it. Huge pages halve that time, on
-kernels that give them on request, as Linux does by default. Memory that was used before costs nothing, so some unused
-pieces are kept. Pieces of gigabytes are returned to the system at once.
+New memory of 100 MB causes 25,000 page faults, which take much longer than writing to it. With huge pages it causes 50,
+on kernels that give them on request, as Linux does by default. Memory that was used before costs nothing, so idle
+pieces are kept until one of another size is needed. Pieces of gigabytes are returned to the system at once.
 """
 
 from __future__ import annotations
 
+import asyncio
+import ctypes
 import mmap
+import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 
-__all__ = ["LARGE_BYTES", "allocate", "is_allocated"]
+__all__ = ["LARGE_BYTES", "allocate", "is_allocated", "release_idle", "trim_regularly"]
 
-LARGE_BYTES = 32 * 2**20  # smaller pieces come from memory that the process has used before
-_KEPT = 3  # the most pieces that are kept for reuse ...
+LARGE_BYTES = 4 * 2**20  # smaller pieces would waste much of their last huge page
+_HUGE_PAGE = 2 * 2**20
+_KEPT = 16  # the most pieces that are kept for reuse ...
 _KEPT_BYTES = 2**30  # ... and their total size
+_TRIM_SECONDS = 30.0
 
 _used: list[mmap.mmap] = []
 _lock = threading.Lock()
@@ -34,14 +41,44 @@ def allocate(size: int) -> memoryview:
     """Allocate memory to write to. Its old content is undefined, so fill it completely before you pass it on."""
     if size < LARGE_BYTES or not hasattr(mmap, "MADV_HUGEPAGE"):
         return memoryview(bytearray(size))
+    whole_pages = -(-size // _HUGE_PAGE) * _HUGE_PAGE  # Linux aligns only such pieces to huge pages
     with _lock:  # until the view exists, which marks the memory as used
-        return memoryview(_pages(size))
+        return memoryview(_pages(whole_pages))[:size]
+
+
+def release_idle() -> None:
+    """Return the idle pieces to the system. Call it before work that takes much memory elsewhere, such as training."""
+    with _lock:
+        _forget_idle()
+
+
+async def trim_regularly() -> None:
+    """Return free memory to the system from time to time, until this is cancelled.
+
+    glibc keeps freed blocks that lie between used ones. With buffers of a megabyte, these add up for hours.
+    """
+    while True:
+        await asyncio.sleep(_TRIM_SECONDS)
+        await asyncio.to_thread(_trim)
+
+
+def _trim() -> None:
+    release_idle()
+    if (malloc_trim := _malloc_trim()) is not None:
+        malloc_trim(ctypes.c_size_t(0))
+
+
+@cache
+def _malloc_trim() -> Callable[[ctypes.c_size_t], int] | None:
+    """The function of glibc, which changes no setting of the process. Other C libraries have none."""
+    return getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
 
 
 def _pages(size: int) -> mmap.mmap:
     for pages in _used:
-        if len(pages) == size and _unused(pages):
+        if len(pages) == size and _is_idle(pages):
             return pages
+    _forget_idle()  # beside the new piece, they would raise the peak
     pages = _Pages(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     with suppress(OSError):  # some kernels are built without huge pages
         pages.madvise(mmap.MADV_HUGEPAGE)
@@ -51,7 +88,11 @@ def _pages(size: int) -> mmap.mmap:
     return pages
 
 
-def _unused(pages: mmap.mmap) -> bool:
+def _forget_idle() -> None:
+    _used[:] = [pages for pages in _used if not _is_idle(pages)]
+
+
+def _is_idle(pages: mmap.mmap) -> bool:
     """Whether no view of this memory is left. Python does not resize memory with views."""
     try:
         pages.resize(len(pages))

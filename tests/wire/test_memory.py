@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import mmap
 import threading
+import weakref
 
 import pytest
 
+from p2pfl.node.node import Node
 from p2pfl.wire import memory
 from p2pfl.wire.memory import allocate
 
@@ -39,19 +42,49 @@ def test_a_kernel_without_huge_pages_has_memory_all_the_same(monkeypatch: pytest
     assert allocate(8192).nbytes == 8192
 
 
-def test_another_size_is_another_piece() -> None:
-    assert [allocate(size).nbytes for size in (4096, 8192, 4096, 5000)] == [4096, 8192, 4096, 5000]
+def test_sizes_that_differ_by_a_few_words_share_a_piece() -> None:
+    piece = allocate(10_000_000).obj
+    view = allocate(10_000_008)
+    assert view.obj is piece
+    assert view.nbytes == 10_000_008
+
+
+def test_idle_pieces_go_before_a_new_one_comes() -> None:
+    held = allocate(4096)
+    idle = weakref.ref(allocate(4096).obj)
+    assert idle() is not None
+    larger = allocate(10_000_000)
+    assert idle() is None
+    assert memory._used == [held.obj, larger.obj]
+
+
+@pytest.mark.sockets(patient=True)
+async def test_a_node_on_a_host_gives_free_memory_back_on_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = asyncio.get_running_loop()
+    threads: asyncio.Queue[int] = asyncio.Queue()
+
+    def malloc_trim(_: int) -> None:
+        loop.call_soon_threadsafe(threads.put_nowait, threading.get_ident())
+
+    monkeypatch.setattr(memory, "_TRIM_SECONDS", 0.01)
+    monkeypatch.setattr(memory, "_malloc_trim", lambda: malloc_trim)
+    idle = weakref.ref(allocate(4096).obj)
+    async with Node(), asyncio.timeout(30):
+        assert await threads.get() != threading.get_ident()
+        await threads.get()
+    assert idle() is None
 
 
 def test_only_a_few_pieces_are_kept() -> None:
-    views = [allocate(4096) for _ in range(8)]
+    views = [allocate(4096) for _ in range(40)]
     for number, view in enumerate(views):
         view[0] = number
-    assert [view[0] for view in views] == list(range(8))
+    assert [view[0] for view in views] == list(range(40))
     assert len(memory._used) == memory._KEPT
 
 
 def test_pieces_of_gigabytes_are_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "_HUGE_PAGE", 4096)
     monkeypatch.setattr(memory, "_KEPT_BYTES", 3 * 4096)
     kept = [allocate(4096), allocate(2 * 4096)]
     assert len(memory._used) == 2

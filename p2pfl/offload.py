@@ -35,7 +35,7 @@ async def offload(numel: int, call: Callable[Given, ResultT], *args: Given.args,
     return await asyncio.to_thread(call, *args, **kwargs)
 
 
-async def unhurried(steps: Iterable[None]) -> None:
+async def unhurried(steps: Iterable[object]) -> None:
     """Do heavy work in short steps. The first step runs at once, all others on another thread."""
     rest = iter(steps)
     has_more = _go_on(rest, 1)
@@ -43,6 +43,6 @@ async def unhurried(steps: Iterable[None]) -> None:
         has_more = await asyncio.to_thread(_go_on, rest, _STEPS_AT_ONCE)
 
 
-def _go_on(steps: Iterator[None], many: int) -> bool:
+def _go_on(steps: Iterator[object], many: int) -> bool:
     """Do so many steps. Returns whether there may be more."""
     return sum(1 for _ in islice(steps, many)) == many

@@ -5,17 +5,16 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass, field
 
-import numpy as np
-
 from p2pfl.errors import AggregationAborted, P2pflError, PolicyError
 from p2pfl.group.commits import TreeSum
 from p2pfl.group.results import GroupState, StepResult
 from p2pfl.group.step_messages import Operation, kind_of
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
-from p2pfl.offload import on_thread_if, unhurried
-from p2pfl.sums.encoding import Doubles, WeightedVector, Words
+from p2pfl.offload import on_thread_if
+from p2pfl.sums.encoding import Doubles, WeightedVector
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
+from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.trees.encoding import TreeAddend
 from p2pfl.sums.trees.layout import TreeLayout
 
@@ -73,7 +72,7 @@ class CallVector:
         _, extents = await self._measure()
         return extents
 
-    async def encoded(self, ranges: bytes) -> Words:
+    async def encoding(self, ranges: bytes) -> EncodingPass:
         encoding = self.sum.encoding
         unpacked = encoding.ranges(ranges)
         large, extents = await self._measure()
@@ -81,9 +80,8 @@ class CallVector:
         if not (extents <= unpacked).all():
             raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
         self._check_share(self.call.addend.weight / encoding.total_weight(unpacked))
-        words: Words = np.empty(encoding.words, "<u4")
-        await unhurried(encoding.encoding_steps(words, self.call.addend, large, unpacked))
-        return words
+        words = self.sum.session.terms.ring.empty(encoding.words)
+        return EncodingPass(words, encoding.encoding_steps(words, self.call.addend, large, unpacked))
 
     async def _measure(self) -> tuple[WeightedVector, Doubles]:
         def measure() -> tuple[WeightedVector, Doubles]:

@@ -5,10 +5,12 @@ the extents is the tensor's *range*: no entry of the weighted sum can exceed it,
 around. protocols/ranges.py adds the extents without showing them.
 
 The integers are signed, so zero is exact. An entry of a large tensor takes one word, and is rounded at random, which is
-exact on average. An entry of a *wide* tensor takes two words, and is rounded up. So the mean change of a variance is
-never below the true one, and the variance cannot become negative.
+exact on average. An entry of a *wide* tensor takes further words, and is rounded up. So the mean change of a variance
+is never below the true one, and the variance cannot become negative.
 
-    weight, loss, clipped share | the first word of each entry | the second words of those that are wide
+    the first word of each entry | the further words of those that are wide | weight, loss, clipped share
+
+Both ways go piece by piece, so that a piece is still in the cache when its masks go on, or have just come off.
 """
 
 from __future__ import annotations
@@ -22,10 +24,11 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.errors import AggregationAborted, RemoteProtocolError, require
+from p2pfl.wire.memory import allocate
 
 __all__ = [
     "MAX_BITS", "Doubles", "Floats", "Mean", "Ring", "ScaledEncoding", "SumEncoding", "SumGrid", "TensorSpan",
-    "WeightedVector", "Words", "check_settings", "packed_ranges", "unpacked_ranges",
+    "WeightedVector", "WordSource", "Words", "check_settings", "packed_ranges", "unpacked_ranges",
 ]  # fmt: skip
 
 Words = npt.NDArray[np.uint32 | np.uint64]
@@ -38,7 +41,7 @@ _SUM_BITS = 30  # fits the field of Shamir's shares, and leaves room to notice a
 _LONGEST_WIDE = 1 << 16  # entries of a vector that is wide without being asked
 _MAX_RANGES = 4096  # so many fit into the head of a message; further tensors share theirs
 _WEIGHT, _LOSS, _TENSORS = 0, 1, 2  # places among the extents and ranges
-_SCALARS = 3
+_SCALARS = 3  # the weight, the loss and the clipped share, with two words or more each
 _CHUNK = 1 << 16  # entries that are encoded at once, so that they stay in the cache
 
 
@@ -58,10 +61,23 @@ class Ring:
         words: Words = np.frombuffer(buffer, dtype="<u4") if self.bits == 32 else np.frombuffer(buffer, dtype="<u8")
         return words
 
+    def empty(self, size: int) -> Words:
+        """So many integers, with undefined values."""
+        return self.array(allocate(size * self.word_bytes))
+
     @property
     def word_bytes(self) -> int:
         """Bytes of one integer."""
         return self.bits // 8
+
+
+class WordSource(Protocol):
+    """The integers of a sum: an array, or a masked sum that loses its masks as it is read."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, places: slice, /) -> Words:
+        """The integers at these consecutive places. Do not write to them."""
 
 
 class SumEncoding(Protocol):
@@ -118,6 +134,26 @@ class WeightedVector:
     vector: Floats
     weight: float
     loss: float = math.nan
+    base: Floats | None = None
+    """If given, the contribution is `vector` less this one. It may be shorter, and then counts as 0 beyond its end."""
+
+    def entries(self, places: slice, space: Floats) -> Floats:
+        """The contribution at these places: a view of `vector`, or else of the start of `space`."""
+        entries = self.vector[places]
+        if self.base is None or places.start >= len(self.base):
+            return entries
+        before = self.base[places]
+        difference = space[: len(entries)]
+        np.subtract(entries[: len(before)], before, out=difference[: len(before)])
+        difference[len(before) :] = entries[len(before) :]
+        return difference
+
+    def chunks(self, start: int = 0, stop: int | None = None) -> Iterator[Floats]:
+        """The contribution in chunks that fit into the cache. Each is valid until the next one is asked for."""
+        stop = len(self.vector) if stop is None else stop
+        space = np.empty(min(_CHUNK, stop - start), self.vector.dtype)
+        for at in range(start, stop, _CHUNK):
+            yield self.entries(slice(at, min(at + _CHUNK, stop)), space)
 
 
 def check_settings(bits: int, clip: float, most_loss: float = 0.0) -> None:
@@ -149,13 +185,19 @@ class ScaledEncoding:
         return min(self.bits + (self.members - 1).bit_length(), _SUM_BITS) if self.bits else _SUM_BITS
 
     @property
+    def further_words(self) -> int:
+        """The words of a wide entry after its first."""
+        return 1
+
+    @property
     def range_count(self) -> int:
         """The number of ranges: one for the weights, one for the losses, and those of the tensors."""
         return _TENSORS + min(len(self.spans), _MAX_RANGES)
 
     def size(self, numel: int) -> int:
         """The words of an encoded vector of `numel` numbers."""
-        return numel + 2 * _SCALARS + sum(span.size for span in self.spans if span.is_wide)
+        wide = _SCALARS + sum(span.size for span in self.spans if span.is_wide)
+        return numel + _SCALARS + self.further_words * wide
 
     def least(self, listed: int) -> int:
         """The smallest number of vectors in a sum that the encoding needs, for a list of `listed` members."""
@@ -172,9 +214,9 @@ class ScaledEncoding:
         largest[_LOSS] = abs(self.counted_loss(addend.loss))
         start = 0
         for number, span in enumerate(self.spans):
-            tensor = addend.vector[start : start + span.size]
             place = _place(number)
-            largest[place] = np.max([largest[place], tensor.max(initial=0), -tensor.min(initial=0)])  # keeps a NaN
+            for chunk in addend.chunks(start, start + span.size):
+                largest[place] = np.max([largest[place], chunk.max(), -chunk.min()])  # keeps a NaN
             start += span.size
         return largest * addend.weight
 
@@ -212,7 +254,8 @@ class _Piece(NamedTuple):
     entries: slice
     """Their places in the vector."""
     first_words: slice
-    second_words: slice | None
+    further_words: tuple[slice, ...]
+    """Empty unless the entries are wide."""
     range: float
 
 
@@ -234,7 +277,7 @@ class SumGrid:
         self._most = (1 << encoding.sum_bits - 1) - 1  # the largest entry of a sum
         # Each member may round up once, and float32 is slightly inexact.
         self._top = self._most - encoding.members - (self._most >> 20)
-        self._fine = self._most // encoding.members  # steps of a second word within one step of the first
+        self._fine = self._most // encoding.members  # steps of a further word within one step of the word before
 
     def check(self, extents: Doubles) -> None:
         """Raise AggregationAborted unless a member's extents lie within the ranges."""
@@ -247,115 +290,150 @@ class SumGrid:
         """A member's largest weighted entry, as a multiple of the value to which it is cut."""
         return float(extents[_TENSORS:].max(initial=0)) / self.limit
 
-    def encoding_steps(self, words: Words, addend: WeightedVector, seed: bytes | None) -> Iterator[None]:
+    def encoding_steps(self, words: Words, addend: WeightedVector, seed: bytes | None) -> Iterator[int]:
         """Write a member's integers into `words`, in steps of a millisecond or less.
 
-        `seed`: secret, for rounding at random. None rounds to the nearest integer.
+        Each step yields the number of leading words that are final. `seed`: secret, for rounding at random. None
+        rounds to the nearest integer.
         """
         signed = words.view(f"<i{words.itemsize}")
         random = None if seed is None else np.random.SFC64(int.from_bytes(seed, "little"))
-        clipped = since_pause = 0
+        space = np.empty(min(_CHUNK, self._numel), addend.vector.dtype)
+        dither = np.empty(len(space), np.float32)
+        clipped = 0
         for piece in self._pieces():
-            entries = addend.vector[piece.entries]
+            if _begins_step(piece):
+                yield piece.first_words.start
+            entries = addend.entries(piece.entries, space)
+            steps = space[: len(entries)]
             if self.limit < math.inf and addend.weight:
                 bound = self.limit / addend.weight
-                clipped += int(np.count_nonzero(np.abs(entries) > bound))
-                entries = entries.clip(-bound, bound)
-            self._encode(signed, piece, entries, addend.weight, random)
-            since_pause += len(entries)
-            if since_pause >= _CHUNK:
-                since_pause = 0
-                yield
+                if entries.max() > bound or entries.min() < -bound:
+                    clipped += int(np.count_nonzero(np.abs(entries) > bound))
+                    entries = entries.clip(-bound, bound, out=steps)
+            if piece.further_words:
+                self._encode_wide(signed, piece, entries, addend.weight)
+                continue
+            np.multiply(entries, self._factor(piece, addend.weight), out=steps)
+            steps += 0.5 if random is None else _dither(random, dither[: len(steps)])
+            signed[piece.first_words] = np.floor(steps, out=steps)
         loss = self.encoding.counted_loss(addend.loss)
         scalars = np.array([addend.weight, addend.weight * loss, clipped / max(self._numel, 1)])
         for piece in self._scalar_pieces():
-            self._encode(signed, piece, scalars[piece.entries], 1.0, random)
+            self._encode_wide(signed, piece, scalars[piece.entries], 1.0)
 
-    def _encode(
-        self,
-        signed: npt.NDArray[np.integer],
-        piece: _Piece,
-        entries: Floats,
-        weight: float,
-        random: np.random.SFC64 | None,
-    ) -> None:
-        factor = weight * self._top / piece.range if piece.range else 0.0
-        if piece.second_words is None:
-            steps = entries * factor
-            steps += 0.5 if random is None else _dither(random, len(steps))
-            signed[piece.first_words] = np.floor(steps, out=steps)
-        else:
-            exact = entries.astype(np.float64) * factor
-            whole = np.trunc(exact)
-            signed[piece.first_words] = whole
-            signed[piece.second_words] = np.ceil((exact - whole) * self._fine)
+    def _factor(self, piece: _Piece, weight: float) -> float:
+        return weight * self._top / piece.range if piece.range else 0.0
 
-    def decode(self, total: Words, members: int) -> Mean:
+    def _encode_wide(self, signed: npt.NDArray[np.integer], piece: _Piece, entries: Floats, weight: float) -> None:
+        rest = entries.astype(np.float64) * self._factor(piece, weight)
+        *leading, last = piece.first_words, *piece.further_words
+        for places in leading:
+            whole = np.trunc(rest)
+            signed[places] = whole
+            rest -= whole
+            rest *= self._fine
+        signed[last] = np.ceil(rest)
+
+    def decode(self, total: WordSource, members: int, base: Floats | None = None) -> Mean:
         """The weighted mean of `members` vectors, in float32, from the sum of their integers.
 
-        An entry that is zero everywhere becomes -0.0, which changes no bit of a number that it is added to. Raises
-        RemoteProtocolError for a sum that valid vectors cannot have, and if all weights are 0.
+        `base` is added to it; see `WeightedVector`. An entry that is zero everywhere becomes -0.0, which changes no bit
+        of a number that it is added to. Raises RemoteProtocolError for a sum that valid vectors cannot have, and if all
+        weights are 0.
         """
-        signed = self._checked(total)
-        weight, loss, clipped = (float(self._decode(signed, piece, 1.0)[0]) for piece in self._scalar_pieces())
+        mean, steps = self.decoding(total, members, base)
+        for _ in steps:
+            pass
+        return mean
+
+    def decoding(self, total: WordSource, members: int, base: Floats | None = None) -> tuple[Mean, Iterator[None]]:
+        """`decode` in short steps. The vector of the mean is complete after the last one."""
+        weight, loss, clipped = self._scalars(total)
         if weight <= 0:
             raise RemoteProtocolError("all updates in the sum have the weight 0")
-        vector = np.empty(self._numel, np.float32)
-        for piece in self._pieces():
-            vector[piece.entries] = self._decode(signed, piece, weight)
-        return Mean(vector, weight, loss / weight or math.nan, abs(clipped) / members)  # 0: no member has a loss
+        vector = np.frombuffer(allocate(4 * self._numel), np.float32)
+        mean = Mean(vector, weight, loss / weight or math.nan, abs(clipped) / members)  # 0: no member has a loss
+        return mean, self._decoding_steps(vector, total, weight, base)
 
-    def totals(self, total: Words) -> Iterator[tuple[Doubles, float]]:
+    def _decoding_steps(self, vector: Floats, total: WordSource, weight: float, base: Floats | None) -> Iterator[None]:
+        space = np.empty(min(_CHUNK, self._numel))
+        for piece in self._pieces():
+            if _begins_step(piece):
+                yield
+            entries = vector[piece.entries]
+            entries[:] = self._decode(total, piece, weight, space[: len(entries)])
+            if base is not None:
+                before = base[piece.entries]
+                entries[: len(before)] += before
+
+    def totals(self, total: WordSource) -> Iterator[tuple[Doubles, float]]:
         """The weighted sum in pieces, each with the most that rounding has moved its entries.
 
-        Raises RemoteProtocolError for a sum that valid vectors cannot have.
+        Raises RemoteProtocolError at a piece that valid vectors cannot have.
         """
-        signed = self._checked(total)
+        self._scalars(total)  # they show masks that have not cancelled, even if there is no other entry
         errors = (error for _, error in self.errors(weight=1.0))
-        return zip((self._decode(signed, piece, 1.0) for piece in self._pieces()), errors, strict=True)
+        return zip((self._decode(total, piece, 1.0) for piece in self._pieces()), errors, strict=True)
 
-    def _checked(self, total: Words) -> npt.NDArray[np.int32]:
-        signed = total.astype("<u4", copy=False).view("<i4")
+    def _scalars(self, total: WordSource) -> list[float]:
+        return [float(self._decode(total, piece, 1.0)[0]) for piece in self._scalar_pieces()]
+
+    def _checked(self, total: WordSource, places: slice) -> npt.NDArray[np.int32]:
+        signed = total[places].astype("<u4", copy=False).view("<i4")
         if signed.max() > self._most or signed.min() < -self._most:
             raise RemoteProtocolError("the sum exceeds its range; at least one client sent an invalid update")
         return signed
 
-    def _decode(self, signed: npt.NDArray[np.int32], piece: _Piece, weight: float) -> Doubles:
-        negated = np.negative(signed[piece.first_words]).astype(np.float64)
-        if piece.second_words is not None:
-            negated -= signed[piece.second_words] / self._fine
+    def _decode(self, total: WordSource, piece: _Piece, weight: float, out: Doubles | None = None) -> Doubles:
+        first = self._checked(total, piece.first_words)
+        negated = np.empty(len(first)) if out is None else out
+        negated[:] = np.negative(first)
+        for depth, places in enumerate(piece.further_words, 1):
+            negated -= self._checked(total, places) / self._fine**depth
         negated *= -(piece.range / self._top / weight)
         return negated
 
     def errors(self, weight: float) -> Iterator[tuple[slice, float]]:
         """Places in a mean of this total weight, each with the most that rounding moves its entries."""
         for piece in self._pieces():
-            step = piece.range / self._top / (1 if piece.second_words is None else self._fine)
+            step = piece.range / self._top / self._fine ** len(piece.further_words)
             yield piece.entries, self.encoding.members * step / weight
 
     def _scalar_pieces(self) -> Iterator[_Piece]:
         ranges = (self._ranges[_WEIGHT], self._ranges[_LOSS], self.encoding.members)
+        count = 1 + self.encoding.further_words
+        start = self.encoding.size(self._numel) - _SCALARS * count
         for place, range_ in enumerate(ranges):
-            second = _SCALARS + self._numel + place
-            yield _Piece(slice(place, place + 1), slice(place, place + 1), slice(second, second + 1), float(range_))
+            first, *further = _rows(start + place * count, count, 1)
+            yield _Piece(slice(place, place + 1), first, tuple(further), float(range_))
 
     def _pieces(self) -> Iterator[_Piece]:
         start = 0
-        second = 2 * _SCALARS + self._numel
+        further = self._numel
         for number, span in enumerate(self.encoding.spans):
             range_ = float(self._ranges[_place(number)])
+            count = self.encoding.further_words if span.is_wide else 0
             for size in (min(_CHUNK, span.size - done) for done in range(0, span.size, _CHUNK)):
-                first_words = slice(_SCALARS + start, _SCALARS + start + size)
-                second_words = slice(second, second + size) if span.is_wide else None
-                yield _Piece(slice(start, start + size), first_words, second_words, range_)
+                entries = slice(start, start + size)
+                yield _Piece(entries, entries, _rows(further, count, size), range_)
                 start += size
-                second += size if span.is_wide else 0
+                further += count * size
 
 
-def _dither(random: np.random.SFC64, count: int) -> npt.NDArray[np.float32]:
-    """Uniform numbers between 0 and 1, with 16 random bits each."""
-    bits = np.asarray(random.random_raw(-(-count // 4))).view(np.uint16)[:count]
-    dither = bits.astype(np.float32)
-    dither += 0.5
-    dither *= 2.0**-16
-    return dither
+def _rows(start: int, count: int, size: int) -> tuple[slice, ...]:
+    """The places of `count` rows of `size` words, one after the other."""
+    return tuple(slice(at, at + size) for at in range(start, start + count * size, size))
+
+
+def _begins_step(piece: _Piece) -> bool:
+    """Whether a piece reaches a multiple of `_CHUNK`. So the first step is short, and a short vector has no other."""
+    return piece.entries.start // _CHUNK < piece.entries.stop // _CHUNK
+
+
+def _dither(random: np.random.SFC64, out: npt.NDArray[np.float32]) -> npt.NDArray[np.float32]:
+    """Fill `out` with uniform numbers between 0 and 1, with 16 random bits each."""
+    out[:] = np.asarray(random.random_raw(-(-len(out) // 4))).view(np.uint16)[: len(out)]
+    out += 0.5
+    out *= 2.0**-16
+    return out

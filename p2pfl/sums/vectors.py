@@ -14,8 +14,8 @@ from p2pfl.sums.encoding import Ring, Words
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = [
-    "Vector", "by_hash", "digest", "hash_in", "hash_of", "masked_hash", "tensors_of", "vector_hash", "words_of",
-    "words_schema",
+    "Vector", "by_hash", "digest", "hash_in", "hash_of", "masked_hash", "masked_hasher", "tensors_of", "vector_hash",
+    "words_of", "words_schema",
 ]  # fmt: skip
 
 Vector = npt.NDArray[Any]
@@ -41,7 +41,12 @@ async def digest(words: Words) -> bytes:
 
 def masked_hash(content: memoryview) -> bytes:
     """The hash of a masked update, as it is sent; see `digest`."""
-    return blake3(content, derive_key_context="p2pfl masked update").digest()
+    return masked_hasher().update(content).digest()
+
+
+def masked_hasher() -> blake3:
+    """Makes `masked_hash` from the parts of a masked update."""
+    return blake3(derive_key_context="p2pfl masked update")
 
 
 def by_hash(digest: str) -> Tensors:

@@ -113,6 +113,23 @@ def test_a_clip_that_the_course_sets_cuts_weighted_entries():
     assert mean.vector == pytest.approx([-1, 0.1, 0.9, 1], abs=1e-6) and mean.clipped == pytest.approx(0.5)
 
 
+@pytest.mark.parametrize("clip", [0.0, 0.5])
+@pytest.mark.parametrize("covered", [0, 70_050, 140_100])
+def test_a_base_is_subtracted_and_added_as_if_in_passes_of_their_own(covered, clip):
+    vector, base = np.random.default_rng(4).normal(size=(2, 140_100)).astype("f")
+    base[covered:] = 0
+    spans = (TensorSpan(70_000, NARROW), TensorSpan(100, WIDE), TensorSpan(70_000, NARROW))
+    encoding = ScaledEncoding(spans, 3, clip=clip)
+    based = WeightedVector(vector, 2.0, base=base[:covered])
+    plain = WeightedVector(vector - base, 2.0)
+    vector.flags.writeable = base.flags.writeable = False
+    assert np.array_equal(encoding.extents(based), encoding.extents(plain))
+    grid = SumGrid(encoding, unpacked_ranges(ranges_of(encoding, [based])))
+    total = total_of(grid, [based])
+    assert np.array_equal(total, total_of(grid, [plain]))
+    assert np.array_equal(grid.decode(total, 1, base[:covered]).vector, grid.decode(total, 1).vector + base)
+
+
 def test_a_member_refuses_ranges_that_its_vector_exceeds():
     encoding = ScaledEncoding((TensorSpan(2, NARROW),), 3)
     with pytest.raises(AggregationAborted, match="ranges"):

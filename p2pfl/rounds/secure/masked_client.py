@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
-import numpy as np
 from torch import Tensor
 
 from p2pfl.errors import AggregationAborted
@@ -16,7 +15,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.offload import offload, unhurried
+from p2pfl.offload import offload
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
@@ -32,6 +31,7 @@ from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
+from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.secagg import AggregationSession
 from p2pfl.wire.tensor import Tensors
 
@@ -60,15 +60,14 @@ class PledgedUpdate:
             self._extents = await offload(self.context.size, self.context.extents, self.given)
         return self._extents
 
-    async def encoded(self, ranges: bytes) -> Words:
+    async def encoding(self, ranges: bytes) -> EncodingPass:
         context, round = self.context, self.session.round
         if isinstance(context.way, ScaledEncoding):
             grid = grid_of(context.way, ranges)
             self.cuts.entries(self.node, round, grid, await self.extents())
             self.cuts.weight(self.node, round, grid, self.given.weight, self.minimums)
-        words: Words = np.empty(context.size, dtype=context.terms.ring.dtype)
-        await unhurried(context.encoding(words, self.given, self.session, ranges))
-        return words
+        words = context.terms.ring.empty(context.size)
+        return EncodingPass(words, context.encoding(words, self.given, self.session, ranges))
 
 
 class PledgedTrainer(Trainer, SumMember[ClientT]):

@@ -47,19 +47,31 @@ _LEAST_CLIENTS = 3
 class SessionInput:
     """A client's contribution to one session."""
 
-    difference: Tensor
-    """The trained model minus the received model."""
+    update: Tensor
+    """The trained model minus the received model; with `base`, the trained model."""
     weight: float
     loss: float | None
     seed: bytes
     """The seed for rounding and noise. It is the same for repeated requests, because two versions with the same masks
     would reveal something.
     """
+    base: Tensor | None = None
+    """The received model, if it has yet to be subtracted. It may be shorter; see `WeightedVector`."""
+
+    @property
+    def difference(self) -> Tensor:
+        """The trained model minus the received model. With `base`, it is a new vector."""
+        if self.base is None:
+            return self.update
+        difference = self.update.clone()
+        difference[: len(self.base)] -= self.base
+        return difference
 
     @property
     def addend(self) -> WeightedVector:
         """The same numbers for an encoding without noise."""
-        return WeightedVector(self.difference.numpy(), self.weight, math.nan if self.loss is None else self.loss)
+        base = None if self.base is None else self.base.numpy()
+        return WeightedVector(self.update.numpy(), self.weight, math.nan if self.loss is None else self.loss, base)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,8 +164,8 @@ class SecAggContext:
 
     def encoding(
         self, words: Words, given: SessionInput, session: AggregationSession, ranges: bytes = b""
-    ) -> Iterator[None]:
-        """Encode an update as integers into `words`, step by step."""
+    ) -> Iterator[int | None]:
+        """Encode an update as integers into `words`, step by step; see `EncodingPass`."""
         way = self.way
         if isinstance(way, DistributedGradients):
             words[-1] = int(given.weight)

@@ -39,7 +39,8 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
             self._join(pledge.client, request.adverts)
             pledge.client.fix_ranges(request.ranges)
             sealed: list[memoryview] = []
-            for share in pledge.client.splitting(await pledge.vector.encoded(request.ranges)):
+            encoding = await pledge.vector.encoding(request.ranges)
+            for share in pledge.client.splitting(await encoding.finished()):
                 if share:
                     sealed.append(memoryview(share))
                 await asyncio.sleep(0)

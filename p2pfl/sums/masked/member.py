@@ -29,9 +29,9 @@ from p2pfl.sums.masked.messages import (
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
-from p2pfl.sums.protocols.secagg_masks import masking
+from p2pfl.sums.protocols.secagg_masks import EncodingPass, masking
 from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
-from p2pfl.sums.vectors import digest, tensors_of
+from p2pfl.sums.vectors import masked_hasher, tensors_of
 from p2pfl.wire.message import Message, Request, handled_by
 from p2pfl.wire.tensor import Tensors
 
@@ -63,8 +63,8 @@ class SecretVector(Protocol):
     async def extents(self) -> Doubles:
         """Their extents, from which the ranges of the sum are found; see encoding.py."""
 
-    async def encoded(self, ranges: bytes) -> Words:
-        """The integers for these packed ranges. Raises AggregationAborted if they do not fit, or must not be sent."""
+    async def encoding(self, ranges: bytes) -> EncodingPass:
+        """Their encoding for these packed ranges. Raises AggregationAborted if they do not fit, or must not be sent."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -181,9 +181,10 @@ class MaskingMember(SumMember[Client]):
         pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
             masks = pledge.client.receive(request.sharers, request.sealed, request.ranges)
-            words = await pledge.vector.encoded(request.ranges)
-            await unhurried(masking(words, masks, pledge.client.roster.binding))
-            found = await digest(words)
+            words, writing = await pledge.vector.encoding(request.ranges)
+            hasher = masked_hasher()
+            await unhurried(masking(words, masks, pledge.client.roster.binding, writing, hasher.update))
+            found = hasher.digest()
             await self._pledges.give(pledge.digest)
             signature = self._pledged(request.session).client.sign_masked(found)
         return Masked(self._sent(words, found.hex()), signature)

@@ -187,7 +187,7 @@ class TreeEncoding:
 
     def encoding_steps(
         self, words: Words, addend: TreeAddend, large: WeightedVector, ranges: Doubles
-    ) -> Iterator[None]:
+    ) -> Iterator[int | None]:
         """Write a member's integers into `words`, in short steps. Tied tensors get equal ones."""
         yield from self._grid(ranges).encoding_steps(words[: self._weight.start], large, seed=None)
         signed = words.view("<i4")
@@ -201,7 +201,7 @@ class TreeEncoding:
                 else:
                     write_reals(digits, values.astype(place.precision) * addend.weight, ranges[place.range])
                 if chunk.stop <= len(entries):
-                    yield
+                    yield None
 
     # -- the result --------------------------------------------------------------------------------------------------
 

@@ -190,7 +190,8 @@ def test_i1_sees_an_update_that_counts_twice_in_a_slice(monkeypatch: pytest.Monk
 @pytest.mark.slow
 @pytest.mark.usefixtures("slices")
 def test_i4_sees_a_slice_without_masks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(member, "masking", lambda words, masks, binding: ())
+    masking = member.masking
+    monkeypatch.setattr(member, "masking", lambda words, masks, *rest: masking(words, (), *rest))
     assert "as masked that is not masked" in sentences(trial_of("I4", **SECRET))
 
 

@@ -2,6 +2,7 @@ import numpy as np
 import pytest
 
 from p2pfl.crypto.masks import CHUNK_ENTRIES, Binding, draw
+from p2pfl.sums.encoding import ScaledEncoding, SumGrid, TensorSpan, WeightedVector
 from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
 
 BINDING = Binding(b"s" * 32, "model", "schema")
@@ -26,6 +27,24 @@ def test_each_chunk_has_a_stream_of_its_own() -> None:
     for number, chunk in enumerate(np.split(expected, 2)):
         draw(b"a" * 32, BINDING, number, chunk.data)
     assert np.array_equal(words, expected)
+
+
+def test_one_pass_gives_what_encoding_and_masking_give_in_turn() -> None:
+    spans = tuple(TensorSpan(*each) for each in [(40_000, False), (30_000, True), (150_000, False), (7, True)])
+    encoding = ScaledEncoding(spans, members=3, clip=1.0)
+    addend = WeightedVector(np.random.default_rng(0).normal(size=220_007).astype("f"), 1.0, loss=2.0)
+    grid = SumGrid(encoding, encoding.extents(addend))
+    masks = [SeededMask(b"a" * 32, added=True), SeededMask(b"b" * 32, added=False)]
+    expected, words = np.zeros((2, encoding.size(220_007)), "<u4")
+    list(grid.encoding_steps(expected, addend, b"seed"))
+    list(masking(expected, masks, BINDING))
+    taken = bytearray()
+    steps = masking(words, masks, BINDING, grid.encoding_steps(words, addend, b"seed"), taken.extend)
+    while not taken:
+        next(steps)
+    assert not words[-1], "the first chunk is taken before the last is encoded"
+    list(steps)
+    assert taken == words.tobytes() == expected.tobytes()
 
 
 def test_masked_entries_look_like_noise() -> None:

@@ -26,9 +26,11 @@ from p2pfl.group.step_messages import Operation
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node, address_tuple
+from p2pfl.offload import offload
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.trees.encoding import TreeAddend, check_values
 from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.wire.memory import release_idle
 
 __all__ = ["Group"]
 
@@ -128,30 +130,32 @@ class Group:
         self._check_open()
         if self._is_calling:
             raise UserError("another call of this group is under way; await it first, or put both trees into one dict")
-        flat, call = self._new_call(operation, tree, weight)
         self._is_calling = True
         try:
+            flat, call = await self._new_call(operation, tree, weight)
             with self._caller.calling(call), self.node.waiting(f"the group's result of {operation}"):
                 await self._until(lambda: call.outcome is not None)
                 if isinstance(call.outcome, P2pflError):
                     raise call.outcome
                 assert call.outcome is not None, "the call has ended"
-                self._caller.hand_over(call, call.outcome)
+                release_idle()  # the step's buffers make room for the result, and for the program's own work
+                leaves = await offload(flat.layout.numel, flat.separated, call.outcome.content)
+                self._caller.hand_over(call, call.outcome)  # no wait follows, so a cancelled call has got nothing
         finally:
             self._is_calling = False
-        self._latest = flat.without_content(), call.outcome
-        return flat.rebuilt(call.outcome.content)
+        self._latest = flat, call.outcome
+        return flat.assembled(leaves)
 
-    def _new_call(self, operation: Operation, tree: TreeT, weight: float) -> tuple[FlatTree[TreeT], GroupCall]:
+    async def _new_call(self, operation: Operation, tree: TreeT, weight: float) -> tuple[FlatTree[TreeT], GroupCall]:
         try:
-            flat = FlatTree.of(tree)
+            flat = FlatTree.of(tree)  # before the first wait, after which the program may change the tree
             addend = TreeAddend(flat.content, weight)
-            check_values(flat.layout, addend)
+            await offload(flat.layout.numel, check_values, flat.layout, addend)
         except InvalidTree:
             self._caller.is_absent = True
             self.node.notify_change()
             raise
-        return flat, GroupCall(operation, flat.layout, addend)
+        return flat.without_content(), GroupCall(operation, flat.layout, addend)
 
     # -- what a member knows -----------------------------------------------------------------------------------------
 

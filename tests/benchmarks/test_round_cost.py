@@ -14,7 +14,9 @@ from tests.benchmarks import round_cost
 @pytest.mark.full
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
 def test_every_figure_of_a_group_is_measured() -> None:
-    options = round_cost.parser().parse_args(["--weights", "100000", "--peers", "3", "--rounds", "1", "--programs", "average"])
+    options = round_cost.parser().parse_args(
+        ["--weights", "100000", "--peers", "3", "--rounds", "1", "--programs", "average"]
+    )
     load = round_cost.load_of(options)
     costs = round_cost.compare(round_cost.programs_of(options), load)
     cost = round_cost.overall(costs["group.average"])

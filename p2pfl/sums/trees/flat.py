@@ -25,7 +25,7 @@ TreeT = TypeVar("TreeT")
 _ROOT = "the value"  # the name of a tree that is a single leaf
 
 _Rebuild = Callable[[list[Vector]], Any]
-"""Makes a part of a tree from the stored entries of all leaves."""
+"""Makes a part of a tree from the bytes of all leaves."""
 
 
 class _Leaf(NamedTuple):
@@ -55,7 +55,7 @@ class FlatTree(Generic[TreeT]):
         if not leaves:
             raise InvalidTree("the tree has no tensor, array or number; pass at least one")
         layout = TreeLayout(tuple(leaf.spec for leaf in leaves))
-        content = np.zeros(layout.nbytes, np.uint8)
+        content = layout.blank()
         for leaf, (_, entries) in zip(leaves, layout.views(content), strict=True):
             entries.view(np.uint8)[:] = leaf.raw()
         return cls(layout, content, rebuild)
@@ -66,7 +66,18 @@ class FlatTree(Generic[TreeT]):
 
     def rebuilt(self, content: Vector) -> TreeT:
         """A new tree with these numbers, and with the containers, types and devices of the first one."""
-        tree: TreeT = self._rebuild([entries for _, entries in self.layout.views(content)])
+        return self.assembled(self.separated(content))
+
+    def separated(self, content: Vector) -> list[Vector]:
+        """The first half of `rebuilt`, which any thread may do: a copy of each leaf's bytes.
+
+        The leaves share no memory, so one that is kept does not keep the whole tree alive.
+        """
+        return [entries.view(np.uint8).copy() for _, entries in self.layout.views(content)]
+
+    def assembled(self, leaves: list[Vector]) -> TreeT:
+        """The second half. It is for the caller's thread, since torch and JAX have settings for each thread."""
+        tree: TreeT = self._rebuild(leaves)
         return tree
 
 
@@ -83,7 +94,7 @@ def _walk(part: Any, path: str, leaves: list[_Leaf]) -> _Rebuild:
     number = len(leaves)
     leaves.append(_leaf(part, path or _ROOT))
     like = leaves[number].like
-    return lambda entries: like(entries[number].view(np.uint8).copy())
+    return lambda entries: like(entries[number])
 
 
 def _walk_mapping(part: Mapping[Any, Any], path: str, leaves: list[_Leaf]) -> _Rebuild:

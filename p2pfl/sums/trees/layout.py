@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -13,6 +14,7 @@ import numpy as np
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.sums.vectors import Vector
 from p2pfl.text import plain
+from p2pfl.wire.memory import allocate
 from p2pfl.wire.tensor import DType, Schema, TensorSpec, schema_bytes
 
 __all__ = ["FLOATS", "TreeLayout", "stored", "values_of"]
@@ -54,6 +56,21 @@ class TreeLayout:
     def nbytes(self) -> int:
         """The size of the flat array."""
         return schema_bytes(self.leaves) + sum(-leaf.nbytes % _ALIGNED for leaf in self.leaves)
+
+    @cached_property
+    def numel(self) -> int:
+        """The entries of all leaves."""
+        return sum(math.prod(leaf.shape) for leaf in self.leaves)
+
+    def blank(self) -> Vector:
+        """A flat array whose leaves have yet to be written. The gaps between them are zero, since they are hashed."""
+        content = np.frombuffer(allocate(self.nbytes), np.uint8)
+        start = 0
+        for leaf in self.leaves:
+            end = start + leaf.nbytes
+            start = end + -leaf.nbytes % _ALIGNED
+            content[end:start] = 0
+        return content
 
     def views(self, content: Vector) -> Iterator[tuple[TensorSpec, Vector]]:
         """Each leaf with its entries in a flat array, as they are stored; see `values_of`."""

@@ -12,7 +12,7 @@ from p2pfl.group.step_messages import Operation, kind_of
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
-from p2pfl.sums.encoding import Doubles, WeightedVector
+from p2pfl.sums.encoding import Doubles
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.trees.encoding import TreeAddend
@@ -66,31 +66,23 @@ class CallVector:
     minimums: SiteMinimums
     warns: bool
     """Whether to report a weight that dominates."""
-    _measured: tuple[WeightedVector, Doubles] | None = None
+    _extents: Doubles | None = None
 
     async def extents(self) -> Doubles:
-        _, extents = await self._measure()
-        return extents
+        if self._extents is None:
+            self._extents = await on_thread_if(
+                self.sum.is_long, self.sum.encoding.extents, self.call.addend, self.sum.base
+            )
+        return self._extents
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         encoding = self.sum.encoding
         unpacked = encoding.ranges(ranges)
-        large, extents = await self._measure()
-        self._measured = None  # it is as large as the tree
-        if not (extents <= unpacked).all():
+        if not (await self.extents() <= unpacked).all():
             raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
         self._check_share(self.call.addend.weight / encoding.total_weight(unpacked))
         words = self.sum.session.terms.ring.empty(encoding.words)
-        return EncodingPass(words, encoding.encoding_steps(words, self.call.addend, large, unpacked))
-
-    async def _measure(self) -> tuple[WeightedVector, Doubles]:
-        def measure() -> tuple[WeightedVector, Doubles]:
-            large = self.sum.encoding.large_tensors(self.call.addend, self.sum.base)
-            return large, self.sum.encoding.extents(self.call.addend, large)
-
-        if self._measured is None:
-            self._measured = await on_thread_if(self.sum.is_long, measure)
-        return self._measured
+        return EncodingPass(words, encoding.encoding_steps(words, self.call.addend, self.sum.base, unpacked))
 
     def _check_share(self, share: float) -> None:
         if share < NEARLY_ALL:

@@ -25,12 +25,13 @@ from p2pfl.sums.encoding import (
     ScaledEncoding,
     SumGrid,
     TensorSpan,
-    WeightedVector,
     Words,
+    WordSource,
     unpacked_ranges,
 )
 from p2pfl.sums.trees.digits import INTEGER_DIGITS, MOST_MEMBERS, integer_total, real_total, write_integers, write_reals
-from p2pfl.sums.trees.layout import FLOATS, TreeLayout, stored, values_of
+from p2pfl.sums.trees.large import LargeTensor, LargeTensors
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, chunks_of, stored, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
 
@@ -39,8 +40,8 @@ __all__ = ["TreeAddend", "TreeEncoding", "check_values"]
 _FLOAT_DIGITS = 3
 _DOUBLE_DIGITS = 4
 _MAX_RANGES = 1024  # of the leaves with digits; further ones share theirs
+_LEAST_WORK = 1 << 10  # a leaf takes as long as so many entries, however short it is
 _LARGEST = 1e29  # of a weighted entry; the extents of a difference must stay below 2^100
-_CHUNK = 1 << 16  # entries that are encoded at once
 
 
 class TreeAddend(NamedTuple):
@@ -54,7 +55,7 @@ class _Place(NamedTuple):
     """The way in which a leaf is encoded."""
 
     start: int
-    """Its first word; for a large tensor, its first entry in the vector of all large ones."""
+    """Its first word; 0 for a large tensor."""
     digits: int
     """0 for a large tensor."""
     range: int | None
@@ -67,11 +68,16 @@ class _Place(NamedTuple):
     def rows(self, signed: Vector, size: int) -> Vector:
         return signed[self.start : self.start + self.digits * size].reshape(self.digits, size)
 
+    def read(self, total: WordSource, size: int, chunk: slice) -> Vector:
+        """The columns of `rows` for some entries of a leaf of this size."""
+        starts = range(self.start, self.start + self.digits * size, size)
+        return np.array([total[start + chunk.start : start + chunk.stop] for start in starts]).view("<i4")
+
 
 def check_values(layout: TreeLayout, addend: TreeAddend) -> None:
     """Raise InvalidTree, with the name of the leaf, unless all numbers can be added."""
     for leaf, entries in layout.views(addend.content):
-        largest = _largest(values_of(entries, leaf.dtype))
+        largest = _largest(entries, leaf)
         if not math.isfinite(largest):
             raise InvalidTree(f"{leaf.name} has NaN or infinite numbers; lower the learning rate, or leave it out")
         if largest * addend.weight > _LARGEST:
@@ -114,13 +120,11 @@ class TreeEncoding:
     @cached_property
     def _places(self) -> tuple[_Place, ...]:
         places = []
-        entry = 0
         word = self._weight.start + self._weight.digits
         for number, leaf in enumerate(self.layout.leaves):
             size = math.prod(leaf.shape)
             if self._is_large(leaf):
-                places.append(_Place(entry, 0, None))
-                entry += size
+                places.append(_Place(0, 0, None))
                 continue
             if leaf.dtype in FLOATS or self.is_mean:
                 digits = _FLOAT_DIGITS if leaf.dtype in FLOATS - {"f64"} else _DOUBLE_DIGITS
@@ -152,25 +156,21 @@ class TreeEncoding:
 
     # -- a member ----------------------------------------------------------------------------------------------------
 
-    def large_tensors(self, addend: TreeAddend, base: Vector | None) -> WeightedVector:
-        """The large tensors of a tree, less those of the base, as one vector."""
-        vector = np.empty(self._large_entries, np.float32)
-        for leaf, place, entries, before in self._leaves(addend.content, base):
-            if not place.digits:
-                part = vector[place.start : place.start + len(entries)]
-                part[:] = values_of(entries, leaf.dtype)
-                if before is not None:
-                    part -= values_of(before, leaf.dtype)
-        return WeightedVector(vector, addend.weight)
+    def _large(self, addend: TreeAddend, base: Vector | None) -> LargeTensors:
+        leaves = self._leaves(addend.content, base)
+        tensors = [
+            LargeTensor(leaf.dtype, entries, before) for leaf, place, entries, before in leaves if not place.digits
+        ]
+        return LargeTensors.of(tensors, addend.weight)
 
-    def extents(self, addend: TreeAddend, large: WeightedVector) -> Doubles:
+    def extents(self, addend: TreeAddend, base: Vector | None) -> Doubles:
         """A member's share of each range."""
         extents = np.zeros(self.range_count)
-        extents[: self._scaled.range_count] = self._scaled.extents(large)
+        extents[: self._scaled.range_count] = self._scaled.extents(self._large(addend, base))
         extents[self._weight_range] = addend.weight
         for leaf, place, entries, _ in self._leaves(addend.content, None):
             if place.range is not None:
-                extent = addend.weight * _largest(values_of(entries, leaf.dtype))
+                extent = addend.weight * _largest(entries, leaf)
                 extents[place.range] = max(extents[place.range], extent)
         return extents
 
@@ -185,60 +185,60 @@ class TreeEncoding:
         """The sum of the members' weights, or up to a percent more."""
         return self._grid(ranges).total_weight
 
-    def encoding_steps(
-        self, words: Words, addend: TreeAddend, large: WeightedVector, ranges: Doubles
-    ) -> Iterator[int | None]:
+    def encoding_steps(self, words: Words, addend: TreeAddend, base: Vector | None, ranges: Doubles) -> Iterator[int]:
         """Write a member's integers into `words`, in short steps. Tied tensors get equal ones."""
+        large = self._large(addend, base)
         yield from self._grid(ranges).encoding_steps(words[: self._weight.start], large, seed=None)
         signed = words.view("<i4")
         write_reals(self._weight.rows(signed, 1), np.array([addend.weight]), ranges[self._weight_range])
+        since_pause = 0
         for leaf, place, entries, _ in self._leaves(addend.content, None):
-            for chunk in _chunks(len(entries) if place.digits else 0):
+            for chunk in chunks_of(len(entries) if place.digits else 0):
+                since_pause += max(chunk.stop - chunk.start, _LEAST_WORK)
+                if since_pause >= CHUNK:
+                    since_pause = 0
+                    yield place.start + chunk.start
                 digits = place.rows(signed, len(entries))[:, chunk]
                 values = values_of(entries[chunk], leaf.dtype)
                 if place.range is None:
                     write_integers(digits, values)
                 else:
                     write_reals(digits, values.astype(place.precision) * addend.weight, ranges[place.range])
-                if chunk.stop <= len(entries):
-                    yield None
 
     # -- the result --------------------------------------------------------------------------------------------------
 
-    def result(self, total: Words, base: Vector | None, ranges: Doubles) -> Vector:
+    def result(self, total: WordSource, base: Vector | None, ranges: Doubles) -> Vector:
         """The flat tree of the mean or the sum.
 
         Raises RemoteProtocolError for a total that valid trees cannot have, and AggregationAborted if a sum does not
         fit its type.
         """
-        signed = total.view("<i4")
-        weight = real_total(self._weight.rows(signed, 1), ranges[self._weight_range], np.longdouble)[0]
+        weight = real_total(self._weight.read(total, 1, slice(0, 1)), ranges[self._weight_range], np.longdouble)[0]
         if not 0 < weight <= ranges[self._weight_range]:
             raise RemoteProtocolError("the weights of the sum exceed their range; a member has sent an invalid tree")
         divisor = weight if self.is_mean else np.longdouble(1)
-        large = self._grid(ranges).totals(total[: self._weight.start])
-        content = np.zeros(self.layout.nbytes, np.uint8)
-        for leaf, place, entries, before in self._leaves(content, base):
-            for chunk in _chunks(len(entries)):
+        large = self._grid(ranges).totals(total)
+        content = self.layout.blank()
+        in_order_of_words = sorted(self._leaves(content, base), key=lambda each: each[1].start)
+        for leaf, place, entries, before in in_order_of_words:
+            for chunk in chunks_of(len(entries)):
                 if not place.digits:
                     values = _moved(*next(large), float(divisor), None if before is None else before[chunk], leaf)
                 elif place.range is None:
-                    values = _fitting(integer_total(place.rows(signed, len(entries))[:, chunk], entries.dtype), leaf)
+                    values = _fitting(integer_total(place.read(total, len(entries), chunk), entries.dtype), leaf)
                 else:
-                    values = real_total(
-                        place.rows(signed, len(entries))[:, chunk], ranges[place.range], place.precision
-                    )
+                    values = real_total(place.read(total, len(entries), chunk), ranges[place.range], place.precision)
                     values /= place.precision(divisor)
                 entries[chunk] = _storable(values, leaf)
         return content
 
     def plain_result(self, addends: Sequence[TreeAddend]) -> Vector:
         """The result for trees that are not masked. Raises AggregationAborted if a sum does not fit its type."""
-        content = np.zeros(self.layout.nbytes, np.uint8)
+        content = self.layout.blank()
         weights = [addend.weight for addend in addends]
         views = zip(self.layout.views(content), *(self.layout.views(each.content) for each in addends), strict=True)
         for (leaf, entries), *given in views:
-            for chunk in _chunks(len(entries)):
+            for chunk in chunks_of(len(entries)):
                 values = [values_of(each[chunk], leaf.dtype) for _, each in given]
                 entries[chunk] = _storable(self._plain_total(leaf, values, weights), leaf)
         return content
@@ -265,14 +265,13 @@ class TreeEncoding:
             yield leaf, place, entries, None if befores is None else next(befores)[1]
 
 
-def _chunks(size: int) -> Iterator[slice]:
-    """The same pieces as those of `SumGrid.totals`."""
-    return (slice(start, start + _CHUNK) for start in range(0, size, _CHUNK))
-
-
-def _largest(values: Vector) -> float:
+def _largest(entries: Vector, leaf: TensorSpec) -> float:
     """The largest magnitude; NaN if there is a NaN."""
-    return float(np.max([float(values.max(initial=0)), -float(values.min(initial=0))]))
+    ends = [0.0]
+    for chunk in chunks_of(len(entries)):
+        values = values_of(entries[chunk], leaf.dtype)
+        ends += float(values.max()), -float(values.min())
+    return float(np.max(ends))
 
 
 def _moved(total: Doubles, error: float, divisor: float, before: Vector | None, leaf: TensorSpec) -> Doubles:
@@ -282,7 +281,10 @@ def _moved(total: Doubles, error: float, divisor: float, before: Vector | None, 
         return total + 0.0  # -0.0 stands for no change, and this is no change of anything
     base = values_of(before, leaf.dtype)
     total += base
-    total[(total < 0) & (total >= -error / divisor) & (base >= 0)] = 0.0
+    is_just_below = total < 0
+    is_just_below &= total >= -error / divisor
+    if is_just_below.any():
+        total[is_just_below & (base >= 0)] = 0.0
     return total
 
 

@@ -17,8 +17,10 @@ from p2pfl.text import plain
 from p2pfl.wire.memory import allocate
 from p2pfl.wire.tensor import DType, Schema, TensorSpec, schema_bytes
 
-__all__ = ["FLOATS", "TreeLayout", "stored", "values_of"]
+__all__ = ["CHUNK", "FLOATS", "TreeLayout", "chunks_of", "stored", "values_of"]
 
+CHUNK = 1 << 16
+"""Entries that are worked on at once, so that they stay in the cache."""
 FLOATS = frozenset({"f16", "bf16", "f32", "f64"})
 _STORAGE: dict[DType, str] = {
     "bool": "?", "i8": "i1", "u8": "u1", "i16": "<i2", "u16": "<u2", "i32": "<i4", "u32": "<u4", "i64": "<i8",
@@ -96,6 +98,11 @@ class TreeLayout:
 
 def _described(leaf: TensorSpec | None) -> str:
     return "missing" if leaf is None else f"{leaf.dtype}{list(leaf.shape)}"
+
+
+def chunks_of(size: int) -> Iterator[slice]:
+    """The pieces of a leaf of this size. They are those of `SumGrid.totals`."""
+    return (slice(start, min(start + CHUNK, size)) for start in range(0, size, CHUNK))
 
 
 def values_of(entries: Vector, dtype: DType) -> Vector:

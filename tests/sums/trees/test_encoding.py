@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from fractions import Fraction
 
 import numpy as np
@@ -31,13 +32,13 @@ def added(trees, weights=None, base=None, masked=True, spoil=None):
     encoding = TreeEncoding(flats[0].layout, is_mean=weights is not None, has_base=base is not None)
     if not masked:
         return flats[0].rebuilt(encoding.plain_result(addends))
-    larges = [encoding.large_tensors(addend, before) for addend in addends]
-    extents = [masked_extents(encoding.extents(*each), "me", {}, b"") for each in zip(addends, larges, strict=True)]
+    extents = [masked_extents(encoding.extents(addend, before), "me", {}, b"") for addend in addends]
     ranges = encoding.ranges(total_ranges(extents, encoding.range_count))
     total = np.zeros(encoding.words, np.uint32)
-    for addend, large in zip(addends, larges, strict=True):
+    for addend in addends:
         words = np.full(encoding.words, 0xDEAD, np.uint32)
-        list(encoding.encoding_steps(words, addend, large, ranges))
+        finals = [words[:final].copy() for final in encoding.encoding_steps(words, addend, before, ranges)]
+        assert all(np.array_equal(final, words[: len(final)]) for final in finals)  # they get their masks at once
         total += words
     return flats[0].rebuilt(encoding.result(total if spoil is None else spoil(total), before, ranges))
 
@@ -124,6 +125,37 @@ def test_a_state_dict_with_counters_and_tied_weights():
     assert torch.equal(mean["0.weight"], mean["2.weight"])
     for name in ("0.weight", "1.running_var", "2.bias"):
         torch.testing.assert_close(mean[name], (states[0][name] + states[1][name] + 2 * states[2][name]) / 4)
+
+
+@pytest.mark.parametrize("has_base", [False, True])
+def test_large_tensors_of_several_types_lie_between_other_leaves(has_base):
+    def tree(seed):
+        generator = torch.Generator().manual_seed(seed)
+        kinds = [(LARGE, torch.bfloat16), (3, torch.float16), (LARGE, torch.float64), (70_001, torch.float16)]
+        kinds += [(0, torch.float32), (LARGE, torch.float32)]
+        return [torch.randn(size, generator=generator).to(dtype) for size, dtype in kinds]
+
+    trees = [tree(seed) for seed in (1, 2, 3)]
+    mean = added(trees, [1.0, 1.0, 2.0], base=tree(0) if has_base else None)
+    for found, first, second, third in zip(mean, *trees, strict=True):
+        exact = (first.double() + second.double() + 2 * third.double()) / 4
+        torch.testing.assert_close(found, exact.to(found.dtype))
+
+
+def test_no_pass_over_a_tree_makes_a_temporary_of_its_size():
+    flat = FlatTree.of([torch.ones(2**21), torch.ones(2**22, dtype=torch.bfloat16)])
+    addend = TreeAddend(flat.content, 1.0)
+    encoding = TreeEncoding(flat.layout, is_mean=True, has_base=True)
+    words = np.empty(encoding.words, np.uint32)
+    tracemalloc.start()
+    try:
+        check_values(flat.layout, addend)
+        ranges = encoding.extents(addend, flat.content)
+        list(encoding.encoding_steps(words, addend, flat.content, ranges))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < flat.layout.nbytes / 8
 
 
 def test_thousands_of_leaves_share_their_ranges():

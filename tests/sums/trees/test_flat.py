@@ -13,6 +13,7 @@ from torch import nn
 from p2pfl.errors import InvalidTree, RemoteProtocolError
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeLayout, stored, values_of
+from p2pfl.wire import memory
 
 Pair = namedtuple("Pair", "left right")
 
@@ -110,3 +111,10 @@ def test_a_peers_layout_is_checked():
 def test_bfloat16_is_rounded_as_torch_rounds_it():
     values = np.concatenate([np.random.default_rng(0).normal(size=1000), 1 + np.arange(8) / 256]).astype(np.float32)
     assert values_of(stored(values, "bf16"), "bf16").tolist() == torch.from_numpy(values).bfloat16().float().tolist()
+
+
+def test_the_gaps_between_leaves_are_zero_in_memory_that_was_used_before():
+    size = memory.LARGE_BYTES + 1
+    FlatTree.of(np.full(size + 16, 255, np.uint8))
+    flat = FlatTree.of([np.zeros(size, np.uint8), np.zeros(1, np.uint8)])
+    assert not flat.content.any()

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -13,6 +15,7 @@ import numpy as np
 
 from p2pfl.atomic import whole_file
 from p2pfl.errors import JournalError
+from p2pfl.journal.state import HUGE_BYTES
 from p2pfl.wire.memory import LARGE_BYTES
 
 __all__ = ["Disk", "Folder"]
@@ -52,10 +55,12 @@ class Folder:
 
     async def write(self, name: str, *content: bytes | memoryview) -> None:
         """Write a file without blocking the event loop; see Disk."""
+        await self._in_turn(partial(self.store, name, *content))
 
+    async def _in_turn(self, work: Callable[[], None]) -> None:
         def in_turn() -> None:
             with self._writing:
-                self.store(name, *content)
+                work()
 
         await asyncio.to_thread(in_turn)
 
@@ -87,7 +92,12 @@ class Folder:
 
     async def delete(self, name: str) -> None:
         """Delete a file; see Disk."""
-        (self.path / name).unlink(missing_ok=True)
+        path = self.path / name
+        with suppress(FileNotFoundError):
+            if path.lstat().st_size < HUGE_BYTES:
+                path.unlink()
+            else:  # the system frees all its pages first
+                await self._in_turn(path.unlink)
 
     def __repr__(self) -> str:
         return f"<Folder {self.path}>"

@@ -19,7 +19,7 @@ from p2pfl.errors import JournalError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Disk
 from p2pfl.journal.ledger import Ledger
-from p2pfl.journal.state import HUGE_BYTES, Pieces, State, dump, nbytes, parse
+from p2pfl.journal.state import State, dumped, parse
 from p2pfl.journal.trainings import finished_trainings
 
 __all__ = ["Commit", "Journal"]
@@ -79,7 +79,7 @@ class Journal:
                     await asyncio.to_thread(self._ledger.record, commit.rounds, commit.certificate, commit.metrics)
                 except JournalError as error:
                     unrecorded = error
-            content = await _dumped(commit.state, about)
+            content = await dumped(commit.state, about)
             await self._disk.write(_round_name(commit.rounds), *content)
             if commit.final:
                 await self._disk.write(_copy_name(commit.rounds), *content)
@@ -95,7 +95,7 @@ class Journal:
         Raises JournalError, and then the previous one stays.
         """
         async with self._turn:
-            await self._disk.write(_kept_name(name), *await _dumped(state))
+            await self._disk.write(_kept_name(name), *await dumped(state))
 
     def kept(self, name: str) -> State | None:
         """The last state saved under a name; None if there is none, or if it is damaged."""
@@ -137,16 +137,6 @@ class Journal:
 
     def __repr__(self) -> str:
         return f"<Journal of run {self.run[:8]} on {self._disk!r}>"
-
-
-async def _dumped(state: State, about: object = None) -> Pieces:
-    """Encode a state; see `dump`.
-
-    States of gigabytes are encoded in a thread, so that the event loop is not blocked.
-    """
-    if nbytes(state) < HUGE_BYTES:
-        return dump(state, about)
-    return await asyncio.to_thread(dump, state, about)
 
 
 def _round_name(rounds: int) -> str:

@@ -5,6 +5,7 @@ Arrays may be torch's or numpy's. torch is loaded only if there are torch tensor
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -13,6 +14,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 import safetensors.numpy
+from blake3 import blake3
 from safetensors import SafetensorError
 
 from p2pfl.errors import JournalError
@@ -20,7 +22,7 @@ from p2pfl.errors import JournalError
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["HUGE_BYTES", "Pieces", "State", "array_file", "dump", "nbytes", "parse"]
+__all__ = ["HUGE_BYTES", "Pieces", "State", "array_file", "array_hash", "dump", "dumped", "nbytes", "parse"]
 
 State = Mapping[str, "Tensor | npt.NDArray[Any] | int | float | str"]
 """The named values that a node needs to resume: arrays of one library, and plain values.
@@ -31,11 +33,12 @@ Arrays must not be changed after they are saved.
 Pieces = list[bytes | memoryview]
 """The pieces of a file's content."""
 
-HUGE_BYTES = 1 << 26
-"""An array of this size is not copied before it is written. A state of this size is encoded in a thread."""
+HUGE_BYTES = 1 << 22
+"""A state of this size is encoded in a thread, and a file of this size is deleted in one."""
 
 _HEADER_BYTES = 8  # size of the header's length, little-endian
 _ABOUT = "__metadata__"  # header entry for the whole file
+_FORMAT = "5"  # earlier files name no format
 
 
 class _Library(NamedTuple):
@@ -85,17 +88,31 @@ def nbytes(state: State) -> int:
     return sum(value.nbytes for value in state.values() if not isinstance(value, int | float | str))
 
 
-def dump(state: State, about: object = None) -> Pieces:
+def array_hash(raw: memoryview) -> str:
+    """The hash of an array's bytes. It also names the array among peers, so that it is computed only once."""
+    return blake3(raw, derive_key_context="p2pfl model").hexdigest(16)
+
+
+async def dumped(state: State, about: object = None, hashes: Mapping[str, str] | None = None) -> Pieces:
+    """`dump`, without holding up the event loop."""
+    if nbytes(state) < HUGE_BYTES:
+        return dump(state, about, hashes)
+    return await asyncio.to_thread(dump, state, about, hashes)
+
+
+def dump(state: State, about: object = None, hashes: Mapping[str, str] | None = None) -> Pieces:
     """Encode a state, with additional JSON data `about` it. `parse` gives both back.
 
-    Large arrays are not copied: their own memory is part of the result.
+    Arrays are not copied: their own memory is part of the result. `hashes`: the `array_hash` of some of them, by name.
+    An array that has changed since it was hashed reads as damaged.
     """
     plain = {name: value for name, value in state.items() if isinstance(value, int | float | str)}
     arrays: dict[str, Any] = {name: value for name, value in state.items() if name not in plain}
     library = _numpy() if all(isinstance(array, np.ndarray) for array in arrays.values()) else _torch()
-    own = {name: (library.copy if array.nbytes < HUGE_BYTES else library.rows)(array) for name, array in arrays.items()}
+    own = {name: library.rows(array) for name, array in arrays.items()}
     text = msgspec.json.encode({"plain": plain, "about": about}).decode()
-    return _written(library, own, {"state": text, "arrays": library.name, "digest": _digest(library, own, text)})
+    digest = _digest(library, own, text, hashes or {})
+    return _written(library, own, {"format": _FORMAT, "state": text, "arrays": library.name, "digest": digest})
 
 
 def array_file(arrays: Mapping[str, npt.NDArray[Any]], about: dict[str, str]) -> Pieces:
@@ -108,7 +125,8 @@ def _written(library: _Library, arrays: Mapping[str, Any], about: dict[str, str]
 
     The library writes a file with empty arrays first, which gives the order of the arrays and the names of their types.
     """
-    header = _header(library.save({name: array.reshape(-1)[:0] for name, array in arrays.items()}, about))
+    hollow = {name: library.copy(array.reshape(-1)[:0]) for name, array in arrays.items()}  # it refuses shared memory
+    header = _header(library.save(hollow, about))
     raw, end = {name: library.raw(array) for name, array in arrays.items()}, 0
     order = [name for name in header if name != _ABOUT]
     for name in order:
@@ -153,7 +171,9 @@ def parse(content: bytes | memoryview) -> tuple[dict[str, Tensor | npt.NDArray[A
         library = _LIBRARIES[header["arrays"]]()
         arrays = _views(library, content) if isinstance(content, memoryview) else library.load(content)
         text = header["state"]
-        if header["digest"] != _digest(library, arrays, text):
+        is_current = header.get("format") == _FORMAT
+        digest = _digest(library, arrays, text, {}) if is_current else _former_digest(library, arrays, text)
+        if header["digest"] != digest:
             raise JournalError("its checksum does not match its content")
         found = msgspec.json.decode(text, type=dict[str, Any])
         plain: dict[str, int | float | str] = msgspec.convert(found["plain"], dict[str, int | float | str])
@@ -164,7 +184,17 @@ def parse(content: bytes | memoryview) -> tuple[dict[str, Tensor | npt.NDArray[A
     return {**arrays, **plain}, found["about"]
 
 
-def _digest(library: _Library, arrays: Mapping[str, Any], text: str) -> str:
+def _digest(library: _Library, arrays: Mapping[str, Any], text: str, hashes: Mapping[str, str]) -> str:
+    whole = blake3(text.encode(), derive_key_context="p2pfl state")
+    for name in sorted(arrays):
+        array = arrays[name]
+        content = hashes.get(name) or array_hash(library.raw(array))
+        whole.update(f"\0{name}\0{array.dtype}{tuple(array.shape)}\0{content}".encode())
+    return whole.hexdigest(16)
+
+
+def _former_digest(library: _Library, arrays: Mapping[str, Any], text: str) -> str:
+    """The checksum of formats 1 to 4."""
     whole = hashlib.blake2b(text.encode(), digest_size=16, person=b"p2pfl-state")
     for name in sorted(arrays):
         array = arrays[name]

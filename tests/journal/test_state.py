@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import JournalError
-from p2pfl.journal import state
 from p2pfl.journal.state import State, dump, parse
+from p2pfl.sums.vectors import vector_hash
 
 names = st.text(min_size=1, max_size=20)
 tensors = st.lists(st.floats(width=32), max_size=20).map(torch.tensor)
@@ -99,11 +99,15 @@ def test_the_library_reads_what_was_dumped() -> None:
 
 
 @pytest.mark.parametrize("array", [torch.arange(9.0), np.arange(9.0)], ids=["torch", "numpy"])
-def test_large_arrays_are_not_copied(array: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    def is_copied() -> bool:
-        _, raw = dump({"a": array})
-        return not np.shares_memory(np.frombuffer(raw, np.uint8), np.asarray(array))
+def test_arrays_are_not_copied(array: Any) -> None:
+    _, raw = dump({"a": array})
+    assert np.shares_memory(np.frombuffer(raw, np.uint8), np.asarray(array))
 
-    assert is_copied()
-    monkeypatch.setattr(state, "HUGE_BYTES", array.nbytes)
-    assert not is_copied()
+
+def test_a_known_hash_is_trusted_in_writing_and_checked_in_reading() -> None:
+    array = np.arange(9.0)
+    hashes = {"a": vector_hash(array)}
+    assert np.array_equal(parse(b"".join(dump({"a": array}, None, hashes)))[0]["a"], array)
+    array[0] = 1.0
+    with pytest.raises(JournalError, match="checksum"):
+        parse(b"".join(dump({"a": array}, None, hashes)))

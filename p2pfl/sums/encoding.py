@@ -8,7 +8,10 @@ The integers are signed, so zero is exact. An entry of a large tensor takes one 
 exact on average. An entry of a *wide* tensor takes further words, and is rounded up. So the mean change of a variance
 is never below the true one, and the variance cannot become negative.
 
-    the first word of each entry | the further words of those that are wide | weight, loss, clipped share
+    the first word of each entry | the further words of those that are wide | weight, loss, clipped share | zeros
+
+A sum whose masks have not cancelled must be noticed. In words of 32 bits, two spare bits show it. Words of 16 bits have
+none to spare, so they end with a few zeros, which must add up to zero.
 
 Both ways go piece by piece, so that a piece is still in the cache when its masks go on, or have just come off.
 """
@@ -28,16 +31,21 @@ from p2pfl.wire.memory import allocate
 
 __all__ = [
     "MAX_BITS", "Doubles", "Floats", "Mean", "Ring", "ScaledEncoding", "SumEncoding", "SumGrid", "TensorSpan",
-    "WeightedVector", "WordSource", "Words", "check_settings", "packed_ranges", "unpacked_ranges",
+    "WeightedVector", "WordSource", "Words", "check_settings", "has_short_words",
+    "packed_ranges", "unpacked_ranges",
 ]  # fmt: skip
 
-Words = npt.NDArray[np.uint32 | np.uint64]
+Words = npt.NDArray[np.uint16 | np.uint32 | np.uint64]
 Floats = npt.NDArray[np.float32] | npt.NDArray[np.float64]
 Doubles = npt.NDArray[np.float64]
 _BITS = range(8, 25)
 MAX_BITS = _BITS[-1]
 """The largest value of `course.secagg.bits`."""
 _SUM_BITS = 30  # fits the field of Shamir's shares, and leaves room to notice a sum whose masks have not cancelled
+_SHORT_BITS = 16  # of a short word
+_MOST_IN_SHORT_WORDS = 64  # members; the error of a mean grows with their number
+_WIDE_BITS = 34  # that a wide entry has at least in short words; enough to count examples exactly
+_ZEROS = 4  # short words that are zero by chance in one of 2^64 sums
 _LONGEST_WIDE = 1 << 16  # entries of a vector that is wide without being asked
 _MAX_RANGES = 4096  # so many fit into the head of a message; further tensors share theirs
 _WEIGHT, _LOSS, _TENSORS = 0, 1, 2  # places among the extents and ranges
@@ -47,18 +55,18 @@ _CHUNK = 1 << 16  # entries that are encoded at once, so that they stay in the c
 
 @dataclass(frozen=True, slots=True)
 class Ring:
-    """Integers modulo 2^bits, with 32 or 64 bits, in which sums are computed."""
+    """Integers modulo 2^bits, with 16, 32 or 64 bits, in which sums are computed."""
 
     bits: int
 
     @property
-    def dtype(self) -> np.dtype[np.uint32 | np.uint64]:
+    def dtype(self) -> np.dtype[np.uint16 | np.uint32 | np.uint64]:
         """The type of arrays of such integers."""
-        return np.dtype("<u4") if self.bits == 32 else np.dtype("<u8")
+        return np.dtype(f"<u{self.word_bytes}")
 
     def array(self, buffer: memoryview) -> Words:
         """The integers in a buffer, in place."""
-        words: Words = np.frombuffer(buffer, dtype="<u4") if self.bits == 32 else np.frombuffer(buffer, dtype="<u8")
+        words: Words = np.frombuffer(buffer, dtype=self.dtype)
         return words
 
     def empty(self, size: int) -> Words:
@@ -163,6 +171,19 @@ def check_settings(bits: int, clip: float, most_loss: float = 0.0) -> None:
         require(0 <= value < math.inf, f"course.secagg.{name} is {value}; it must be a positive number")
 
 
+def has_short_words(bits: int, members: int, *, is_open: bool) -> bool:
+    """Whether a masked sum of at most so many members has words of 16 bits, for this `course.secagg.bits`.
+
+    In a large course, they would be much less precise than `bits` asks for, unless the sum fits anyway. The `members`
+    of an open course are only a limit, which says nothing about its size.
+
+    >>> [has_short_words(bits, 200, is_open=False) for bits in (0, 8, 16)], has_short_words(16, 32, is_open=False)
+    ([False, True, False], True)
+    """
+    fits = bits + (members - 1).bit_length() <= _SHORT_BITS
+    return 0 < bits <= _SHORT_BITS and (fits or is_open or members <= _MOST_IN_SHORT_WORDS)
+
+
 @dataclass(frozen=True, slots=True)
 class ScaledEncoding:
     """All that the members of a sum agree on before they know its ranges."""
@@ -178,16 +199,28 @@ class ScaledEncoding:
     """The weight that counts as 1 for `clip`; 0: that of all members together."""
     most_loss: float = 0.0
     """Losses are cut to this value; 0: nothing is cut."""
+    is_short: bool = False
+    """Whether words have 16 bits instead of 32. The sum then uses all of them, whatever `bits` says."""
 
     @property
     def sum_bits(self) -> int:
         """The low bits of a word that hold an entry of the sum, with its sign."""
+        if self.is_short:
+            return _SHORT_BITS
         return min(self.bits + (self.members - 1).bit_length(), _SUM_BITS) if self.bits else _SUM_BITS
 
     @property
     def further_words(self) -> int:
-        """The words of a wide entry after its first."""
-        return 1
+        """The words of a wide entry after its first. Each leaves room for the sum of all members."""
+        if not self.is_short:
+            return 1
+        bits_in_each = _SHORT_BITS - 1 - math.log2(self.members)
+        return math.ceil((_WIDE_BITS - (_SHORT_BITS - 1)) / bits_in_each)
+
+    @property
+    def zeros(self) -> int:
+        """The words at the end that are always zero."""
+        return _ZEROS if self.is_short else 0
 
     @property
     def range_count(self) -> int:
@@ -197,7 +230,7 @@ class ScaledEncoding:
     def size(self, numel: int) -> int:
         """The words of an encoded vector of `numel` numbers."""
         wide = _SCALARS + sum(span.size for span in self.spans if span.is_wide)
-        return numel + _SCALARS + self.further_words * wide
+        return numel + _SCALARS + self.further_words * wide + self.zeros
 
     def least(self, listed: int) -> int:
         """The smallest number of vectors in a sum that the encoding needs, for a list of `listed` members."""
@@ -205,7 +238,7 @@ class ScaledEncoding:
 
     def ring(self, most_clients: int) -> Ring:
         """The ring of a sum."""
-        return Ring(32)
+        return Ring(_SHORT_BITS if self.is_short else 32)
 
     def extents(self, addend: WeightedVector) -> Doubles:
         """A member's weight, and its weight times its loss and times the largest entry of each tensor."""
@@ -274,6 +307,8 @@ class SumGrid:
         self._ranges = ranges.copy()
         self._ranges[_TENSORS:] = np.minimum(ranges[_TENSORS:], encoding.members * self.limit)
         self._numel = sum(span.size for span in encoding.spans)
+        self._size = encoding.size(self._numel)
+        self._zeros = slice(self._size - encoding.zeros, self._size)
         self._most = (1 << encoding.sum_bits - 1) - 1  # the largest entry of a sum
         # Each member may round up once, and float32 is slightly inexact.
         self._top = self._most - encoding.members - (self._most >> 20)
@@ -321,6 +356,7 @@ class SumGrid:
         scalars = np.array([addend.weight, addend.weight * loss, clipped / max(self._numel, 1)])
         for piece in self._scalar_pieces():
             self._encode_wide(signed, piece, scalars[piece.entries], 1.0)
+        signed[self._zeros] = 0
 
     def _factor(self, piece: _Piece, weight: float) -> float:
         return weight * self._top / piece.range if piece.range else 0.0
@@ -377,10 +413,13 @@ class SumGrid:
         return zip((self._decode(total, piece, 1.0) for piece in self._pieces()), errors, strict=True)
 
     def _scalars(self, total: WordSource) -> list[float]:
+        if self.encoding.zeros and total[self._zeros].any():
+            raise RemoteProtocolError("the masks of the sum do not cancel; at least one client sent an invalid update")
         return [float(self._decode(total, piece, 1.0)[0]) for piece in self._scalar_pieces()]
 
-    def _checked(self, total: WordSource, places: slice) -> npt.NDArray[np.int32]:
-        signed = total[places].astype("<u4", copy=False).view("<i4")
+    def _checked(self, total: WordSource, places: slice) -> npt.NDArray[np.signedinteger]:
+        words = total[places]
+        signed = words.view("<i2") if self.encoding.is_short else words.astype("<u4", copy=False).view("<i4")
         if signed.max() > self._most or signed.min() < -self._most:
             raise RemoteProtocolError("the sum exceeds its range; at least one client sent an invalid update")
         return signed
@@ -403,7 +442,7 @@ class SumGrid:
     def _scalar_pieces(self) -> Iterator[_Piece]:
         ranges = (self._ranges[_WEIGHT], self._ranges[_LOSS], self.encoding.members)
         count = 1 + self.encoding.further_words
-        start = self.encoding.size(self._numel) - _SCALARS * count
+        start = self._zeros.start - _SCALARS * count
         for place, range_ in enumerate(ranges):
             first, *further = _rows(start + place * count, count, 1)
             yield _Piece(slice(place, place + 1), first, tuple(further), float(range_))

@@ -11,7 +11,7 @@ from blake3 import blake3
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.offload import on_thread_if
 from p2pfl.sums.encoding import Ring, Words
-from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
+from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec
 
 __all__ = [
     "Vector", "by_hash", "digest", "hash_in", "hash_of", "masked_hash", "masked_hasher", "tensors_of", "vector_hash",
@@ -22,6 +22,7 @@ Vector = npt.NDArray[Any]
 _HASHED_AT_ONCE = 1 << 20  # bytes, which take a millisecond or two
 _LONG = 1 << 18  # entries of a vector that is hashed in a thread
 _HASH_BYTES = 32
+_WORD_TYPES: dict[int, DType] = {16: "u16", 32: "u32", 64: "u64"}
 
 
 def vector_hash(flat: Vector) -> str:
@@ -66,7 +67,7 @@ def hash_in(tensors: Tensors) -> str:
 
 def words_schema(ring: Ring, size: int) -> Schema:
     """The schema of `size` masked integers."""
-    return (TensorSpec("words", "u32" if ring.bits == 32 else "u64", (size,)),)
+    return (TensorSpec("words", _WORD_TYPES[ring.bits], (size,)),)
 
 
 def tensors_of(words: Words) -> Tensors:

@@ -15,6 +15,7 @@ from p2pfl.sums.encoding import ScaledEncoding, SumGrid, TensorSpan, WeightedVec
 from p2pfl.sums.protocols.ranges import masked_extents, total_ranges
 
 NARROW, WIDE = False, True
+SHORT = {"bits": 16, "is_short": True}
 
 
 def ranges_of(encoding, addends):
@@ -23,7 +24,7 @@ def ranges_of(encoding, addends):
 
 
 def total_of(grid, addends):
-    total = np.zeros(grid.encoding.size(len(addends[0].vector)), "<u4")
+    total = np.zeros(grid.encoding.size(len(addends[0].vector)), grid.encoding.ring(len(addends)).dtype)
     for number, addend in enumerate(addends):
         words = np.empty_like(total)
         grid.check(grid.encoding.extents(addend))
@@ -66,12 +67,12 @@ def test_tensors_beyond_the_limit_share_their_ranges(monkeypatch):
     assert relative_error(averaged([(10, NARROW)] * 5, vectors, [1, 1, 1]).vector, vectors, [1, 1, 1]) < 1e-6
 
 
-@pytest.mark.parametrize("bits", [0, 8, 24])
+@pytest.mark.parametrize("settings", [{}, {"bits": 8}, {"bits": 24}, SHORT])
 @pytest.mark.parametrize("is_wide", [NARROW, WIDE])
-def test_an_entry_that_nobody_has_changed_keeps_its_bits(is_wide, bits):
+def test_an_entry_that_nobody_has_changed_keeps_its_bits(is_wide, settings):
     model = np.float32([0.0, -0.0, 1e-42, 0.1, 5.0])
     changes = [[0, 0, 0, 0, 7.0], [0, 0, 0, 0, -1.0], [0, 0, 0, 0, 3.0]]
-    mean = averaged([(5, is_wide)], changes, [3, 5, 7], bits=bits).vector
+    mean = averaged([(5, is_wide)], changes, [3, 5, 7], **settings).vector
     assert (model + mean)[:4].tobytes() == model[:4].tobytes()
 
 
@@ -79,19 +80,21 @@ VARIANCES = st.lists(st.sampled_from([0.0, 1e-30, 1e-12, 1e-5, 0.3, 1.0, 1e4]), 
 
 
 @given(
-    VARIANCES, st.lists(st.tuples(VARIANCES, st.integers(1, 10**7)), min_size=3, max_size=5), st.sampled_from([0, 8])
+    VARIANCES,
+    st.lists(st.tuples(VARIANCES, st.integers(1, 10**7)), min_size=3, max_size=5),
+    st.sampled_from([{}, {"bits": 8}, SHORT]),
 )
-def test_a_variance_never_becomes_negative(before, sites, bits):
+def test_a_variance_never_becomes_negative(before, sites, settings):
     changes = [np.float32(after) - np.float32(before) for after, _ in sites]
-    mean = averaged([(6, WIDE)], changes, [weight for _, weight in sites], bits=bits).vector
+    mean = averaged([(6, WIDE)], changes, [weight for _, weight in sites], **settings).vector
     assert (np.float32(before) + mean >= 0).all()
 
 
-@pytest.mark.parametrize("bits", [0, 8, 16, 24])
+@pytest.mark.parametrize("settings", [{}, {"bits": 8}, {"bits": 16}, {"bits": 24}, SHORT])
 @pytest.mark.parametrize("members", [3, 4, 257])
 @pytest.mark.parametrize("sign", [1, -1])
-def test_a_sum_that_fills_its_range_does_not_wrap_around(sign, members, bits):
-    encoding = ScaledEncoding((TensorSpan(50, NARROW), TensorSpan(2, WIDE)), members, bits)
+def test_a_sum_that_fills_its_range_does_not_wrap_around(sign, members, settings):
+    encoding = ScaledEncoding((TensorSpan(50, NARROW), TensorSpan(2, WIDE)), members, **settings)
     addends = [WeightedVector(np.full(52, sign * 0.3, "f"), 7, 0.3)] * members
     grid = SumGrid(encoding, members * encoding.extents(addends[0]))
     assert grid.decode(total_of(grid, addends), members).vector == pytest.approx(sign * 0.3, rel=0.02)
@@ -146,6 +149,41 @@ def test_a_sum_whose_masks_have_not_cancelled_is_noticed():
     grid = SumGrid(ScaledEncoding((TensorSpan(10, NARROW),), 3), np.ones(3))
     with pytest.raises(RemoteProtocolError, match="invalid update"):
         grid.decode(np.random.default_rng(0).integers(0, 2**32, 16, "<u4"), 3)
+
+
+def test_short_words_show_masks_that_have_not_cancelled_without_a_spare_bit():
+    encoding = ScaledEncoding((TensorSpan(10, NARROW),), 3, **SHORT)
+    grid = SumGrid(encoding, np.ones(3))
+    for total in np.random.default_rng(0).integers(0, 2**16, (200, encoding.size(10)), "<u2"):
+        with pytest.raises(RemoteProtocolError, match="invalid update"):
+            grid.decode(total, 3)
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(("members", "limit"), [(4, 4), (4, 256), (8, 8), (32, 32), (32, 256)])
+def test_short_words_miss_a_mean_by_less_than_a_percent(members, limit, seed):
+    """Unequal sites at any scale. Their updates have heavy tails and nothing in common, so their mean is small."""
+    rng = np.random.default_rng(seed)
+    vectors = np.float32(rng.laplace(size=(members, 20_000)) * 10 ** rng.uniform(-7, 3))
+    weights = rng.integers(50, 2000, members).tolist()
+    encoding = ScaledEncoding((TensorSpan(20_000, NARROW),), limit, **SHORT)
+    addends = [WeightedVector(*each) for each in zip(vectors, weights, strict=True)]
+    grid = SumGrid(encoding, unpacked_ranges(ranges_of(encoding, addends)))
+    total = total_of(grid, addends)
+    assert total.nbytes < 0.501 * vectors[0].nbytes
+    assert relative_error(grid.decode(total, members).vector, vectors, weights) < 0.01
+
+
+@pytest.mark.parametrize("members", [3, 32, 64, 256])
+def test_short_words_keep_weights_losses_and_wide_tensors_exact(members):
+    rng = np.random.default_rng(members)
+    vectors = rng.normal(size=(members, 100))
+    weights = rng.integers(1, 10**8 // members, members).tolist()
+    losses = rng.uniform(0, 5, members).tolist()
+    mean = averaged([(60, WIDE), (40, WIDE)], vectors, weights, losses, **SHORT)
+    assert round(mean.weight) == sum(weights)
+    assert mean.loss == pytest.approx(np.average(losses, weights=weights), rel=1e-7)
+    assert relative_error(mean.vector, vectors, weights) < 1e-6
 
 
 def test_a_sum_without_weight_has_no_mean():

@@ -1,4 +1,4 @@
-"""A deterministic stream of random bytes from a 32-byte seed, for masks and seeded choices.
+"""Deterministic streams of random bytes from a 32-byte seed, for masks and seeded choices.
 
 This module calls libsodium below PyNaCl's wrapper, which creates a zero-filled buffer and a copy each time. That takes
 up to three times as long as the stream itself.
@@ -11,9 +11,12 @@ from typing import Any
 import nacl.bindings  # noqa: F401 - importing it initialises libsodium
 from nacl._sodium import ffi, lib
 
-__all__ = ["SEED_BYTES", "fill", "random_stream"]
+__all__ = ["AEGIS_SPARE_BYTES", "SEED_BYTES", "fill", "fill_by_aegis", "random_stream"]
 
 SEED_BYTES = 32
+AEGIS_SPARE_BYTES = 32  # for the tag, which libsodium writes behind the stream
+_AEGIS_NONCE_BYTES = 32
+_ZEROS = bytes(1 << 19)  # as long as the longest AEGIS stream
 
 
 def fill(out: bytearray | memoryview, seed: bytes) -> None:
@@ -26,6 +29,24 @@ def fill(out: bytearray | memoryview, seed: bytes) -> None:
         raise ValueError(f"a seed must have {SEED_BYTES} bytes, not {len(seed)}")
     target: Any = ffi.from_buffer(out, require_writable=True)
     lib.randombytes_buf_deterministic(target, len(target), seed)
+
+
+def fill_by_aegis(out: bytearray | memoryview, size: int, key: bytes, nonce: bytes) -> None:
+    """Overwrite `out` with `size` bytes of the AEGIS-256 keystream of `key` and `nonce` (32 bytes each).
+
+    The keystream is the encryption of zeros: F. Denis, S. Lucas: "The AEGIS Family of Authenticated Encryption
+    Algorithms", draft-irtf-cfrg-aegis-aead, "AEGIS as a Stream Cipher". `out` needs AEGIS_SPARE_BYTES more, which are
+    overwritten too. With AES instructions it is several times as fast as `fill`. Without them, libsodium computes the
+    same bytes slowly, and by tables whose timing may show the key.
+    """
+    target: Any = ffi.from_buffer(out, require_writable=True)
+    # libsodium does not check sizes, so these checks protect the memory
+    if len(key) != SEED_BYTES or len(nonce) != _AEGIS_NONCE_BYTES:
+        raise ValueError(f"the key and the nonce must have 32 bytes each, not {len(key)} and {len(nonce)}")
+    if not 0 <= size <= min(len(_ZEROS), len(target) - AEGIS_SPARE_BYTES):
+        raise ValueError(f"a stream of {size} bytes is too long, or does not fit into {len(target)} with its tag")
+    if lib.crypto_aead_aegis256_encrypt(target, ffi.NULL, _ZEROS, size, ffi.NULL, 0, ffi.NULL, nonce, key) != 0:
+        raise OSError("this build of libsodium has no AEGIS-256; install PyNaCl from its wheel")
 
 
 def random_stream(seed: bytes, size: int) -> bytes:

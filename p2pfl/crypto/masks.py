@@ -1,4 +1,4 @@
-"""Key agreement of two nodes, and the masks from their keys: a ChaCha20 stream with its own seed for each chunk.
+"""Key agreement of two nodes, and the masks from their keys: a keystream for each chunk of a vector.
 
 Two nodes get the same masks only if they agree on the session, the model and the tensors, because every seed is derived
 from all of these (see `Binding`). A chunk has 2^16 entries.
@@ -8,22 +8,25 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
+from typing import Literal
 
 from nacl.bindings import crypto_scalarmult, crypto_scalarmult_base
 from nacl.exceptions import CryptoError
 
 from p2pfl.crypto.aead import CHACHAPOLY, KEY_BYTES
-from p2pfl.crypto.drg import SEED_BYTES, fill
+from p2pfl.crypto.drg import AEGIS_SPARE_BYTES, SEED_BYTES, fill, fill_by_aegis
 from p2pfl.crypto.noise import hkdf
 from p2pfl.crypto.shares import PRIME
 from p2pfl.errors import RemoteProtocolError
 
 __all__ = [
-    "CHUNK_ENTRIES", "SCALAR_BYTES", "Binding", "agree", "commitment", "draw", "field_element", "mask_key",
-    "open_sealed", "public_of", "seal",
+    "CHUNK_ENTRIES", "SCALAR_BYTES", "SPARE_BYTES", "Binding", "MaskCipher", "MaskStream", "agree", "commitment",
+    "draw", "field_element", "mask_key", "open_sealed", "public_of", "seal",
 ]  # fmt: skip
 
+MaskCipher = Literal["chacha20", "aegis256"]
 CHUNK_ENTRIES = 1 << 16
+SPARE_BYTES = AEGIS_SPARE_BYTES  # behind a chunk of a mask
 SCALAR_BYTES = 32  # size of a field element, little-endian
 _DRAWN_BYTES = 48  # 128 bits more than a field element, so that the remainder is uniform to 2^-128
 _SALT = b"p2pfl secagg v1"
@@ -36,6 +39,7 @@ class Binding:
     session: bytes  # the hash of the complete signed list of participants
     model: str  # the hash of the model from which all started to train
     schema: str  # the schema of the tensors
+    cipher: MaskCipher = "chacha20"  # of a `MaskStream`
 
 
 def field_element(drawn: bytes) -> int:
@@ -86,13 +90,34 @@ def open_sealed(secret: bytes, session: bytes, sender: str, receiver: str, seale
     return CHACHAPOLY.open(hkdf(_SALT, secret, b"share-key" + route, KEY_BYTES), 0, route, sealed)
 
 
-def draw(secret: bytes, binding: Binding, chunk: int, out: memoryview) -> None:
-    """Overwrite `out` with the mask of one chunk.
+def draw(secret: bytes, binding: Binding, out: memoryview) -> None:
+    """Overwrite `out` with a mask that is drawn in one piece, always by ChaCha20.
 
-    `secret`: the shared secret of two nodes, or the seed of one (32 bytes).
+    `secret`: the shared secret of two nodes (32 bytes).
     """
-    info = b"\0".join((b"mask-seed", binding.session, binding.model.encode(), binding.schema.encode()))
-    fill(out, hkdf(_SALT, secret, info + chunk.to_bytes(8, "little"), SEED_BYTES))
+    fill(out, _bound_key(secret, b"mask-seed", binding, bytes(8)))
+
+
+class MaskStream:
+    """The mask of a vector, chunk by chunk and in any order."""
+
+    def __init__(self, secret: bytes, binding: Binding) -> None:
+        """`secret`: the shared secret of two nodes, or the seed of one (32 bytes)."""
+        self._cipher = binding.cipher
+        self._key = _bound_key(secret, b"mask-stream", binding, b"\0" + binding.cipher.encode())
+
+    def draw(self, chunk: int, size: int, out: memoryview) -> None:
+        """Write the first `size` bytes of a chunk into the bytes `out`, which need SPARE_BYTES more."""
+        nonce = chunk.to_bytes(32, "little")
+        if self._cipher == "aegis256":
+            fill_by_aegis(out, size, self._key, nonce)
+        else:  # PyNaCl has no plain ChaCha20 with a nonce, so each chunk gets a key
+            fill(out[:size], hashlib.blake2b(nonce, key=self._key, digest_size=SEED_BYTES).digest())
+
+
+def _bound_key(secret: bytes, purpose: bytes, binding: Binding, ending: bytes) -> bytes:
+    info = b"\0".join((purpose, binding.session, binding.model.encode(), binding.schema.encode()))
+    return hkdf(_SALT, secret, info + ending, SEED_BYTES)
 
 
 def _route(session: bytes, sender: str, receiver: str) -> bytes:

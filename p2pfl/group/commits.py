@@ -18,7 +18,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import on_thread_if
-from p2pfl.sums.encoding import Words
+from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicer import Slicer
@@ -50,7 +50,7 @@ class TreeSum:
         """Whether work on it would hold up the event loop."""
         return self.encoding.words >= _LONG
 
-    async def result(self, total: Words, ranges: bytes) -> Vector:
+    async def result(self, total: WordSource, ranges: bytes) -> Vector:
         """The flat tree for the total without masks; see `TreeEncoding.result`."""
         return await on_thread_if(self.is_long, self.encoding.result, total, self.base, self.encoding.ranges(ranges))
 

@@ -35,7 +35,7 @@ from itertools import pairwise
 
 import msgspec
 
-from p2pfl.crypto.masks import Binding
+from p2pfl.crypto.masks import Binding, MaskCipher
 from p2pfl.errors import AggregationAborted, ConfigError
 from p2pfl.sums.encoding import Ring, SumEncoding
 from p2pfl.sums.thresholds import Resilience, ThresholdPlan, plan
@@ -122,7 +122,10 @@ class AggregationSession:
 
 @dataclass(frozen=True, slots=True)
 class AdvertisedKeys:
-    """A client's public keys for shares and for masks, and its nonce: 32 bytes each, in this order."""
+    """A client's public keys for shares and for masks, and its nonce: 32 bytes each, in this order.
+
+    One more byte follows. It is 1 if the client's processor has AES instructions.
+    """
 
     peer: str
     keys: bytes
@@ -131,12 +134,17 @@ class AdvertisedKeys:
     @property
     def parts(self) -> tuple[bytes, bytes, bytes]:
         """Key for shares, key for masks, nonce."""
-        return self.keys[:KEY_BYTES], self.keys[KEY_BYTES : 2 * KEY_BYTES], self.keys[2 * KEY_BYTES :]
+        return self.keys[:KEY_BYTES], self.keys[KEY_BYTES : 2 * KEY_BYTES], self.keys[2 * KEY_BYTES : -1]
+
+    @property
+    def has_aes(self) -> bool:
+        """Whether the client draws masks from AEGIS quickly and in constant time."""
+        return self.keys[-1] == 1
 
     def check(self, session: AggregationSession, verifies: Verifies) -> None:
         """Raise AggregationAborted unless the peer has signed these keys for exactly this session, model and terms."""
         statement = session.advertised(self.keys)
-        if len(self.keys) != 3 * KEY_BYTES or not verifies(self.peer, statement, self.signature):
+        if len(self.keys) != 3 * KEY_BYTES + 1 or not verifies(self.peer, statement, self.signature):
             raise AggregationAborted(
                 "has not signed these keys for this session, model and terms", culprits=(self.peer,)
             )
@@ -218,6 +226,11 @@ class SessionRoster:
         Masks and shares depend on it. Otherwise a server could give all clients but one a range that rounds them to 0.
         """
         return hashlib.sha256(self.sid + self.ranges).digest() if self.ranges else self.sid
+
+    @cached_property
+    def cipher(self) -> MaskCipher:
+        """The cipher of the masks. It follows from the signed list, so all who have the same list choose the same."""
+        return "aegis256" if all(advert.has_aes for advert in self.adverts) else "chacha20"
 
     @property
     def binding(self) -> Binding:

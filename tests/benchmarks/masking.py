@@ -1,6 +1,6 @@
 """What it costs to add up in secret: `python -m tests.benchmarks.masking`.
 
-Masks of one client, against the raw cost of the same ChaCha20 streams, generated and added; target: 1.3 times. A whole
+Masks of one client, against the raw cost of the same streams, generated and added; target: 1.3 times. A whole
 round of a hundred clients, training excluded, against a plain one; target: 2.5 times. On hosts clients work side by
 side, so that a round takes what the server does and what one client does: here they have two processes, are linked
 by encrypted WebSockets, and keep journals, as all nodes on hosts do. Clients that share a processor keep each other
@@ -31,8 +31,9 @@ import uvloop
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.compute.job import FitJob
-from p2pfl.crypto.drg import SEED_BYTES, fill
-from p2pfl.crypto.masks import CHUNK_ENTRIES, Binding, agree, public_of
+from p2pfl.crypto.aead import aes_available
+from p2pfl.crypto.drg import SEED_BYTES
+from p2pfl.crypto.masks import CHUNK_ENTRIES, SPARE_BYTES, Binding, MaskStream, agree, public_of
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
@@ -52,6 +53,7 @@ from p2pfl.wire.session import SessionLimits
 from tests.rounds.kit import Played
 
 NEIGHBOURS = 19
+BINDING = Binding(bytes(32), "model", "schema", "aegis256" if aes_available() else "chacha20")
 UNPINGED = NodeSettings(SessionLimits(silence_seconds=3600.0))
 FORK = multiprocessing.get_context("fork")
 
@@ -65,22 +67,23 @@ def seconds(work: Callable[[], object]) -> float:
 
 def raw(words: np.ndarray, seeds: list[bytes]) -> None:
     """Streams from seeds that are there already, and their sum."""
-    space = np.empty(CHUNK_ENTRIES, dtype=words.dtype)
+    streams = [MaskStream(seed, BINDING) for seed in seeds]
+    space = memoryview(bytearray(CHUNK_ENTRIES * words.itemsize + SPARE_BYTES))
     for start in range(0, len(words), CHUNK_ENTRIES):
         chunk = words[start : start + CHUNK_ENTRIES]
-        drawn = space[: len(chunk)]
-        for seed in seeds:
-            fill(drawn.data, seed)
+        drawn = np.frombuffer(space, words.dtype, len(chunk))
+        for stream in streams:
+            stream.draw(start // CHUNK_ENTRIES, chunk.nbytes, space)
             np.add(chunk, drawn, out=chunk)
 
 
 def masked(words: np.ndarray, own: bytes, others: list[bytes]) -> None:
-    """All that a client does for its masks: agree on keys, derive a seed for each chunk, generate, add."""
+    """All that a client does for its masks: agree on keys, generate, add."""
     masks = [
         SeededMask(own, True),
         *(SeededMask(agree(own, other), bool(index % 2)) for index, other in enumerate(others)),
     ]
-    list(masking(words, masks, Binding(own, "model", "schema")))
+    list(masking(words, masks, BINDING))
 
 
 def of_masks(entries: int, repeats: int) -> list[tuple[str, str]]:

@@ -1,7 +1,8 @@
 import numpy as np
 import pytest
+from nacl.bindings import crypto_aead_aegis256_encrypt
 
-from p2pfl.crypto.drg import fill, random_stream
+from p2pfl.crypto.drg import AEGIS_SPARE_BYTES, fill, fill_by_aegis, random_stream
 
 KNOWN = (
     "0d8e6cc68715648926732e7ea73250cfaf2d58422083904c841a8ba33b986111"
@@ -39,3 +40,29 @@ def test_a_buffer_is_filled_to_its_end_and_no_further() -> None:
 def test_a_short_seed_is_refused() -> None:
     with pytest.raises(ValueError, match="32 bytes, not 31"):
         random_stream(bytes(31), 8)
+
+
+def test_aegis_gives_the_published_stream() -> None:
+    """Test vector 1 of AEGIS-256 in draft-irtf-cfrg-aegis-aead, whose message is 16 zeros."""
+    key = bytes.fromhex("1001").ljust(32, b"\0")
+    nonce = bytes.fromhex("100002").ljust(32, b"\0")
+    out = bytearray(b"?" * (16 + AEGIS_SPARE_BYTES + 1))
+    fill_by_aegis(out, 16, key, nonce)
+    assert out[:16].hex() == "754fc3d8c973246dcc6d741412a4b236" and out[-1:] == b"?"
+
+
+@pytest.mark.parametrize("size", [0, 1, 17, 1 << 19])
+def test_a_stream_of_aegis_is_the_encryption_of_zeros(size: int) -> None:
+    key, nonce = bytes(range(32)), bytes(range(32, 64))
+    out = bytearray(b"?" * (size + AEGIS_SPARE_BYTES))
+    fill_by_aegis(out, size, key, nonce)
+    assert out == crypto_aead_aegis256_encrypt(bytes(size), None, nonce, key)
+
+
+@pytest.mark.parametrize(
+    ("room", "size", "key", "nonce"),
+    [(47, 16, 32, 32), (48, -1, 32, 32), (48, 16, 31, 32), (48, 16, 32, 12), (1 << 20, (1 << 19) + 1, 32, 32)],
+)
+def test_aegis_reads_and_writes_only_within_its_buffers(room: int, size: int, key: int, nonce: int) -> None:
+    with pytest.raises(ValueError, match="bytes"):
+        fill_by_aegis(bytearray(room), size, bytes(key), bytes(nonce))

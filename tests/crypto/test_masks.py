@@ -1,13 +1,17 @@
 import hashlib
 import hmac
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.crypto.drg import random_stream
+from p2pfl.crypto.drg import fill_by_aegis, random_stream
 from p2pfl.crypto.masks import (
+    SPARE_BYTES,
     Binding,
+    MaskCipher,
+    MaskStream,
     agree,
     commitment,
     draw,
@@ -26,9 +30,15 @@ SECRET = bytes(range(32))
 
 def stream(secret: bytes, binding: Binding, chunk: int, size: int) -> bytes:
     """The mask of one chunk."""
-    out = bytearray(size)
-    draw(secret, binding, chunk, memoryview(out))
-    return bytes(out)
+    out = bytearray(size + SPARE_BYTES)
+    MaskStream(secret, binding).draw(chunk, size, memoryview(out))
+    return bytes(out[:size])
+
+
+def key_for(purpose: bytes, ending: bytes) -> bytes:
+    """HKDF by hand, from RFC 5869."""
+    info = purpose + b"\0" + b"s" * 32 + b"\0model\0schema" + ending + b"\1"
+    return hmac.digest(hmac.digest(b"p2pfl secagg v1", SECRET, hashlib.sha256), info, hashlib.sha256)
 
 
 def test_two_agree_as_x25519_does() -> None:
@@ -45,11 +55,19 @@ def test_a_key_of_low_order_is_refused() -> None:
         agree(SECRET, bytes(32))
 
 
-def test_a_stream_is_that_of_the_key_that_hkdf_derives() -> None:
-    """By hand, from RFC 5869."""
-    info = b"mask-seed\0" + b"s" * 32 + b"\0model\0schema" + (3).to_bytes(8, "little") + b"\1"
-    key = hmac.digest(hmac.digest(b"p2pfl secagg v1", SECRET, hashlib.sha256), info, hashlib.sha256)
-    assert stream(SECRET, BINDING, 3, 100) == random_stream(key, 100)
+def test_a_mask_in_one_piece_is_the_stream_of_the_key_that_hkdf_derives() -> None:
+    out = bytearray(100)
+    draw(SECRET, BINDING, memoryview(out))
+    assert out == random_stream(key_for(b"mask-seed", bytes(8)), 100)
+
+
+def test_a_mask_in_chunks_has_one_key_and_the_chunk_as_its_nonce() -> None:
+    nonce = (3).to_bytes(32, "little")
+    expected = bytearray(100 + SPARE_BYTES)
+    fill_by_aegis(expected, 100, key_for(b"mask-stream", b"\0aegis256"), nonce)
+    assert stream(SECRET, replace(BINDING, cipher="aegis256"), 3, 100) == expected[:100]
+    seed = hashlib.blake2b(nonce, key=key_for(b"mask-stream", b"\0chacha20"), digest_size=32).digest()
+    assert stream(SECRET, BINDING, 3, 100) == random_stream(seed, 100)
 
 
 @pytest.mark.parametrize(
@@ -61,14 +79,16 @@ def test_a_stream_is_that_of_the_key_that_hkdf_derives() -> None:
     ],
     ids=["session", "model", "schema"],
 )
-def test_every_word_differs_where_one_thing_does(other: Binding) -> None:
+@pytest.mark.parametrize("cipher", ["chacha20", "aegis256"])
+def test_every_word_differs_where_one_thing_does(other: Binding, cipher: MaskCipher) -> None:
     """Keys that are used again in another session, for another model or other tensors, give masks without likeness."""
     size = 8 * 4096
-    mask = stream(SECRET, BINDING, 0, size)
+    binding = replace(BINDING, cipher=cipher)
+    mask = stream(SECRET, binding, 0, size)
     for changed in (
-        stream(SECRET, other, 0, size),
-        stream(SECRET, BINDING, 1, size),
-        stream(bytes(32), BINDING, 0, size),
+        stream(SECRET, replace(other, cipher=cipher), 0, size),
+        stream(SECRET, binding, 1, size),
+        stream(bytes(32), binding, 0, size),
     ):
         assert all(mask[at : at + 8] != changed[at : at + 8] for at in range(0, size, 8))
 

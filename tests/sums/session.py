@@ -132,7 +132,7 @@ class Play:
                 self.server.reveal(peer, client.reveal())
 
         self.stage("reveal", step)
-        return self.server.unmask()
+        return self.server.unmask()[:]
 
     def run(self, until: str = "reveal") -> Words | None:
         """Run all stages up to `until`. Returns the sum if that is the last."""

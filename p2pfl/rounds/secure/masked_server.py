@@ -24,7 +24,6 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.node.seats import seat_of
-from p2pfl.offload import offload
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import MODEL, Train
@@ -37,7 +36,7 @@ from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.update_similarity import Diagnosis
-from p2pfl.sums.encoding import Mean, Words
+from p2pfl.sums.encoding import Mean, WordSource
 from p2pfl.sums.masked.leader import MaskedSum, SumSession
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.protocols.enlisting import ListKeeper
@@ -313,7 +312,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
     async def _collected(
         self,
         state: SumSession[AggregatorT],
-        total: Words,
+        total: WordSource,
         hashes: Mapping[str, bytes],
         seats: Mapping[str, int] | None = None,
     ) -> Collected:
@@ -321,11 +320,11 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         secrecy, members = self._secrecy, len(state.survivors)
         seats = seats or {peer_id: seat_of(peer) for peer_id, peer in state.peers.items()}
         session, ranges = state.aggregator.session, state.aggregator.roster.ranges
-        mean = await offload(len(total), secrecy.decode, total, members, session, ranges)
+        mean = await secrecy.mean(total, members, session, ranges, secrecy.strategy.reference(self._received))
         senders = sorted(hashes, key=seats.__getitem__)
         contributions = (Contribution(seats[each], each, hashes[each].hex(), 1.0) for each in senders)
         return Collected(
-            self._vector(mean, self._received),
+            torch.from_numpy(mean.vector),
             members,
             round(mean.weight) if secrecy.terms.most_examples else 0,
             mean.loss,

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from p2pfl.crypto.drg import SEED_BYTES
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.noise.distributed import Distributed, DistributedGradients
+from p2pfl.offload import HUGE, on_thread_if, unhurried
 from p2pfl.privacy.noise import Keyed, Source, source_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
@@ -29,8 +31,18 @@ from p2pfl.rounds.server.clients import unseen_seats
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy
-from p2pfl.sums.encoding import Doubles, Mean, ScaledEncoding, SumGrid, WeightedVector, Words, unpacked_ranges
+from p2pfl.sums.encoding import (
+    Doubles,
+    Mean,
+    ScaledEncoding,
+    SumGrid,
+    WeightedVector,
+    Words,
+    WordSource,
+    unpacked_ranges,
+)
 from p2pfl.sums.protocols.additive import MAX_CLIENTS
+from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
 from p2pfl.sums.thresholds import Resilience, plan
 from p2pfl.sums.vectors import words_of, words_schema
@@ -180,12 +192,31 @@ class SecAggContext:
             return way.mean(total, clients, session.rotation)
         return grid_of(way, ranges).decode(total, clients)
 
+    async def mean(
+        self, total: WordSource, clients: int, session: AggregationSession, ranges: bytes, base: Tensor
+    ) -> Mean:
+        """Decode the sum of `clients` differences, and add `base`. Raises RemoteProtocolError if it is invalid."""
+        way = self.way
+        is_slow = isinstance(total, UnmaskedSum) and total.is_slow
+        if isinstance(way, Distributed):
+            return await on_thread_if(is_slow or len(total) >= HUGE, _noisy_mean, way, total, clients, session, base)
+        mean, steps = await on_thread_if(is_slow, grid_of(way, ranges).decoding, total, clients, base.numpy())
+        await unhurried(chain([None], steps) if is_slow else steps)  # not even the first step runs on the loop
+        return mean
+
     def weight(self, num_examples: int) -> float:
         """The weight of an update with `num_examples` examples."""
         if isinstance(self.terms.encoding, DistributedGradients):
             return num_examples
         most = self.terms.most_examples
         return min(num_examples, most) if most else 1.0
+
+
+def _noisy_mean(way: Distributed, total: WordSource, clients: int, session: AggregationSession, base: Tensor) -> Mean:
+    mean = way.mean(total[:], clients, session.rotation)
+    vector = mean.vector.astype(np.float32)
+    vector[: len(base)] += base.numpy()
+    return replace(mean, vector=vector)
 
 
 def grid_of(encoding: ScaledEncoding, ranges: bytes) -> SumGrid:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence, Sized
 
+from p2pfl.crypto.aead import aes_available
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
 from p2pfl.sums.encoding import Doubles
@@ -64,6 +65,7 @@ class ListedClient(ABC):
             raise AggregationAborted(f"this request came in stage {self.stage.name}; it belongs after {stage.name}")
 
     def _advertise(self, keys: bytes) -> None:
+        keys += bytes([aes_available()])
         self.advert = AdvertisedKeys(self.me, keys, self._signer.sign(self.session.advertised(keys)))
 
     def _accept(self, adverts: Sequence[AdvertisedKeys]) -> SessionRoster:

@@ -293,6 +293,6 @@ class PairMasks:
         binding = Binding(self.joined.digest, asked, hashlib.sha256(words.layout).hexdigest())
         hidden, mask = words.copied(), bytearray(words.wide_nbytes)
         for other, secret in self._secrets.items():
-            draw(secret, binding, 0, memoryview(mask))
+            draw(secret, binding, memoryview(mask))
             hidden.add(mask, subtract=other.peer < self.advert.peer, wide=True)
         return hidden.content()

@@ -40,7 +40,7 @@ def masked_extents(extents: Doubles, me: str, secrets: Mapping[str, bytes], scop
     words = _words(rounded)
     mask = bytearray(words.nbytes)
     for other, secret in secrets.items():
-        draw(secret, Binding(scope, "", _NAME), 0, memoryview(mask))
+        draw(secret, Binding(scope, "", _NAME), memoryview(mask))
         words.add(mask, subtract=other < me)
     return words.content()
 

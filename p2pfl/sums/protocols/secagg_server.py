@@ -16,7 +16,7 @@ from p2pfl.crypto.shares import PRIME, SharesInconsistent, combine, correct
 from p2pfl.errors import AggregationAborted
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.protocols.enlisting import ListKeeper
-from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
+from p2pfl.sums.protocols.secagg_masks import SeededMask, UnmaskedSum
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed, SessionStage, Verifies
 
 __all__ = ["Aggregator"]
@@ -39,7 +39,7 @@ class Aggregator(ListKeeper):
         """The hashes of the sharers' own seeds, by id."""
         self.size = session.terms.encoding.size(size)
         """The words of a masked vector."""
-        self._sum: Words = np.zeros(self.size, dtype=session.terms.ring.dtype)
+        self._sum: Words | None = None
         self.masked: dict[str, bytes] = {}
         """The hashes of the masked vectors in the sum, by sender."""
         self.survivors: frozenset[str] = frozenset()
@@ -50,7 +50,7 @@ class Aggregator(ListKeeper):
         self.revealed: dict[str, Revealed] = {}
         """The shares that have come so far, by sender."""
         self.removed: list[SeededMask] = []
-        """The masks that `unmask` has applied to the sum."""
+        """The masks that undo those which are left in the sum; see `unmasking`."""
 
     # -- advertise -------------------------------------------------------------------------------------------------
 
@@ -94,10 +94,17 @@ class Aggregator(ListKeeper):
 
     def add(self, peer: str, words: Words, digest: bytes, signature: str) -> None:
         """Add a masked vector to the sum, and keep its hash. Rejected after the sum is closed."""
-        if words.shape != self._sum.shape or words.dtype != self._sum.dtype:
+        if not self._fits(words):
             raise AggregationAborted("has sent a vector of the wrong size", culprits=(peer,))
         self.announce(peer, digest, signature)
-        np.add(self._sum, words, out=self._sum)
+        if self._sum is None:
+            self._sum = self.session.terms.ring.empty(self.size)
+            self._sum[:] = words
+        else:
+            np.add(self._sum, words, out=self._sum)
+
+    def _fits(self, words: Words) -> bool:
+        return words.shape == (self.size,) and words.dtype == self.session.terms.ring.dtype
 
     def announce(self, peer: str, digest: bytes, signature: str) -> None:
         """Keep the hash of a masked vector that others add up; see `adopt`."""
@@ -108,9 +115,11 @@ class Aggregator(ListKeeper):
         self.masked[peer] = digest
 
     def adopt(self, total: Words, peers: Iterable[str]) -> None:
-        """Take the sum of the announced vectors of these clients. All others count as lost."""
+        """Take the sum of the announced vectors of these clients. All others count as lost. `total` is only read."""
         self._expect(SessionStage.MASKED)
-        self._sum[:] = total
+        if not self._fits(total):
+            raise AggregationAborted("the sum of the slices has the wrong size")
+        self._sum = total
         self.masked = {peer: self.masked[peer] for peer in peers}
 
     def close_sum(self) -> list[int]:
@@ -125,7 +134,8 @@ class Aggregator(ListKeeper):
 
     @property
     def masked_total(self) -> Words:
-        """The closed sum, with its masks still on. `unmask` overwrites it."""
+        """The closed sum, with its masks still on. Nothing writes to it any more."""
+        assert self._sum is not None, "a closed sum has vectors"
         return self._sum
 
     def take_over(
@@ -144,10 +154,10 @@ class Aggregator(ListKeeper):
         self._sharers = frozenset(commitments)
         self.survivors = self.roster.chosen(survivors)
         is_listed = all(peer in self.roster for peer in self._sharers)
-        fits = len(hashes) == len(survivors) and total.shape == self._sum.shape
+        fits = len(hashes) == len(survivors) and self._fits(total)
         if not is_listed or not self.survivors <= self._sharers or not fits:
             raise AggregationAborted("the sum that is taken over does not fit its list of clients")
-        self._sum[:] = total
+        self._sum = total
         self.masked = {self.roster.peers[index]: digest for index, digest in zip(survivors, hashes, strict=True)}
         self._confirmation = self.roster.confirmation(self.survivors)
         self._stage = SessionStage.CONFIRMED
@@ -192,24 +202,23 @@ class Aggregator(ListKeeper):
         """Raise AggregationAborted if too few have revealed. `unmask` would name a client that is not at fault."""
         self._enough(self.revealed, "have helped to unmask")
 
-    def unmask(self) -> Words:
+    def unmask(self) -> UnmaskedSum:
         """The sum of the vectors of all survivors. Raises AggregationAborted.
 
-        It has to compute one mask for each survivor, and several for each lost client.
+        Reading it computes one mask for each survivor, and several for each lost client.
         """
         for _ in self.unmasking():
             pass
-        return self._sum
+        return UnmaskedSum(self.masked_total, self.removed, self.roster.binding)
 
     def unmasking(self) -> Iterator[None]:
-        """`unmask` in steps of a few milliseconds. Afterwards, `unmask` returns the sum at once."""
+        """Recover the seeds, in steps of a few milliseconds. Afterwards, `unmask` returns at once."""
         if self._stage == SessionStage.OVER:
             return
         self._expect(SessionStage.DECIDED)
         for mask in self._left_over():
             self.removed.append(mask)
             yield
-        yield from masking(self._sum, self.removed, self.roster.binding)
         self._stage = SessionStage.OVER
 
     def _left_over(self) -> Iterator[SeededMask]:

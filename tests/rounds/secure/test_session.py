@@ -101,7 +101,7 @@ def noisy(seat: int, session_of: str = "nonce") -> tuple[SecAggContext, Aggregat
     return found, AggregationSession("run", 0, session_of, "model", found.terms)
 
 
-def test_clients_and_coordinator_turn_by_what_the_session_tells_all() -> None:
+async def test_clients_and_coordinator_turn_by_what_the_session_tells_all() -> None:
     """Five sums of one update, in the clear, decoded by the server of this session, and of another."""
     (secrecy, session), update = noisy(1), torch.linspace(-0.01, 0.01, noisy(1)[0].strategy.up.numel)
     total = np.zeros(secrecy.size, dtype=secrecy.terms.ring.dtype)
@@ -112,9 +112,10 @@ def test_clients_and_coordinator_turn_by_what_the_session_tells_all() -> None:
             pass
         total += words
     server, same = noisy(0)
-    assert torch.allclose(torch.from_numpy(server.decode(total, 5, same).vector).float(), update, atol=1e-4)
+    base = torch.ones_like(update)
+    assert np.allclose((await server.mean(total, 5, same, b"", base)).vector, base + update, atol=1e-4)
     _, other = noisy(0, "another")
-    assert not torch.allclose(torch.from_numpy(server.decode(total, 5, other).vector).float(), update, atol=5e-3)
+    assert not np.allclose((await server.mean(total, 5, other, b"", base)).vector, base + update, atol=5e-3)
     assert not secrecy.strategy.reference(update).any()
     assert server.terms.digest == secrecy.terms.digest
 

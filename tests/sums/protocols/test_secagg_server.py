@@ -90,7 +90,7 @@ def test_who_reveals_wrong_shares_is_named(liars: int) -> None:
         revealed = client.reveal()
         session.server.reveal(peer, change(revealed, owner, session, peer) if index < liars else revealed)
     if liars <= 1:
-        assert np.array_equal(session.server.unmask(), session.clear())
+        assert np.array_equal(session.server.unmask()[:], session.clear())
         named = session.server.roster.peers[:liars]
         assert session.server.culprits == dict.fromkeys(named, "has revealed wrong shares")
     else:

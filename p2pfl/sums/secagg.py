@@ -47,6 +47,8 @@ __all__ = [
 
 _TAG = b"p2pfl secagg v1\0"
 KEY_BYTES = 32
+WITHOUT_AES = "-no-aes"
+"""Ends the nonce of a session whose server has no AES instructions. It has to unmask, and may not be in the list."""
 Verifies = Callable[[str, bytes, str], bool]
 """Checks a signature: whether the node with this id has signed this statement."""
 
@@ -230,7 +232,8 @@ class SessionRoster:
     @cached_property
     def cipher(self) -> MaskCipher:
         """The cipher of the masks. It follows from the signed list, so all who have the same list choose the same."""
-        return "aegis256" if all(advert.has_aes for advert in self.adverts) else "chacha20"
+        is_for_all = all(advert.has_aes for advert in self.adverts) and not self.session.nonce.endswith(WITHOUT_AES)
+        return "aegis256" if is_for_all else "chacha20"
 
     @property
     def binding(self) -> Binding:

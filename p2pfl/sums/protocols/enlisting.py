@@ -11,9 +11,24 @@ from p2pfl.errors import AggregationAborted
 from p2pfl.sums.encoding import Doubles
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.ranges import masked_extents
-from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, SessionRoster, SessionStage, Verifies, digest_of
+from p2pfl.sums.secagg import (
+    WITHOUT_AES,
+    AdvertisedKeys,
+    AggregationSession,
+    SessionRoster,
+    SessionStage,
+    Verifies,
+    digest_of,
+)
 
-__all__ = ["ListKeeper", "ListedClient"]
+__all__ = ["ListKeeper", "ListedClient", "session_nonce"]
+
+_NONCE_BYTES = 16
+
+
+def session_nonce(signer: Signer) -> str:
+    """The nonce for a new session that this node leads. Every member signs it."""
+    return signer.draw(_NONCE_BYTES).hex() + ("" if aes_available() else WITHOUT_AES)
 
 
 class ListedClient(ABC):

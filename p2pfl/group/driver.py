@@ -16,6 +16,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import groupby
 from random import Random
 from typing import Any, TypeVar, cast
 
@@ -35,7 +36,19 @@ from p2pfl.group.actions import (
 )
 from p2pfl.group.chain_transfer import ShowVoters, VotersShown, fetch_chain, page_of
 from p2pfl.group.consensus import Consensus
-from p2pfl.group.messages import Consult, Dissent, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
+from p2pfl.group.messages import (
+    Consult,
+    Dissent,
+    Endorse,
+    Endorsed,
+    Follow,
+    Leadership,
+    Promised,
+    Stand,
+    VoteRequest,
+    VoterState,
+)
+from p2pfl.group.spread_votes import SpreadEndorse, SpreadFollow, may_spread, short_for
 from p2pfl.group.voter import Voter
 from p2pfl.group.voter_chain import VoterChain
 from p2pfl.journal.certificate import Certificate, Contribution
@@ -44,6 +57,7 @@ from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.seats import seated
+from p2pfl.node.spread.spreader import Spreader
 from p2pfl.node.waiting import OwnWork, missing_seats
 from p2pfl.wire.codec import MismatchError
 from p2pfl.wire.message import Message, Request
@@ -103,6 +117,8 @@ class ConsensusDriver:
         """The ids of the members that have told the end of the run, or have been told it."""
         self.own_work = OwnWork()
         """That of the tasks in `while_leading`."""
+        self.spreader = Spreader(self)
+        """A further role of the node. A large group needs it."""
         self._machine.chain = VoterChain.saved(journal, voter.rounds)
         self._journal = journal
         self._keep = keep
@@ -376,6 +392,14 @@ class ConsensusDriver:
     async def endorse(self, request: Endorse, peer: Peer) -> Endorsed:
         return await self._call(Endorsed, self._machine.receive, await self._claim(peer), request)
 
+    @SpreadFollow.handler
+    async def follow_spread(self, request: SpreadFollow, peer: Peer) -> VoterState:
+        return await self.follow(await self.spreader.gather(Follow, request.notice, peer), peer)
+
+    @SpreadEndorse.handler
+    async def endorse_spread(self, request: SpreadEndorse, peer: Peer) -> Endorsed:
+        return await self.endorse(await self.spreader.gather(Endorse, request.notice, peer), peer)
+
     @Dissent.handler
     async def note_dissent(self, request: Dissent, peer: Peer) -> VoterState:
         return await self._call(VoterState, self._machine.receive, await self._claim(peer), request)
@@ -415,8 +439,12 @@ class ConsensusDriver:
         if happen is not None:
             happen()
         actions = machine.actions()
-        for action in actions:
-            self._perform(action)
+        for request, alike in groupby(actions, lambda action: isinstance(action, SendRequest) and action.request):
+            if request and may_spread(request):
+                self._send_to_many(cast(list[SendRequest], list(alike)))
+            else:
+                for action in alike:
+                    self._perform(action)
         for task, sent in list(self._asks.items()):
             if not machine.awaits(sent.to, sent.request):
                 del self._asks[task]
@@ -507,7 +535,22 @@ class ConsensusDriver:
             raise LinkClosed("nobody waits for the state any more")
         holding.result()
 
-    async def _ask(self, action: SendRequest) -> None:
+    def _send_to_many(self, sends: list[SendRequest]) -> None:
+        """Send the same request to several members. In a large group, they pass it on."""
+        by_peer = {self._node.peer(send.to.id): send for send in sends}
+        if self.spreader.are_many(by_peer):
+            self._node.spawn(self._spread(sends[0].request, by_peer))
+        else:
+            for send in sends:
+                self._perform(send)
+
+    async def _spread(self, request: VoteRequest, sends: Mapping[Peer, SendRequest]) -> None:
+        with self.spreader.spread(request, sends) as notices:
+            async with asyncio.TaskGroup() as asks:
+                for peer, send in sends.items():
+                    asks.create_task(self._ask(send, short_for(request, notices[peer]) if peer in notices else None))
+
+    async def _ask(self, action: SendRequest, short: SpreadEndorse | SpreadFollow | None = None) -> None:
         if not self._machine.awaits(action.to, action.request):
             return
         task = asyncio.current_task()
@@ -517,7 +560,7 @@ class ConsensusDriver:
         self._asks[task] = action
         try:
             with suppress(P2pflError):
-                reply = await peer.ask(cast(Any, action.request))
+                reply = await peer.ask(cast(Any, short or action.request))
         finally:
             self._asks.pop(task, None)
         is_same_member = peer.seat == action.to.seat

@@ -21,6 +21,7 @@ from p2pfl.group.founding import SETTLE_SECONDS
 from p2pfl.group.host_list import HostList
 from p2pfl.group.results import StepResult
 from p2pfl.group.site import GroupOptions, GroupSite, open_site
+from p2pfl.group.spread_sums import SpreadSumMember
 from p2pfl.group.step_maker import FEWEST_MASKED
 from p2pfl.group.step_messages import Operation
 from p2pfl.journal.journal import Journal
@@ -244,6 +245,7 @@ class Group:
         self._caller = caller = GroupCaller(node, commits, journal, site.minimums, is_masked=is_masked)
         site.step = lambda: commits.state.step + 1
         node.add(commits, commits.consensus, commits.replica, commits.slicer, caller, caller.steps)
+        node.add(commits.consensus.spreader, SpreadSumMember(commits.consensus.spreader, caller))
         await node.members.announce(seat=seat, run=run)
         self._stack.push_async_callback(self._stop)
         self._start(commits.consensus.run(node))

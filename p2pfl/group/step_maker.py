@@ -16,6 +16,7 @@ from typing import TypeVar
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
 from p2pfl.group.commits import Commits, TreeSum
 from p2pfl.group.held_sums import FinishableSum
+from p2pfl.group.spread_sums import spread_stage
 from p2pfl.group.step_messages import (
     BeginSum,
     CallStatus,
@@ -193,7 +194,7 @@ class StepMaker:
         is_mean = step.status.operation == "average"
         tree_sum = self._commits.begin_sum(nonce, step.status.kind, step.layout, is_mean=is_mean)
         aggregator = Aggregator(tree_sum.session, tree_sum.encoding.words, signer_of(self._node).verifies)
-        return tree_sum, FinishableSum(self._node, aggregator, members, self._ask)
+        return tree_sum, FinishableSum(self._node, aggregator, members, self._ask_stage)
 
     async def _outcome(self, tree_sum: TreeSum, session: FinishableSum, total: Words) -> _Outcome:
         content = await tree_sum.result(total, session.aggregator.roster.ranges)
@@ -233,6 +234,12 @@ class StepMaker:
             await self.dismiss({peer: GiveUpSums([call], str(error)) for peer, call in step.calls.items()})
             raise
         return _Outcome(content, seats)
+
+    async def _ask_stage(
+        self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
+    ) -> None:
+        with spread_stage(self._commits.consensus.spreader, requests) as sent:
+            await self._ask(sent, take)
 
     async def _ask(
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]

@@ -28,6 +28,7 @@ from p2pfl.group.ending import Conclude, Concluded, tell_end
 from p2pfl.group.objections import StateDiffers, StateRefused
 from p2pfl.group.progress import ProgressWatch
 from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, TensorHash
+from p2pfl.group.spread_sums import SpreadSumMember
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import RoundEnded
@@ -35,6 +36,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import peer_at, seated, was_linked
+from p2pfl.node.spread.spreader import Spreader
 from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import NotDurable, RoundStore
@@ -103,6 +105,9 @@ class TrainingPeer:
             self._run, context.seat, voters, self._keep_vote, self.replica.hold, self._vote(), is_open=is_open,
             seats_early=True, journal=context.journal,
         )  # fmt: skip
+        spreader = self.consensus.spreader
+        spreader.deadline_seconds = self._settings.deadline_seconds
+        self._spread_sums = SpreadSumMember.beside(client, spreader)
         self._slicer = self._make_slicer()
         self.withholds = self._slicer is not None
         if self.consensus.committed is None:
@@ -113,7 +118,8 @@ class TrainingPeer:
     @property
     def roles(self) -> tuple[object, ...]:
         """This role, and those that it needs besides its client."""
-        return self, self.consensus, self.replica, *filter(None, [self._slicer])
+        optional = filter(None, [self._slicer, self._spread_sums])
+        return self, self.consensus, self.replica, self.consensus.spreader, *optional
 
     @property
     def params(self) -> Tensor:
@@ -445,4 +451,4 @@ class TrainingPeer:
         return manifest.hash
 
 
-ROLES = (TrainingPeer, CourseConsensus, Replica, Slicer, Slicing)
+ROLES = (TrainingPeer, CourseConsensus, Replica, Spreader, Slicer, Slicing)

@@ -13,11 +13,14 @@ from torch import Tensor
 from p2pfl.compute.job import FitJob
 from p2pfl.errors import JournalError
 from p2pfl.group.messages import Endorse, Endorsed
+from p2pfl.group.spread_sums import SpreadShare
+from p2pfl.group.spread_votes import SpreadEndorse
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Disk
 from p2pfl.learn.params import from_buffer, model_hash
 from p2pfl.link.memory import MemoryLink
 from p2pfl.node.events import Event, PeerJoined, PeerLost, RoundEnded, RoundStarted
+from p2pfl.node.spread.pieces import RequestPiece, unpacked
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.durable import RoundCommitted
@@ -32,7 +35,7 @@ from p2pfl.sim.report import NOBODY
 from p2pfl.sums.masked.messages import Masked, Seeds, Share
 from p2pfl.sums.sliced.slicer import MaskedSlice
 from p2pfl.sums.vectors import hash_in, masked_hash
-from p2pfl.wire.codec import decode, unpack
+from p2pfl.wire.codec import Incoming, decode, unpack
 from p2pfl.wire.packet import Packet
 
 __all__ = [
@@ -196,6 +199,8 @@ class History:
     _starts: dict[int, str] = field(default_factory=dict)  # a hash of the model that each seat has last trained from
     _adding: dict[str, Opened] = field(default_factory=dict)  # the sum of shares that each peer was last asked for
     _proposed: dict[tuple[bytes, str, int], Certificate] = field(default_factory=dict)  # by link, voter and request
+    _pieces: dict[bytes, dict[int, memoryview]] = field(default_factory=dict)  # of spread requests, by hash and number
+    _notices: dict[tuple[bytes, str, int], bytes] = field(default_factory=dict)  # their hashes, keyed as `_proposed`
 
     # -- recording -------------------------------------------------------------------------------------------------
 
@@ -221,6 +226,7 @@ class History:
         else:
             models = (buffer for buffer in packet.buffers if buffer.nbytes == self.numel * _FLOAT_BYTES)
             hashes = tuple(self._note(from_buffer(buffer, self.numel)) for buffer in models)
+        self._note_spread(link, kind, number, content)
         self._note_step(link, content.tag, content.fields)
         if content.tag == Endorse.tag:
             self._proposed[link.channel_id, link.remote, number] = decode(Endorse, content).certificate
@@ -246,6 +252,19 @@ class History:
     def add(self, seat: int, what: Sent | Wrote | Charged | TrainingBegun | Injected) -> None:
         """Record something that happens now."""
         self.entries.append(HistoryEntry(asyncio.get_running_loop().time(), seat, what))
+
+    def _note_spread(self, link: MemoryLink, kind: str, number: int, content: Incoming) -> None:
+        """Record a request that has come in pieces, once it is answered. By then the leader has sent them all."""
+        if content.tag == RequestPiece.tag:
+            piece = decode(RequestPiece, content)
+            self._pieces.setdefault(piece.hash, {}).setdefault(piece.number, piece.content.buffers[0])
+        elif content.tag in (SpreadShare.tag, SpreadEndorse.tag):
+            self._notices[link.channel_id, link.remote, number] = decode(SpreadShare, content).notice.hash
+        elif kind == "reply" and (digest := self._notices.pop((link.channel_id, link.local, number), None)):
+            request = unpacked(b"".join(piece for _, piece in sorted(self._pieces[digest].items())))
+            self._note_step(link, request.tag, request.fields)
+            if request.tag == Endorse.tag:
+                self._proposed[link.channel_id, link.local, number] = decode(Endorse, request).certificate
 
     def _note_step(self, link: MemoryLink, tag: str, fields: dict[str, Any]) -> None:
         """Record the members of a secure aggregation, and the shares that they reveal."""

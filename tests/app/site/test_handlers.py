@@ -48,6 +48,7 @@ from p2pfl.group.caller import GroupCaller
 from p2pfl.group.commits import Commits
 from p2pfl.group.founding import Founding
 from p2pfl.group.readmission import Readmission
+from p2pfl.group.spread_sums import SpreadSumMember
 from p2pfl.group.steps import StepLeader
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
@@ -58,6 +59,7 @@ from p2pfl.node.membership import Membership
 from p2pfl.node.node import Node
 from p2pfl.node.own_addresses import OwnAddresses
 from p2pfl.node.relay import Relay
+from p2pfl.node.spread import spreader
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import COORDINATED, GOSSIPING
 from p2pfl.rounds.election.sliced import SLICED_FROM
@@ -395,6 +397,7 @@ CHARGES = {
     Trainer.train: charges_each_update_and_gives_no_further_one,
     PledgedTrainer.measure_extents: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SecretTrainer.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
+    SpreadSumMember.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Slicer.fetch_slice: gives_only_slices_of_charged_updates_and_of_their_sum,
     SummingMixer.measure: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SummingMixer.give: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
@@ -431,7 +434,10 @@ async def prove(proofs, setup, seats):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*ALGORITHMS, *VARIANTS])
-async def test_each_handler_refuses_charges_or_is_listed(name):
+async def test_each_handler_refuses_charges_or_is_listed(name, monkeypatch):
+    if name == "fedavg, elected":  # as in a large group
+        monkeypatch.setattr(spreader, "SPREAD_FROM_RECEIVERS", 2)
+        monkeypatch.setattr(spreader, "SPREAD_FROM_BYTES", 1)
     for setup in setups(name):
         terms, needed = terms_of(setup.config), proofs_needed(setup)
         print(name, terms.sums, terms.noise.mode, terms.settings.evaluate)  # shown if the test fails

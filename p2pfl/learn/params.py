@@ -29,6 +29,7 @@ from torch.utils.dlpack import from_dlpack
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import Laid
+from p2pfl.learn.known_hashes import known_hash
 from p2pfl.learn.tensor_kinds import exchanged, tensors_of
 from p2pfl.sums.vectors import vector_hash
 
@@ -212,7 +213,7 @@ def _dense_stride(tensor: Tensor, channels_last: bool) -> tuple[int, ...]:
 
 def model_hash(params: Tensor) -> str:
     """A digest of a flat vector's bytes: equal exactly when the models are equal to the last bit."""
-    return vector_hash(params.detach().numpy())
+    return known_hash(params) or vector_hash(params.detach().numpy())
 
 
 def frozen_hash(module: nn.Module, course: Collection[str] | None = None) -> str:

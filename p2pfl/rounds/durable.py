@@ -101,11 +101,13 @@ class RoundStore:
         await self.commit(node, rounds, result, {}, final=True)
         end()
 
-    async def keep(self, node: Node, name: str, state: State) -> None:
-        """Save another named state that must survive a restart."""
+    async def keep(self, node: Node, name: str, state: State) -> bool:
+        """Save another named state that must survive a restart. Returns whether it is saved."""
         if self.journal is None:
-            return
+            return False
         try:
             await self.journal.keep(name, state)
         except JournalError as error:
             node.emit(NotDurable(f"the saved {name!r}", str(error)))
+            return False
+        return True

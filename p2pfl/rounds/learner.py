@@ -16,6 +16,7 @@ from p2pfl.data.dataset import Shard
 from p2pfl.errors import ComputeError, P2pflError, require
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.evaluation.outputs import Outputs
+from p2pfl.learn.known_hashes import is_view_of, known_hash, remember_hash
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import model_hash
 from p2pfl.learn.specs import MetricsSpec, TrainSpec
@@ -173,6 +174,15 @@ class Learner:
     async def digest(self, vector: Tensor) -> str:
         """The hash of a model; see model_hash. Large models are hashed on another thread."""
         return await on_thread_if(vector.numel() >= LARGE, model_hash, vector)
+
+    async def digest_of_sent(self, vector: Tensor, sent: Tensors) -> str:
+        """`digest` of a model to train from, which has come in these tensors. They are hashed only once."""
+        if known := known_hash(vector):
+            return known
+        digest = await self.digest(vector)
+        if sent.buffers and is_view_of(vector, sent.buffers[0]):
+            remember_hash(sent.buffers[0], digest)
+        return digest
 
     async def fit(
         self,

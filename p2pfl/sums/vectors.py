@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -14,8 +15,8 @@ from p2pfl.sums.encoding import Ring, Words
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec
 
 __all__ = [
-    "Vector", "by_hash", "digest", "hash_in", "hash_of", "masked_hash", "masked_hasher", "tensors_of", "vector_hash",
-    "words_of", "words_schema",
+    "Vector", "by_hash", "chunks_hash", "digest", "hash_in", "hash_of", "masked_hash", "masked_hasher", "tensors_of",
+    "vector_hash", "words_of", "words_schema",
 ]  # fmt: skip
 
 Vector = npt.NDArray[Any]
@@ -27,7 +28,15 @@ _WORD_TYPES: dict[int, DType] = {16: "u16", 32: "u32", 64: "u64"}
 
 def vector_hash(flat: Vector) -> str:
     """A digest of a vector's bytes: equal exactly when the models are equal to the last bit."""
-    return blake3(np.ascontiguousarray(flat).view(np.uint8).data, derive_key_context="p2pfl model").hexdigest(16)
+    return chunks_hash((flat,))
+
+
+def chunks_hash(chunks: Iterable[Vector]) -> str:
+    """The `vector_hash` of a vector that is given piece by piece."""
+    hasher = blake3(derive_key_context="p2pfl model")
+    for chunk in chunks:
+        hasher.update(np.ascontiguousarray(chunk).view(np.uint8).data)
+    return hasher.hexdigest(16)
 
 
 async def hash_of(vector: Vector) -> str:

@@ -8,6 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from p2pfl.group.replica import RoundStep, TensorHash
+from p2pfl.learn.known_hashes import remember_hash
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.election.sliced import SlicedMasks, SlicedMean
@@ -50,8 +51,13 @@ class PeersGivenUp(Message, reveals=Reveals.NODE):
 
 
 async def digest_of(tensors: Tensors) -> str:
-    """A hash of tensors as they are sent, as long as that of a state."""
+    """A hash of tensors as they are sent, as long as that of a state.
+
+    It always reads them, so that a state that has decayed in memory is found before anybody trains from it.
+    """
     hashes = [await hash_of(np.frombuffer(buffer, np.uint8)) for buffer in tensors.buffers]
+    for buffer, digest in zip(tensors.buffers, hashes, strict=True):
+        remember_hash(buffer, digest)
     return await hash_of(np.frombuffer("".join(hashes).encode(), np.uint8))
 
 

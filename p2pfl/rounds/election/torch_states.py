@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 from torch import Tensor
 
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.group.replica import HeldState
+from p2pfl.learn.params import is_finite
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 
@@ -18,10 +21,15 @@ _TYPES: dict[DType, torch.dtype] = {
 }  # fmt: skip
 _ROUNDING = 1e-4  # of a tensor's norm: a thousand times that of one operation in float32
 _AT_AN_EDGE = 100  # at most one in so many numbers lies so near the middle of two half-precision ones that CPUs differ
+_CHUNK = 1 << 16  # entries that are compared at once
 
 
 class TorchArrays:
     """See StateArrays."""
+
+    def __init__(self, is_sound: Callable[[Tensor], bool] = is_finite) -> None:
+        """`is_sound`: whether a model is finite. That of `Model` remembers its answer for the next round."""
+        self._is_sound = is_sound
 
     def dtype(self, array: Tensor) -> DType:
         (name,) = (name for name, kind in _TYPES.items() if kind == array.dtype)
@@ -38,7 +46,7 @@ class TorchArrays:
 
     def wrong_in(self, state: HeldState, own: HeldState) -> list[str]:
         wrong = [name for name, array in own.items() if not self.are_close(array, state.get(name))]
-        return wrong if "params" in wrong or _is_finite(state["params"]) else ["params", *wrong]
+        return wrong if "params" in wrong or self._is_sound(state["params"]) else ["params", *wrong]
 
     def are_close(self, one: Tensor, other: object) -> bool:
         """Whether two tensors are equal, apart from the rounding of different CPUs."""
@@ -46,15 +54,19 @@ class TorchArrays:
             return True
         if not isinstance(other, Tensor) or one.shape != other.shape:
             return False
-        gaps = (one.double() - other.double()).abs_()
-        gaps[(one == other) | (one.isnan() & other.isnan())] = 0
-        if (edges := _are_neighbours(one, other, gaps)).sum() <= 1 + one.numel() // _AT_AN_EDGE:
-            gaps[edges] = 0
-        return bool(gaps.norm() <= _ROUNDING * one.double().nan_to_num(0, 0, 0).norm())
+        pairs = zip(one.reshape(-1).split(_CHUNK), other.reshape(-1).split(_CHUNK), strict=True)
+        edges, at_edges, elsewhere, size = torch.stack([_compared(*pair) for pair in pairs]).sum(0).tolist()
+        squares = elsewhere if edges <= 1 + one.numel() // _AT_AN_EDGE else elsewhere + at_edges
+        return bool(squares <= _ROUNDING**2 * size)
 
 
-def _is_finite(tensor: Tensor) -> bool:
-    return not tensor.numel() or bool(torch.stack(tensor.aminmax()).isfinite().all())
+def _compared(one: Tensor, other: Tensor) -> Tensor:
+    """The number of neighbours in half precision, and the sums of squares of their gaps, other gaps and `one`."""
+    gaps = (one.double() - other.double()).abs_()
+    gaps[(one == other) | (one.isnan() & other.isnan())] = 0
+    edges = _are_neighbours(one, other, gaps)
+    parts = gaps.where(edges, 0), gaps.where(~edges, 0), one.double().nan_to_num(0, 0, 0)
+    return torch.stack([edges.sum(dtype=torch.float64), *(part.square().sum() for part in parts)])
 
 
 def _are_neighbours(one: Tensor, other: Tensor, gaps: Tensor) -> Tensor:

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
 from torch import Tensor
 
-from p2pfl.errors import AggregationAborted
+from p2pfl.errors import AggregationAborted, SessionOutdated
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.offload import offload
-from p2pfl.rounds.learner import Learner
+from p2pfl.offload import offload, on_thread_if
+from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
@@ -24,7 +24,7 @@ from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput, grid_of
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.sums.encoding import Doubles, ScaledEncoding, Words
+from p2pfl.sums.encoding import Doubles, ScaledEncoding, WeightedVector, Words
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
 from p2pfl.sums.masked.pledges import Pledges
@@ -33,6 +33,7 @@ from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.secagg import AggregationSession
+from p2pfl.sums.vectors import chunks_hash
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
@@ -50,24 +51,47 @@ class PledgedUpdate:
     node: Node
     context: SecAggContext
     session: AggregationSession
-    given: SessionInput
+    given: SessionInput | None
+    """None once its round is over."""
     cuts: CutWatch
     minimums: SiteMinimums
+    reread: Callable[[], Awaitable[Tensor]] | None = None
+    """Reads the update from the journal. If it is set, the update leaves the memory when it is encoded."""
     _extents: Doubles | None = None
 
     async def extents(self) -> Doubles:
         if self._extents is None:
-            self._extents = await offload(self.context.size, self.context.extents, self.given)
+            self._extents = await offload(self.context.size, self.context.extents, await self._input())
         return self._extents
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         context, round = self.context, self.session.round
+        given = await self._input()
         if isinstance(context.way, ScaledEncoding):
             grid = grid_of(context.way, ranges)
             self.cuts.entries(self.node, round, grid, await self.extents())
-            self.cuts.weight(self.node, round, grid, self.given.weight, self.minimums)
+            self.cuts.weight(self.node, round, grid, given.weight, self.minimums)
         words = context.terms.ring.empty(context.size)
-        return EncodingPass(words, context.encoding(words, self.given, self.session, ranges))
+        if self.reread is not None and self.given is not None:
+            self.given = replace(given, update=given.update.new_empty(0))
+        return EncodingPass(words, await offload(context.size, context.encoding, words, given, self.session, ranges))
+
+    async def _input(self) -> SessionInput:
+        if (given := self.given) is None:
+            raise SessionOutdated("the round of this session is over")
+        if self.reread is None or len(given.update):
+            return given
+        return replace(given, update=await self.reread())
+
+
+async def _difference_hash(trained: Tensor, base: Tensor) -> str:
+    """The `model_hash` of an update less its base, which names it in the pledges."""
+    chunks = WeightedVector(trained.numpy(), 1.0, base=base.numpy()).chunks()
+    return await on_thread_if(len(trained) >= LARGE, chunks_hash, chunks)
+
+
+def _has_changes(trained: Tensor, base: Tensor) -> bool:
+    return any(chunk.any() for chunk in WeightedVector(trained.numpy(), 1.0, base=base.numpy()).chunks())
 
 
 class PledgedTrainer(Trainer, SumMember[ClientT]):
@@ -158,22 +182,23 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         self._duties.check_training(request.round)
         node, strategy = peer.node, self._secrecy.strategy
         params = await self._model(request.round, request.params, peer)
-        received = strategy.down.vector(params)
-        model = await self._learner.digest(received)
+        received = await offload(strategy.down.numel, strategy.down.vector, params)
+        model = await self._learner.digest_of_sent(received, params)
         session = AggregationSession(request.run, request.round, request.session, model, self._secrecy.terms)
         is_new = self._pledge is None or self._pledge.client.session != session
         if is_new and self._pledges.is_used(model):
             self._leave()
             return Keys(b"", "")
+        self._free_pledge(request.round)
         update = await self.made_update(node, request.round, params, request.counted, self._salt(session))
         self._last_request = Train(request.round, params) if self._duties.endless else None
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
-                difference = strategy.up.vector(update.params) - strategy.reference(received)
-                name = f"{request.round}/{model}/{await self._learner.digest(difference)}"
-                if self._must_keep_back(session, name, difference):
+                trained, base = await self.outbox.vector(update), strategy.base(received)
+                name = f"{request.round}/{model}/{await _difference_hash(trained, base)}"
+                if await self._must_keep_back(session, name, trained, base):
                     return Keys(b"", "")
-                self._begin(peer, session, update, difference, name)
+                self._begin(peer, session, update, (trained, base), name)
             pledge = self._pledged(request.session)
         floors = self._floors_with(peer, node.id)
         fewest = 0 if self.elected is None else floors.min_cohort + (not floors.counts_server)
@@ -186,7 +211,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         is_second = any(not each.startswith(f"{session.round}/{session.model}/") for each in of_round)
         return session.model if is_second else ""
 
-    def _must_keep_back(self, session: AggregationSession, name: str, difference: Tensor) -> bool:
+    async def _must_keep_back(self, session: AggregationSession, name: str, trained: Tensor, base: Tensor) -> bool:
         """Whether an update was sent before, and must not be sent again. The leader then shifts the model.
 
         Without noise, it may be sent again from the same model, since no sum from that has been revealed. With noise
@@ -197,23 +222,49 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         if not isinstance(session.terms.encoding, ScaledEncoding):
             return name in given or f"{session.round}/{digest}" in given  # 0.4.0 did not name the model
         is_repeated = any(each != name and each.endswith(f"/{digest}") for each in given)
-        return is_repeated and bool(difference.any())  # zeros have hidden nobody before
+        return is_repeated and await offload(
+            len(trained), _has_changes, trained, base
+        )  # zeros have hidden nobody before
 
-    def _begin(self, server: Peer, session: AggregationSession, update: Update, difference: Tensor, found: str) -> None:
-        """Join a session, and leave any earlier one."""
+    def _begin(
+        self, server: Peer, session: AggregationSession, update: Update, vectors: tuple[Tensor, Tensor], found: str
+    ) -> None:
+        """Join a session, and leave any earlier one. `vectors`: the update, and the base to subtract from it."""
         if self._secrecy.run and session.run != self._secrecy.run:
             raise AggregationAborted("the session belongs to another run")
         self._renew(session.model)
         signer = signer_of(server.node)
         floors = self._floors_with(server, signer.peer_id)
         client, weight = self.client_type(session, signer, floors), self._secrecy.weight(update.num_examples)
-        given = SessionInput(difference, weight, update.loss, self._secrecy.seed(signer))
+        trained, base = vectors
+        given = SessionInput(trained, weight, update.loss, self._secrecy.seed(signer), base)
         vector = PledgedUpdate(server.node, self._secrecy, session, given, self._cuts, self._floors)
+        if self.outbox.release():
+            vector.reread = partial(self._reread, base, found)
         self._pledge = SessionPledge(client, vector, found, session.model, server.id)
         if isinstance(encoding := session.terms.encoding, ScaledEncoding):  # with noise, clipping is intended
             self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
             if self._learner.private is None:  # DP-SGD keeps its loss to itself
                 self._cuts.loss(server.node, session.round, encoding, update.loss)
+
+    async def _reread(self, base: Tensor, name: str) -> Tensor:
+        """The saved update with this name. Any other under the same masks would reveal their difference."""
+        if (update := await self.outbox.saved()) is not None:
+            up = self._secrecy.strategy.up
+            trained = await offload(up.numel, up.vector, update.params)
+            if await _difference_hash(trained, base) == name.rpartition("/")[2]:
+                return trained
+        raise AggregationAborted("the server asked again for an update that is damaged or replaced on this disk")
+
+    def end_rounds(self, rounds: int) -> None:
+        super().end_rounds(rounds)
+        self._free_pledge(rounds)
+
+    def _free_pledge(self, rounds: int) -> None:
+        """Free the update and the model of a session in the first so many rounds. Its other stages still work."""
+        if (pledge := self._pledge) is not None and pledge.round < rounds and isinstance(pledge.vector, PledgedUpdate):
+            pledge.vector.given = None
+            pledge.vector.reread = None
 
     def _floors_with(self, server: Peer, me: str) -> SiteMinimums:
         """This client's requirements in a session of this server, which is a member only if the course says so."""

@@ -24,6 +24,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.node.seats import seat_of
+from p2pfl.offload import offload
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import MODEL, Train
@@ -106,13 +107,15 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         """
         assert diagnosis is None, "single updates are hidden, so they cannot be diagnosed"
         node.agree(self._secrecy.schema)
-        self._received = self._secrecy.strategy.down.vector(request.params)
+        down = self._secrecy.strategy.down
+        self._received = await offload(down.numel, down.vector, request.params)
         self._shortage = ""
         try:
             found = await self._attempt(node, cohort, request)
             if self._refused and found.mean is None:  # for example the first model of a course that is run again
                 found = await self._attempt(node, cohort, request)
         finally:
+            self._received = torch.empty(0)
             await self._clients.dismiss(node, cohort.peers)
         if self._shortage:  # no update has left its client
             await self._clients.await_another(node, self._shortage)
@@ -120,7 +123,10 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         return found
 
     async def _attempt(self, node: Node, cohort: Cohort, request: Train) -> Collected:
-        sent = self._shifted(node, request.round) if self._spent_models else request
+        sent = request
+        if self._spent_models:
+            node.emit(ModelShifted(request.round + 1))
+            sent = await offload(len(self._received), self._shifted, request.round)
         self._refused = False
         self._is_model_spent = False
         self._clients.missing.clear()
@@ -145,12 +151,11 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             summing = [tasks.create_task(self._summed(node, group, sent)) for group in self._groups(cohort)]
         return await self._joined(node, request, [task.result() for task in summing])
 
-    def _shifted(self, node: Node, round: int) -> Train:
+    def _shifted(self, round: int) -> Train:
         """Ask for updates from a slightly different model.
 
         Entries shrink. So a variance that has not become negative at the clients does not in the server's model either.
         """
-        node.emit(ModelShifted(round + 1))
         further = [self._spent_models] if self._spent_models > 1 else []
         rng = torch.Generator().manual_seed(seed_of(self._learner.seed, "shift", round, self._secrecy.run, *further))
         more = torch.rand(len(self._received), generator=rng)
@@ -223,7 +228,9 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 
     async def _begin(self, node: Node, request: Train) -> AggregationSession:
         """Create a session for this round."""
-        model = await self._learner.digest(self._secrecy.strategy.down.vector(request.params))
+        down = self._secrecy.strategy.down
+        received = await offload(down.numel, down.vector, request.params)
+        model = await self._learner.digest_of_sent(received, request.params)
         nonce = signer_of(node).draw(_NONCE_BYTES).hex()
         return AggregationSession(self._secrecy.run, request.round, nonce, model, self._secrecy.terms)
 

@@ -26,6 +26,7 @@ from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Traini
 from p2pfl.rounds.server.summed_state import SummedState
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.sums.sliced.recipe import Slice
+from p2pfl.wire.memory import release_idle
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["ElectedServer", "Outbox", "Trainer", "duties_of"]
@@ -77,7 +78,7 @@ class Outbox:
         received = await offload(down.numel, down.vector, params)
         if self._owed is None:
             return await self._train(round, received, counted, salt)
-        key = f"{round}/{await self._learner.digest(received)}"
+        key = f"{round}/{await self._learner.digest_of_sent(received, params)}"
         train = partial(self._train, round, received, counted, salt)
         return await self._owed.update(node, key, train, is_elected=is_elected)
 
@@ -90,6 +91,19 @@ class Outbox:
             if self._owed is not None:
                 self._owed.forget()
             raise
+
+    def release(self) -> bool:
+        """See UpdateCache.release. A client with a state keeps its update: a damaged file would make it train twice."""
+        return self._owed is not None and not self.local.stateful and self._owed.release()
+
+    async def saved(self) -> Update | None:
+        """See UpdateCache.saved."""
+        return None if self._owed is None else await self._owed.saved()
+
+    def end_rounds(self, rounds: int) -> None:
+        """See UpdateCache.end_rounds."""
+        if self._owed is not None:
+            self._owed.end_rounds(rounds)
 
     async def score(self, round: int, params: Tensors) -> Score:
         """Evaluate the model that this client uses in a round, on its own examples."""
@@ -112,6 +126,7 @@ class Outbox:
         if self._strategy.summed and counted is not None:
             self._summed.begin(round, counted)
         learner = self._learner.at(round)
+        release_idle()  # the buffers of the last round would lie beside the gradients and activations
         trained = await self.local.train(replace(learner, salt=salt) if salt else learner, received, round)
         with _own_numbers():
             sent = await offload(self._strategy.up.numel, self._strategy.up.tensors, trained.vector)
@@ -244,6 +259,10 @@ class Trainer:
         if personal or len(served) != len(self.params):
             served = await local.personal(self._learner.at(asked.round), served)
         return asked.round, served
+
+    def end_rounds(self, rounds: int) -> None:
+        """Free the vectors of the first so many rounds, which are committed."""
+        self.outbox.end_rounds(rounds)
 
     def close(self) -> None:
         """Stop all work for the server."""

@@ -244,7 +244,8 @@ class Leader(ABC):
         metrics = {name: value for name, value in found.items() if value is not None and number(value) is not None}
         if evaluated:
             self._goal.check(metrics, self._learner.metrics.own)
-        self._best.note(self.params, metrics, self._basis(metrics, collected))
+        if self._settings.keep == "best" or self._settings.patience:  # otherwise it would hold a model for nothing
+            self._best.note(self.params, metrics, self._basis(metrics, collected))
         self._round = round + 1
         self._reason = self._reason or self._best.ended(metrics) or self._ended()
         await self._commit(node, collected, metrics)

@@ -103,10 +103,13 @@ class Strategy:
 
     def reference(self, received: Tensor) -> Tensor:
         """The vector from which the difference of an update is taken: the model, and zeros for all other parts."""
-        if self.relative or (size := self.up.sizes[MODEL]) != self.down.sizes[MODEL]:
-            return torch.zeros(self.up.numel)
-        model = received[:size]
-        return model if size == self.up.numel else torch.cat((model, torch.zeros(self.up.numel - size)))
+        model = self.base(received)
+        return model if len(model) == self.up.numel else torch.cat((model, torch.zeros(self.up.numel - len(model))))
+
+    def base(self, received: Tensor) -> Tensor:
+        """`reference` without its zeros, as a view."""
+        size = self.up.sizes[MODEL]
+        return received[: 0 if self.relative or size != self.down.sizes[MODEL] else size]
 
     def _origin(self, received: Tensor) -> Tensor:
         model = self.decoded(received)

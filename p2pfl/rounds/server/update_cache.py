@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from p2pfl.journal.state import State
 from p2pfl.node.connection import LINK_LOST
 from p2pfl.node.node import Node
-from p2pfl.offload import offload
+from p2pfl.offload import HUGE, offload
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import Update
 from p2pfl.wire.tensor import Tensors
@@ -44,6 +44,7 @@ class UpdateCache:
         self._unpack = unpack
         self._key = ""
         self._written: str | None = None  # the key of the last saved update; None: not read yet
+        self._is_saved = False  # whether the journal has the update of `_work`
         self._work: asyncio.Task[Update] | None = None
         self._askers = 0  # the number of requests that wait for the update
         self._closed = False
@@ -85,6 +86,31 @@ class UpdateCache:
         self._drop()
         self._written = ""
 
+    def release(self) -> bool:
+        """Free a huge update that is saved, and return whether it was. A repeated request reads it from the journal."""
+        if not self._is_saved or self._numel < HUGE or self._finished is None:
+            return False
+        self._drop()
+        return True
+
+    async def saved(self) -> Update | None:
+        """The newest update in the journal; None if it is missing or damaged."""
+        journal = self._durable.journal
+        kept = None if journal is None else await offload(self._numel, journal.kept, UPDATE)
+        return None if kept is None else await offload(self._numel, self._as_message, kept)
+
+    def end_rounds(self, rounds: int) -> None:
+        """Free the memory of an update of the first so many rounds, for which nobody can ask any more."""
+        if (update := self._finished) is not None and update.round < rounds:
+            self._drop()
+
+    @property
+    def _finished(self) -> Update | None:
+        work = self._work
+        if work is None or not work.done() or work.cancelled() or work.exception() is not None:
+            return None
+        return work.result()
+
     def close(self) -> None:
         """Stop accepting repeated requests. Requests in progress may still be answered while the node stops."""
         self._closed = True
@@ -96,6 +122,7 @@ class UpdateCache:
         if self._work is not None:
             self._work.cancel()
         self._work, self._key = None, ""
+        self._is_saved = False
 
     def _drop_if(self, work: asyncio.Task[Update]) -> None:
         if work is self._work:
@@ -105,12 +132,14 @@ class UpdateCache:
         if self._written in (None, key):  # reading the saved update means reading a whole model
             kept = await offload(self._numel, lambda: self.kept)
             if kept is not None and kept["key"] == key:
+                self._is_saved = True
                 return await offload(self._numel, self._as_message, kept)
             del kept  # an older update, which training needs the memory of
         update = await make()
         if self._durable.journal is not None:
             self._written = key
-            await self._durable.keep(node, UPDATE, await offload(self._numel, self._as_state, key, update))
+            state = await offload(self._numel, self._as_state, key, update)
+            self._is_saved = await self._durable.keep(node, UPDATE, state)
             await self._durable.journal.forget_trainings(update.round + 1)
         return update
 

@@ -14,6 +14,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.wrappers import optimized
 from p2pfl.rounds.server.wrappers.optimized import ServerDescent, adagrad, adam, momentum_sgd, yogi
 from p2pfl.topology.families import build
 from tests.rounds.by_hand import small
@@ -204,3 +205,40 @@ def test_what_is_private_stays_and_the_server_descends_by_the_rest():
 def test_a_server_without_the_whole_model_cannot_evaluate_it():
     with pytest.raises(ConfigError, match="the server does not have the whole model; set"):
         from_mapping({"course": {"name": "fedopt", "private": ["3.*"]}})
+
+
+@pytest.mark.parametrize("takes_turns", [False, True])
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        momentum_sgd(0.0),
+        momentum_sgd(0.9, nesterov=True),
+        adagrad(0.0, 1e-3),
+        adam(0.9, 0.99, 1e-3),
+        yogi(0.9, 0.99, 1e-3),
+    ],
+    ids=["sgd", "nesterov", "adagrad", "adam", "yogi"],
+)
+def test_a_long_model_is_stepped_in_chunks_with_the_bits_of_a_whole_step(optimizer, takes_turns, monkeypatch):
+    """An optimizer of one's own may look at the whole gradient, so it gets it in one piece."""
+    lengths, descend = [], ServerDescent._descend
+
+    def noted(self, params, mean, memory, rate, part, after):
+        lengths.append(len(params[part]))
+        return descend(self, params, mean, memory, rate, part, after)
+
+    def stepped(optimizer):
+        lengths.clear()
+        server, params = ServerDescent(1003, optimizer, lambda round: 0.3), torch.ones(1010)
+        if takes_turns:
+            server.take_turns()
+        for round, gradient in enumerate(torch.randn(3, 1010, generator=torch.Generator().manual_seed(0))):
+            params = server.absorb(params, params - gradient.relu(), 1.0, round)
+        return {name: each.numpy().tobytes() for name, each in {"params": params, **server.state()}.items()}
+
+    monkeypatch.setattr(optimized, "_CHUNK", 256)
+    monkeypatch.setattr(ServerDescent, "_descend", noted)
+    whole = stepped(lambda gradient, memory: optimizer(gradient, memory))
+    assert max(lengths) == 1003
+    assert stepped(optimizer) == whole
+    assert max(lengths) == 256

@@ -6,7 +6,7 @@ import torch
 from p2pfl.group.events import LeaderElected
 from p2pfl.group.objections import LeaderRefused, StateDiffers, StateRepaired, StateTaken
 from p2pfl.node.events import RoundEnded
-from p2pfl.rounds.election import sliced
+from p2pfl.rounds.election import sliced, torch_states
 from p2pfl.rounds.election.term_leader import TermLeader
 from p2pfl.rounds.election.torch_states import TorchArrays
 from p2pfl.rounds.election.training_peer import TrainingPeer
@@ -128,3 +128,12 @@ def test_a_few_entries_of_a_halved_model_may_be_rounded_the_other_way(half):
     few = torch.cat([further[:1], one[1:]])
     assert TorchArrays().are_close(one.float(), few.float())
     assert not TorchArrays().are_close(one.float(), further.float())
+
+
+def test_long_tensors_are_compared_as_wholes_although_in_chunks(monkeypatch):
+    monkeypatch.setattr(torch_states, "_CHUNK", 10)
+    one = torch.cat([torch.full((95,), 1e3), torch.zeros(5)])
+    assert TorchArrays().are_close(one, one + 0.09)
+    assert not TorchArrays().are_close(one, one + 0.11)
+    assert not TorchArrays().are_close(one, torch.cat([one[:-1], torch.tensor([torch.nan])]))
+    assert TorchArrays().are_close(torch.empty(0), torch.empty(0))

@@ -25,6 +25,7 @@ from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.messages import Enlist
 from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
+from p2pfl.rounds.server import update_cache
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 from p2pfl.sim.disk import SimulatedDisk
@@ -148,6 +149,28 @@ async def test_every_answer_is_the_same_however_often_it_is_asked_for() -> None:
     one, other = await table.ask(1, ask), await table.ask(1, ask)
     assert bytes(one.words["words"]) == bytes(other.words["words"]) and one.signature == other.signature
     assert not table.alarms(1)
+
+
+async def test_a_huge_update_is_masked_again_from_the_disk_unless_it_has_changed_there(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(update_cache, "HUGE", 0)
+    table = Table()
+    ask = table.mask(await table.begin("first"), 1)
+    assert await table.ask(1, ask) == await table.ask(1, ask)
+    journal = Journal(table.disks[1], "run")
+    saved: Any = journal.kept(update_cache.UPDATE)
+    await journal.keep(update_cache.UPDATE, {**saved, "vector": saved["vector"] + 1e-6})
+    with pytest.raises(AggregationAborted, match="damaged or replaced"):
+        await table.ask(1, ask)
+
+
+async def test_an_update_is_named_by_the_hash_of_its_difference() -> None:
+    """Pledges that earlier releases have saved name updates so."""
+    table = Table()
+    await table.ask(1, table.enlist("first"))
+    pledge: Any = table.trainers[1]._pledge
+    assert pledge.digest == f"0/{model_hash(table.params)}/{model_hash(pledge.vector.given.update - table.params)}"
 
 
 async def test_an_update_enters_another_session_only_from_its_model_and_until_it_is_revealed() -> None:

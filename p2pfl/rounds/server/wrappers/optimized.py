@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
 from p2pfl.errors import require
-from p2pfl.learn.memory import duplicate
+from p2pfl.learn.memory import duplicate, empty
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
 from p2pfl.rounds.server.optimizer_settings import OptimizerSpec
 from p2pfl.rounds.server.strategy import Averaging, Seatwise, Strategy, WrappedAveraging
@@ -23,6 +23,17 @@ Optimizer = Callable[[Tensor, Memory], tuple[Tensor, Memory]]
 """Computes the direction to descend along and the next state, from a gradient and the state. It does not write
 to them.
 """
+_CHUNK = 1 << 16  # entries whose temporaries stay in the cache; a multiple of every vector register's length
+
+
+@dataclass(frozen=True, slots=True)
+class _Entrywise:
+    """An optimizer that treats each entry on its own, so that a long vector can be given in chunks."""
+
+    step: Optimizer
+
+    def __call__(self, gradient: Tensor, memory: Memory) -> tuple[Tensor, Memory]:
+        return self.step(gradient, memory)
 
 
 def momentum_sgd(momentum: float, *, nesterov: bool = False) -> Optimizer:
@@ -38,7 +49,7 @@ def momentum_sgd(momentum: float, *, nesterov: bool = False) -> Optimizer:
         direction = torch.add(gradient, velocity, alpha=momentum) if nesterov else velocity
         return direction, {"v": velocity}
 
-    return step
+    return _Entrywise(step)
 
 
 def adagrad(momentum: float, tau: float) -> Optimizer:
@@ -69,7 +80,7 @@ def _adaptive(momentum: float, tau: float, grown: Callable[[Tensor, Tensor], Ten
         v = grown(memory["v"], gradient.square())
         return m / (v.sqrt() + tau), {"m": m, "v": v}
 
-    return step
+    return _Entrywise(step)
 
 
 def _in_turns(optimizer: Optimizer) -> Optimizer:
@@ -80,7 +91,7 @@ def _in_turns(optimizer: Optimizer) -> Optimizer:
         direction, after = optimizer(gradient, memory)
         return direction * is_due, {name: new.where(is_due, memory.get(name, new)) for name, new in after.items()}
 
-    return step
+    return _Entrywise(step) if isinstance(optimizer, _Entrywise) else step
 
 
 def optimizer_of(spec: OptimizerSpec) -> Optimizer:
@@ -109,10 +120,37 @@ class ServerDescent(Averaging):
         self._memory: Memory = {}
 
     def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
-        before, after = params[..., : self._trainable], duplicate(mean)
-        gradient = before - mean[..., : self._trainable]
-        direction, self._memory = self._optimizer(gradient, self._memory)
-        torch.add(before, direction, alpha=-self._rate(round), out=after[..., : self._trainable])
+        if self._fits_chunks(params):
+            return self._absorb_chunks(params, mean, self._rate(round))
+        after = duplicate(mean)
+        self._memory = self._descend(params, mean, self._memory, self._rate(round), slice(self._trainable), after)
+        return after
+
+    def _descend(self, params: Tensor, mean: Tensor, memory: Memory, rate: float, part: slice, after: Tensor) -> Memory:
+        """Write a part of the next model into `after`. `memory` and the result: the optimizer's state for this part."""
+        before = params[..., part]
+        direction, memory = self._optimizer(before - mean[..., part], memory)
+        torch.add(before, direction, alpha=-rate, out=after[..., part])
+        return memory
+
+    def _fits_chunks(self, params: Tensor) -> bool:
+        is_long = self._trainable > _CHUNK and params.dim() == 1 and params.is_cpu and params.dtype == torch.float32
+        is_aligned = all(each.shape == (self._trainable,) for each in self._memory.values())
+        return is_long and is_aligned and isinstance(self._optimizer, _Entrywise)
+
+    def _absorb_chunks(self, params: Tensor, mean: Tensor, rate: float) -> Tensor:
+        """The same step, with no memory but that of its results."""
+        after = empty(len(mean))
+        after[self._trainable :] = mean[self._trainable :]
+        kept: dict[str, Tensor] = {}
+        for start in range(0, self._trainable, _CHUNK):
+            part = slice(start, min(start + _CHUNK, self._trainable))
+            memory = {name: each[part] for name, each in self._memory.items()}
+            for name, chunk in self._descend(params, mean, memory, rate, part, after).items():
+                if name not in kept:
+                    kept[name] = empty(self._trainable)
+                kept[name][part] = chunk
+        self._memory = kept
         return after
 
     def take_turns(self) -> None:

@@ -38,6 +38,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.seats import peer_at, seated, was_linked
 from p2pfl.node.spread.spreader import Spreader
 from p2pfl.node.waiting import missing_seats
+from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election import sliced
@@ -97,7 +98,7 @@ class TrainingPeer:
         self._watch: ProgressWatch | None = None
         self._began = 0.0  # on the event loop's clock
         self.most_bytes = _MODELS_IN_A_TENSOR * self.common.nbytes
-        self._arrays = TorchArrays()
+        self._arrays = TorchArrays(self._learner.model.is_sound)
         self.replica = Replica(context.journal, self._arrays, self)
         is_open = parts.opening is not None
         voters = range(1 if is_open else context.topology.n)
@@ -225,7 +226,8 @@ class TrainingPeer:
                 self._keep_seats(node)
                 looked = node.changes
                 await self._catch_up(node)
-                if (last := self._last) is not None and last.reason:
+                if self._last is not None and self._last.reason:
+                    last = self._last  # named only now, since it would hold an old state for a whole term
                     break
                 await (self._run_term(node) if self.consensus.leads else self._follow(node, looked))
         served = await last.result()
@@ -296,6 +298,8 @@ class TrainingPeer:
             state: RoleState = {"params": last.params, "rounds": rounds}
             await self._durable.commit(node, rounds, state, metrics or loss, certificate, final=bool(last.reason))
         self._last, self.rounds = last, rounds
+        if self._client is not None:
+            self._client.end_rounds(rounds)
         node.notify_change()
 
     @RoundWaits.handler
@@ -351,9 +355,10 @@ class TrainingPeer:
         if peer is None or await digest_of(derived) == model:
             return derived
         fetched = (await peer.ask(FetchModel())).params
-        if self._are_close(derived, fetched):
+        if await self._are_close(derived, fetched):
             return fetched
-        if await self.replica.repair(state, peer) and self._are_close(await self._derived(state, round, peer), fetched):
+        is_repaired = await self.replica.repair(state, peer)
+        if is_repaired and await self._are_close(await self._derived(state, round, peer), fetched):
             return fetched
         peer.node.emit(StateDiffers(round + 1, peer.name, "the model to train from"))
         await self.consensus.dissent(peer, round)
@@ -364,9 +369,9 @@ class TrainingPeer:
         snapshot = await self.replica.obtain(state, peer)
         return (await self._leader(snapshot.state, round).request(round)).params
 
-    def _are_close(self, one: Tensors, other: Tensors) -> bool:
+    async def _are_close(self, one: Tensors, other: Tensors) -> bool:
         down = self._parts.strategy.down
-        return self._arrays.are_close(down.vector(one), down.vector(other))
+        return await offload(down.numel, lambda: self._arrays.are_close(down.vector(one), down.vector(other)))
 
     @FetchModel.handler
     async def fetch_model(self, request: FetchModel, peer: Peer) -> Fetched:
@@ -416,7 +421,9 @@ class TrainingPeer:
             else:
                 raise JournalError("no linked node has the state of the last round")
             self._leading = leader = self._leader(start.state, self.rounds)
-            await leader.lead_term(node, start.manifest.hash, partial(self._propose, leader))
+            base = start.manifest.hash
+            del start  # it would hold this state for the whole term
+            await leader.lead_term(node, base, partial(self._propose, leader))
             if leader.hung_seconds is not None and not leader.reason:
                 self.consensus.note_stall(leader.hung_seconds, limit=0.0)
         except Deposed:

@@ -45,7 +45,6 @@ from p2pfl.group.messages import (
     Leadership,
     Promised,
     Stand,
-    VoteRequest,
     VoterState,
 )
 from p2pfl.group.spread_votes import SpreadEndorse, SpreadFollow, may_spread, short_for
@@ -394,11 +393,13 @@ class ConsensusDriver:
 
     @SpreadFollow.handler
     async def follow_spread(self, request: SpreadFollow, peer: Peer) -> VoterState:
-        return await self.follow(await self.spreader.gather(Follow, request.notice, peer), peer)
+        follow = await self.spreader.gather(Follow, request.notice, peer)
+        return await self._call(VoterState, self._machine.receive, Claim(peer.id, await self.asker(peer)), follow)
 
     @SpreadEndorse.handler
     async def endorse_spread(self, request: SpreadEndorse, peer: Peer) -> Endorsed:
-        return await self.endorse(await self.spreader.gather(Endorse, request.notice, peer), peer)
+        endorse = await self.spreader.gather(Endorse, request.notice, peer)
+        return await self._call(Endorsed, self._machine.receive, Claim(peer.id, await self.asker(peer)), endorse)
 
     @Dissent.handler
     async def note_dissent(self, request: Dissent, peer: Peer) -> VoterState:
@@ -410,6 +411,8 @@ class ConsensusDriver:
         return page_of(self._machine.chain, request)
 
     async def _claim(self, peer: Peer) -> Claim:
+        """The sender of a request that has come directly. It must not overtake a `Follow` that is still in pieces."""
+        await self.spreader.catch_up(peer)
         return Claim(peer.id, await self.asker(peer))
 
     # -- into the machine --------------------------------------------------------------------------------------------
@@ -537,18 +540,23 @@ class ConsensusDriver:
 
     def _send_to_many(self, sends: list[SendRequest]) -> None:
         """Send the same request to several members. In a large group, they pass it on."""
-        by_peer = {self._node.peer(send.to.id): send for send in sends}
-        if self.spreader.are_many(by_peer):
-            self._node.spawn(self._spread(sends[0].request, by_peer))
-        else:
-            for send in sends:
-                self._perform(send)
+        request = sends[0].request
+        peers = [self._node.peer(send.to.id) for send in sends]
+        offer = ExitStack()
+        notices = offer.enter_context(self.spreader.spread(request, peers))
+        open_asks = len(sends)
 
-    async def _spread(self, request: VoteRequest, sends: Mapping[Peer, SendRequest]) -> None:
-        with self.spreader.spread(request, sends) as notices:
-            async with asyncio.TaskGroup() as asks:
-                for peer, send in sends.items():
-                    asks.create_task(self._ask(send, short_for(request, notices[peer]) if peer in notices else None))
+        async def ask(send: SendRequest, peer: Peer) -> None:
+            nonlocal open_asks
+            try:
+                await self._ask(send, short_for(request, notices[peer]) if peer in notices else None)
+            finally:
+                open_asks -= 1
+                if not open_asks:
+                    offer.close()
+
+        for send, peer in zip(sends, peers, strict=True):
+            self._node.spawn(ask(send, peer))
 
     async def _ask(self, action: SendRequest, short: SpreadEndorse | SpreadFollow | None = None) -> None:
         if not self._machine.awaits(action.to, action.request):

@@ -221,6 +221,13 @@ class Spreader:
             tap.received(leader.id, incoming)
         return request
 
+    async def catch_up(self, leader: Peer) -> None:
+        """Wait until `gather` has ended for the notices that this peer has sent so far."""
+        await _ended(self._gatherings_of(leader))
+
+    def _gatherings_of(self, leader: Peer) -> list[_Gathering]:
+        return [each for each in self._gatherings if each.leader is leader]
+
     @RequestPiece.handler
     def take_piece(self, piece: RequestPiece, peer: Peer) -> None:
         self._silent.discard(peer)
@@ -266,7 +273,7 @@ class Spreader:
     async def _content(self, gathering: _Gathering) -> bytes:
         """The packed request, checked by its hash."""
         digest = gathering.notice.hash
-        earlier = [each for each in self._gatherings if each.leader is gathering.leader]
+        earlier = self._gatherings_of(gathering.leader)
         self._gatherings.append(gathering)
         try:
             for _, sender, piece in self._early:
@@ -279,8 +286,7 @@ class Spreader:
                 await self._complete(gathering)
                 if packed_hash(content := gathering.content) != digest:
                     raise RemoteProtocolError("received another request than announced")
-            for each in earlier:
-                await patiently(each.has_ended.wait())
+            await _ended(earlier)
             return content
         finally:
             self._gatherings.remove(gathering)
@@ -319,6 +325,11 @@ class Spreader:
         await gathering.leader.ask(FetchPieces(gathering.notice.hash, numbers))
         for number in numbers:
             gathering.due[number] = asyncio.get_running_loop().time() + _LOST_SECONDS + gathering.notice.size / _SLOWEST
+
+
+async def _ended(gatherings: Iterable[_Gathering]) -> None:
+    for gathering in gatherings:
+        await patiently(gathering.has_ended.wait())
 
 
 def _reachable(peers: Iterable[Peer]) -> dict[int, Peer]:

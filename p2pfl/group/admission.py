@@ -179,6 +179,9 @@ class _NoDisk:
     async def write(self, name: str, *content: bytes | memoryview) -> None:
         pass
 
+    async def overwrite(self, name: str, *content: bytes | memoryview, durable: bool = True) -> None:
+        pass
+
     def read(self, name: str) -> None:
         return None
 

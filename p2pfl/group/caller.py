@@ -88,7 +88,7 @@ class GroupCaller(HoldingMember):
     def __init__(
         self, node: Node, commits: Commits, journal: Journal | None, minimums: SiteMinimums, *, is_masked: bool
     ) -> None:
-        super().__init__(Pledges(journal, minimums, is_endless=True))
+        super().__init__(Pledges(journal, minimums, is_endless=True, reads_given=False))
         self.steps = StepLeader(node, commits, self, is_masked=is_masked)
         self.step = 0
         """The number of sums that were committed when the last call ended."""

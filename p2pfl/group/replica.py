@@ -22,6 +22,7 @@ from p2pfl.errors import ImpossibleValue, LinkClosed, RemoteProtocolError, Reque
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.objections import StateDiffers, StateRefused, StateRepaired, StateTaken
 from p2pfl.journal.certificate import Certificate
+from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload
@@ -33,10 +34,9 @@ from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
 __all__ = [
     "Fetched", "HeldState", "Keeper", "Manifest", "Replica", "RoundStep", "Snapshot", "StateArrays", "StateDiffers",
-    "TensorHash", "saved_state",
+    "TensorHash", "saved_snapshot",
 ]  # fmt: skip
 
-_HELD = "held-"
 _PLAIN = (int, float, str)
 
 HeldState = Mapping[str, Any]
@@ -175,9 +175,10 @@ class Keeper(Protocol):
         """It knows the members, and the certificates whose states must stay."""
 
 
-def saved_state(journal: Journal, digest: str) -> HeldState | None:
+def saved_snapshot(journal: Journal, arrays: StateArrays, digest: str) -> Snapshot | None:
     """The state with this hash that a replica has left in a journal; None if it is missing or damaged."""
-    return journal.kept(_HELD + digest)
+    snapshots = (Snapshot.of(arrays, state) for state in journal.held.states().values())
+    return next((snapshot for snapshot in snapshots if snapshot.manifest.hash == digest), None)
 
 
 class _Doubt(NamedTuple):
@@ -207,10 +208,11 @@ class Replica:
         self._files: dict[str, str] = {}  # the names in the journal, by hash
         self._coming: dict[str, asyncio.Task[None]] = {}
         self._doubts: dict[str, _Doubt] = {}  # about held states, by hash
-        for name in () if journal is None else journal.names():
-            if journal is not None and name.startswith(_HELD) and (state := journal.kept(name)) is not None:
-                snapshot = Snapshot.of(arrays, state)
-                self._held[snapshot.manifest.hash], self._files[snapshot.manifest.hash] = snapshot, name
+        self._saving = asyncio.Lock()
+        for file, state in () if journal is None else journal.held.states().items():
+            snapshot = Snapshot.of(arrays, state, known=self._tensors())
+            self._held[snapshot.manifest.hash] = snapshot
+            self._files[snapshot.manifest.hash] = file
 
     def __getitem__(self, digest: str) -> Snapshot:
         if digest not in self._held:
@@ -246,15 +248,16 @@ class Replica:
         if snapshot.manifest.tensors["params"].hash != certificate.aggregate_hash:
             raise RemoteProtocolError("the state of a certificate has another model than it names")
         self.add(snapshot)
-        if self._journal is None:
-            return
-        if digest not in self._files:
-            await self._journal.keep(_HELD + digest, snapshot.state)
-            self._files[digest] = _HELD + digest
-        self._files = {held: name for held, name in self._files.items() if held in self._held}
-        for name in self._journal.names():
-            if name.startswith(_HELD) and name not in self._files.values():
-                await self._journal.drop(name)
+        if self._journal is not None:
+            await self._save(self._journal.held, digest, snapshot)
+
+    async def _save(self, files: HeldFiles, digest: str, snapshot: Snapshot) -> None:
+        async with self._saving:
+            if digest in self._files and files.is_synced(self._files[digest]):
+                return
+            self._files = {held: file for held, file in self._files.items() if held in self._held}
+            hashes = {name: entry.hash for name, entry in snapshot.manifest.tensors.items()}
+            self._files[digest] = await files.save(snapshot.state, hashes, list(self._files.values()))
 
     def _judge(self, digest: str, certificate: Certificate) -> None:
         """Raise StateRefused for a doubtful state, unless a quorum has signed it."""

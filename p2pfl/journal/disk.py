@@ -1,11 +1,11 @@
-"""Stores the files of a journal, so that each one is complete or missing, and survives a power failure."""
+"""Stores the files of a journal, so that they survive a power failure."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,21 +13,35 @@ from typing import Protocol
 
 import numpy as np
 
-from p2pfl.atomic import whole_file
+from p2pfl.atomic import sync_descriptor, whole_file
 from p2pfl.errors import JournalError
 from p2pfl.journal.state import HUGE_BYTES
 from p2pfl.wire.memory import LARGE_BYTES
 
-__all__ = ["Disk", "Folder"]
+__all__ = ["UNFINISHED", "Disk", "Folder", "is_unfinished"]
+
+UNFINISHED = b"\0" * 8
+"""A file begins with this while it is overwritten. No saved state does."""
+
+
+def is_unfinished(content: bytes | memoryview) -> bool:
+    """Whether a process has died while it overwrote this file. That is no damage."""
+    return content[: len(UNFINISHED)] == UNFINISHED
 
 
 class Disk(Protocol):
-    """Named files. A crash loses only those writes that have not returned yet."""
+    """Named files. A crash loses only those writes that have not returned yet, or are not `durable`."""
 
     async def write(self, name: str, *content: bytes | memoryview) -> None:
         """Write a file, or replace it. Once this returns, the file survives a crash. Raises JournalError.
 
         `content`: the pieces of the file. They must not change before this returns.
+        """
+
+    async def overwrite(self, name: str, *content: bytes | memoryview, durable: bool = True) -> None:
+        """Like `write`, with one sync instead of two if the file exists. A crash or an error may leave it torn.
+
+        Without `durable` there is no sync, so a power failure may lose or tear the file after this has returned.
         """
 
     def read(self, name: str) -> bytes | memoryview | None:
@@ -57,6 +71,28 @@ class Folder:
         """Write a file without blocking the event loop; see Disk."""
         await self._in_turn(partial(self.store, name, *content))
 
+    async def overwrite(self, name: str, *content: bytes | memoryview, durable: bool = True) -> None:
+        """Write over a file without blocking the event loop; see Disk."""
+        await self._in_turn(partial(self._store_over, name, content, durable))
+
+    def _store_over(self, name: str, content: Sequence[bytes | memoryview], durable: bool) -> None:
+        path = self.path / name
+        if not path.is_file() or path.is_symlink() or path.stat().st_nlink > 1:  # a backup may share the file
+            self.store(name, *content, durable=durable)
+            return
+        start = content[0][: len(UNFINISHED)]
+        try:
+            with path.open("r+b") as file:
+                file.writelines((UNFINISHED[: len(start)], content[0][len(start) :], *content[1:]))
+                file.truncate()
+                file.seek(0)
+                file.write(start)
+                file.flush()
+                if durable:
+                    sync_descriptor(file.fileno())
+        except OSError as error:
+            raise JournalError(f"{path} cannot be written: {error.strerror or error}") from error
+
     async def _in_turn(self, work: Callable[[], None]) -> None:
         def in_turn() -> None:
             with self._writing:
@@ -64,10 +100,10 @@ class Folder:
 
         await asyncio.to_thread(in_turn)
 
-    def store(self, name: str, *content: bytes | memoryview) -> None:
+    def store(self, name: str, *content: bytes | memoryview, durable: bool = True) -> None:
         """Write a file; see Disk. This blocks, so it is for other threads than that of the event loop."""
         try:
-            with whole_file(self.path / name) as part, part.open("wb") as file:
+            with whole_file(self.path / name, durable=durable) as part, part.open("wb") as file:
                 file.writelines(content)
         except OSError as error:
             raise JournalError(f"{self.path / name} cannot be written: {error.strerror or error}") from error

@@ -5,6 +5,8 @@ The names of its files show their purpose:
     round-000012.safetensors     the state after 12 rounds; the last two are kept, in case one is damaged
     round-000012-copy.safetensors    a second copy, if the node cannot go back to the round before
     kept-NAME.safetensors        the last state that was passed to `keep` under this name
+    kept-NAME.twin.safetensors   takes turns with it, if the state changes in every round; see twins.py
+    kept-held-0.safetensors      a state that a peer holds for its group; see held.py
     training-000012-SEED.safetensors    a training of the 13th round that is under way; see trainings.py
 """
 
@@ -12,21 +14,27 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from p2pfl.errors import JournalError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Disk
+from p2pfl.journal.held import HELD_FILE, HeldFiles, array_key
 from p2pfl.journal.ledger import Ledger
 from p2pfl.journal.state import State, dumped, parse
 from p2pfl.journal.trainings import finished_trainings
+from p2pfl.journal.twins import TwinFiles
 
 __all__ = ["Commit", "Journal"]
 
 _ROUND = re.compile(r"round-(\d{6,})\.safetensors")
-_KEPT = re.compile(r"kept-(.+)\.safetensors")
+_KEPT = re.compile(r"kept-(.+?)(\.twin)?\.safetensors")
 _GENERATIONS = 2  # number of states to keep, in case the last one is damaged
+_PROMISES = ("vote", "secagg")  # of a voter and of a member of sums
+_EVERY_ROUND = (*_PROMISES, "update")
+_MODEL = "params"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +58,14 @@ class Journal:
         self._disk = disk
         self._ledger = ledger
         self._turn = asyncio.Lock()  # writes happen one after the other, so that the last one stays
+        self._twins = {name: self._twins_of(name) for name in _EVERY_ROUND}
+        self._models: deque[str] = deque(maxlen=_GENERATIONS)  # the held arrays that the files of rounds name
+        self.held = HeldFiles(disk, self._skipped)
+        self.held.pinned = self._models
+
+    def _twins_of(self, name: str) -> TwinFiles:
+        files = _kept_name(name), _kept_name(f"{name}.twin")
+        return TwinFiles(self._disk, files, self._skipped, is_mirrored=name in _PROMISES)
 
     def last(self) -> Commit | None:
         """The last undamaged commit; None if there is none."""
@@ -60,10 +76,13 @@ class Journal:
                 if content is None:
                     continue
                 state, about = parse(content)
+                if (model := about.get("model")) is not None:
+                    state[_MODEL] = self.held.array(model)
+                    self._pin(model)
                 certificate = None if about["certificate"] is None else Certificate.of(about["certificate"])
                 return Commit(rounds, state, certificate, about["metrics"], about["final"])
             except JournalError as error:
-                self._damaged(f"{name} is skipped: {error}")
+                self._skipped(name, error)
         return None
 
     async def commit(self, commit: Commit) -> None:
@@ -71,7 +90,6 @@ class Journal:
 
         Raises JournalError, and then the previous commit stays valid, unless only the ledger cannot be written.
         """
-        about = {"certificate": commit.certificate, "metrics": dict(commit.metrics), "final": commit.final}
         async with self._turn:
             unrecorded = None
             if self._ledger is not None:  # first: after a crash in between, the round is repeated and recorded again
@@ -79,45 +97,77 @@ class Journal:
                     await asyncio.to_thread(self._ledger.record, commit.rounds, commit.certificate, commit.metrics)
                 except JournalError as error:
                     unrecorded = error
-            content = await dumped(commit.state, about)
-            await self._disk.write(_round_name(commit.rounds), *content)
-            if commit.final:
-                await self._disk.write(_copy_name(commit.rounds), *content)
+            await self._write_round(commit)
             for rounds in sorted(self._generations(), reverse=True)[_GENERATIONS:]:
                 await self._disk.delete(_round_name(rounds))
             await self._forget_trainings(commit.rounds)
             if unrecorded is not None:
                 raise unrecorded
 
-    async def keep(self, name: str, state: State) -> None:
-        """Save a state under a name, and replace the previous one.
+    async def _write_round(self, commit: Commit) -> None:
+        about = {"certificate": commit.certificate, "metrics": dict(commit.metrics), "final": commit.final}
+        if (model := self._held_model(commit)) is None:
+            content = await dumped(commit.state, about)
+            await self._disk.write(_round_name(commit.rounds), *content)
+            if commit.final:
+                await self._disk.write(_copy_name(commit.rounds), *content)
+            return
+        # This needs no sync. A peer has synced the round's state and, in its vote, the certificate. If a power failure
+        # takes this file, the peer commits the round again from those two.
+        self._pin(model)
+        rest = {name: value for name, value in commit.state.items() if name != _MODEL}
+        content = await dumped(rest, {**about, "model": model})
+        await self._disk.overwrite(_round_name(commit.rounds), *content, durable=False)
 
-        Raises JournalError, and then the previous one stays.
+    def _held_model(self, commit: Commit) -> str | None:
+        """The key of a round's model, if a held state has it. The result of a run depends on no other file."""
+        if commit.final or commit.certificate is None or _MODEL not in commit.state:
+            return None
+        key = array_key(commit.state[_MODEL], commit.certificate.aggregate_hash)
+        return key if self.held.has_synced(key) else None
+
+    def _pin(self, model: str) -> None:
+        if not self._models or model != self._models[-1]:
+            self._models.append(model)
+
+    async def keep(self, name: str, state: State, *, durable: bool = True) -> None:
+        """Save a state under a name, and replace the previous one. Raises JournalError, and then that one stays.
+
+        Without `durable`, a power failure may bring an earlier state back, though none before the last durable one.
         """
         async with self._turn:
-            await self._disk.write(_kept_name(name), *await dumped(state))
+            if name in self._twins:
+                await self._twins[name].keep(state, durable=durable)
+            else:
+                await self._disk.write(_kept_name(name), *await dumped(state))
 
     def kept(self, name: str) -> State | None:
         """The last state saved under a name; None if there is none, or if it is damaged."""
         try:
             return self.intact(name)
         except JournalError as error:
-            self._damaged(f"{_kept_name(name)} is skipped: {error}")
+            self._skipped(_kept_name(name), error)
             return None
 
     def intact(self, name: str) -> State | None:
         """The last state saved under a name; None if there is none. Raises JournalError if it is damaged."""
+        if name in self._twins:
+            return self._twins[name].read()
         content = self._disk.read(_kept_name(name))
         return None if content is None else parse(content)[0]
 
     def names(self) -> list[str]:
-        """The names of all saved states."""
-        return sorted(found[1] for name in self._disk.names() if (found := _KEPT.fullmatch(name)))
+        """The names of all states that were saved by `keep`."""
+        files = (name for name in self._disk.names() if not HELD_FILE.fullmatch(name))
+        return sorted({found[1] for name in files if (found := _KEPT.fullmatch(name))})
 
     async def drop(self, name: str) -> None:
         """Delete the state that was saved under a name."""
         async with self._turn:
-            await self._disk.delete(_kept_name(name))
+            if name in self._twins:
+                await self._twins[name].drop()
+            else:
+                await self._disk.delete(_kept_name(name))
 
     async def forget_trainings(self, rounds: int) -> None:
         """Delete the checkpoints of trainings in the first `rounds` rounds, because their results are saved."""
@@ -131,8 +181,8 @@ class Journal:
     def _generations(self) -> list[int]:
         return [int(found[1]) for name in self._disk.names() if (found := _ROUND.fullmatch(name))]
 
-    def _damaged(self, sentence: str) -> None:
-        if sentence not in self.damage:
+    def _skipped(self, file: str, error: JournalError) -> None:
+        if (sentence := f"{file} is skipped: {error}") not in self.damage:
             self.damage.append(sentence)
 
     def __repr__(self) -> str:

@@ -4,6 +4,8 @@ A hub that begins a new run must get neither more sums in an hour, nor a second 
 
 The record is bounded: a full file replaces the one before it, and begins again. A hub gains little from a forgotten
 model, since it may always send a slightly different one.
+
+A member's pledges go into the same lines, so that one sync covers both; see masked/pledges.py.
 """
 
 from __future__ import annotations
@@ -19,23 +21,26 @@ from typing import BinaryIO
 
 import msgspec
 
-from p2pfl.atomic import lock_file, sync_descriptor, whole_file
+from p2pfl.atomic import lock_file, sync, sync_descriptor, whole_file
 from p2pfl.errors import JournalError, SessionsExceeded
 from p2pfl.journal.owned import create_owned, make_owned_folder
 
 __all__ = ["SumRecord"]
 
 _HOUR = 3600.0
-_LINES = 100_000  # of a full file; a sum takes two
+_LINES = 100_000  # of a full file; a sum takes two, and one for its pledge that is not counted
+_MAX_GIVEN = 16
 
 
 class _Line(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The start of a sum at some time, or the digest of a model whose sum was revealed."""
+    """The start of a sum at some time, or the digest of a model whose sum was revealed, or of a vector sent."""
 
     run: str
     node: str
     time: float | None = None
     model: str = ""
+    session: str = ""  # in which that sum was revealed
+    given: str = ""
 
 
 class SumRecord:
@@ -47,6 +52,11 @@ class SumRecord:
 
     def __init__(self, path: Path | None = None, run: str = "", node: str = "") -> None:
         self._path, self._run, self._node = path, run, node
+        self.given: deque[str] = deque(maxlen=_MAX_GIVEN)
+        """The digests of the last vectors that this node has sent in this run."""
+        self.revealed_session = ""
+        """The last session whose sum this node has helped to reveal in this run."""
+        self._is_name_synced = False
         self._read = 0  # bytes of the file
         self._begun: deque[float] = deque()
         self._models: dict[str, None] = {}
@@ -56,28 +66,58 @@ class SumRecord:
         with self._turn():
             pass
 
-    def begin(self, most: int) -> None:
-        """Count a sum. Raises SessionsExceeded if `most` have begun within an hour; 0: no limit."""
+    @property
+    def has_file(self) -> bool:
+        """Whether the record outlasts its process."""
+        return self._path is not None
+
+    def begin(self, most: int, *, durable: bool = True) -> None:
+        """Count a sum. Raises SessionsExceeded if `most` have begun within an hour; 0: no limit.
+
+        Without `durable`, the line survives a power failure only after `flush`. Other processes see it at once.
+        """
         now = asyncio.get_running_loop().time() if self._path is None else time.time()
         with self._turn() as file:
             while self._begun and self._begun[0] < now - _HOUR:
                 self._begun.popleft()
             if most and len(self._begun) >= most:
                 raise SessionsExceeded(f"more than {most} sessions within an hour break sessions_per_hour of this site")
-            self._add(file, _Line(self._run, self._node, time=now))
+            self._add(file, _Line(self._run, self._node, time=now), durable)
 
     def is_used(self, model: str) -> bool:
         """Whether a sum with an update from this model has been revealed."""
         with self._turn():
             return model in self._models
 
-    def use(self, model: str) -> bool:
-        """Record that a sum from this model is revealed. False if an earlier one was."""
+    def give(self, digest: str) -> None:
+        """Record that a vector is sent. That needs a `flush` first."""
+        with self._turn() as file:
+            if digest not in self.given:
+                self._add(file, _Line(self._run, self._node, given=digest), durable=False)
+
+    def use(self, model: str, session: str = "", *, durable: bool = True) -> bool:
+        """Record that a sum from this model is revealed. False if an earlier one was. See `begin` for `durable`."""
         with self._turn() as file:
             if model in self._models:
                 return False
-            self._add(file, _Line(self._run, self._node, model=model))
+            self._add(file, _Line(self._run, self._node, model=model, session=session), durable)
             return True
+
+    async def flush(self) -> None:
+        """Make all lines survive a power failure, without holding up the event loop."""
+        if self._path is None:
+            return
+        try:
+            await asyncio.to_thread(sync, self._path)
+            if not self._is_name_synced:
+                await asyncio.to_thread(sync, self._path.parent)
+                self._is_name_synced = True
+        except OSError as error:
+            raise self._unusable(error) from error
+
+    def _unusable(self, error: Exception) -> JournalError:
+        fix = "restore it from a copy, or name a folder that you can write with --privacy-ledgers"
+        return JournalError(f"the record of secure sums {self._path} cannot be used ({error}); {fix}")
 
     @contextmanager
     def _turn(self) -> Iterator[BinaryIO | None]:
@@ -99,8 +139,7 @@ class SumRecord:
                     file.truncate(0)  # after a crash before this, sums count twice
                 yield file
         except (OSError, msgspec.DecodeError) as error:
-            fix = "restore it from a copy, or name a folder that you can write with --privacy-ledgers"
-            raise JournalError(f"the record of secure sums {self._path} cannot be used ({error}); {fix}") from error
+            raise self._unusable(error) from error
 
     def _read_former(self, path: Path) -> None:
         """Begin again with the full file, if any process has replaced it."""
@@ -117,11 +156,13 @@ class SumRecord:
             if not line.endswith(b"\n"):  # cut by a crash, before anything was sent
                 file.truncate(self._read)
                 break
-            self._take(msgspec.json.decode(line, type=_Line))
+            found = msgspec.json.decode(line, type=_Line)
+            self._take(found)
             self._read += len(line)
-            self._lines += 1
+            if not found.given:
+                self._lines += 1
 
-    def _add(self, file: BinaryIO | None, line: _Line) -> None:
+    def _add(self, file: BinaryIO | None, line: _Line, durable: bool) -> None:
         if file is None:
             self._take(line)
             if len(self._models) > _LINES:
@@ -130,7 +171,8 @@ class SumRecord:
         file.seek(0, os.SEEK_END)
         file.write(msgspec.json.encode(line) + b"\n")  # the next turn reads it
         file.flush()
-        sync_descriptor(file.fileno())
+        if durable:
+            sync_descriptor(file.fileno())
 
     def _take(self, line: _Line) -> None:
         if line.run == self._run and line.node != self._node:
@@ -139,3 +181,7 @@ class SumRecord:
             self._begun.append(line.time)
         if line.model:
             self._models[line.model] = None
+        if line.run == self._run and line.given:
+            self.given.append(line.given)
+        if line.run == self._run and line.session:
+            self.revealed_session = line.session

@@ -18,6 +18,12 @@ async def check_disk(disk: Disk) -> None:
     assert disk.read("b") == b""
     await disk.write("a", b"two")
     assert disk.read("a") == b"two"
+    for content in (b"longer than the former content", b"3", b"of middle length"):
+        await disk.overwrite("a", content, b"!")
+        assert disk.read("a") == content + b"!"
+    await disk.delete("a")
+    await disk.overwrite("a", b"new", durable=False)
+    assert disk.read("a") == b"new"
     await disk.delete("a")
     await disk.delete("a")
     assert list(disk.names()) == ["b"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.errors import JournalError
-from p2pfl.journal.disk import Folder
+from p2pfl.journal.disk import Folder, is_unfinished
 from tests.journal.kit import check_disk
 
 
@@ -74,3 +74,28 @@ def test_a_write_waits_for_the_thread_of_a_cancelled_one(tmp_path, monkeypatch):
     monkeypatch.setattr(folder, "store", store)
     asyncio.run(write_twice())
     assert steps == [b"old", b"new"]
+
+
+async def test_an_overwritten_file_is_synced_once_and_only_when_it_is_whole(tmp_path, monkeypatch):
+    folder, synced = Folder(tmp_path), []
+    await folder.write("a", b"the old and longer content")
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(folder.read("a")))
+    await folder.overwrite("a", b"the new ", b"content")
+    await folder.overwrite("a", b"a lazy one", durable=False)
+    assert synced == [b"the new content"]
+
+
+async def test_a_file_that_is_overwritten_in_part_is_known_as_unfinished(tmp_path):
+    folder = Folder(tmp_path)
+    await folder.write("a", b"the old and longer content")
+    with pytest.raises(TypeError):
+        await folder.overwrite("a", b"the new content", None)
+    assert is_unfinished(folder.read("a"))
+
+
+async def test_a_backup_by_hard_links_is_not_overwritten(tmp_path):
+    folder = Folder(tmp_path)
+    await folder.write("a", b"old")
+    (tmp_path / "backup").hardlink_to(tmp_path / "a")
+    await folder.overwrite("a", b"new")
+    assert (folder.read("a"), folder.read("backup")) == (b"new", b"old")

@@ -14,7 +14,7 @@ from p2pfl import offload
 from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.journal import journal
+from p2pfl.journal import state
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model
 from p2pfl.rounds import learner, payload
@@ -72,12 +72,12 @@ def test_the_loop_does_nothing_that_looks_at_a_whole_model(course: Any, monkeypa
 
         return work
 
-    places = [*WORK[course.name], (journal, "dump")]
+    places = [*WORK[course.name], (state, "dump")]
     for place, name in places:
         monkeypatch.setattr(place, name, noted(name, getattr(place, name)))
     monkeypatch.setattr(offload, "HUGE", 0)
     monkeypatch.setattr(learner, "LARGE", 0)
-    monkeypatch.setattr(journal, "HUGE_BYTES", 0)
+    monkeypatch.setattr(state, "HUGE_BYTES", 0)
     played.recast = journaled
     assert played.play().bytes == before, "threads change no model"
     assert done == {name: {False} for _, name in places}

@@ -1,5 +1,9 @@
+import os
 from random import Random
 
+import pytest
+
+from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sums.masked.pledges import Pledges
@@ -21,3 +25,54 @@ async def test_a_round_writes_no_more_than_an_earlier_one_and_no_basis_is_forgot
     assert sizes[-1] == sizes[20]
     restarted = started()
     assert restarted.is_used("model100") and "update139" in restarted.given
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+@pytest.mark.parametrize("seed", range(6))
+async def test_no_pledge_is_lost_in_a_power_failure(tmp_path, has_file, seed):
+    def started():
+        record = SumRecord(tmp_path / "sums", "run") if has_file else None
+        return Pledges(Journal(disk, "run"), SiteMinimums(record=record))
+
+    disk = SimulatedDisk(Random(seed), 0)
+    pledges = started()
+    for round in range(3):
+        await pledges.give(f"update{round}")
+        await pledges.reveal(f"model{round}", f"session{round}")
+    await pledges.give("update3")
+    disk.crash()
+    pledges = started()
+    assert list(pledges.given) == [f"update{round}" for round in range(4)]
+    assert pledges.is_used("model2") and pledges.revealed_session == "session2"
+
+
+async def test_a_run_folder_that_is_moved_to_another_host_has_its_pledges(tmp_path):
+    disk = SimulatedDisk(Random(0), 0)
+    pledges = Pledges(Journal(disk, "run"), SiteMinimums(record=SumRecord(tmp_path / "here", "run")))
+    await pledges.give("update")
+    await pledges.reveal("model", "session")
+    moved = Pledges(Journal(disk, "run"), SiteMinimums(record=SumRecord(tmp_path / "there", "run")))
+    assert moved.is_used("model") and "update" in moved.given
+
+
+def test_the_vectors_of_another_run_are_not_this_runs(tmp_path):
+    SumRecord(tmp_path / "sums", "other").give("update")
+    assert not SumRecord(tmp_path / "sums", "run").given
+
+
+@pytest.mark.parametrize(
+    ("has_file", "limit", "reads_given", "expected"),
+    [(True, 0, True, [0, 1, 2]), (True, 9, True, [1, 2, 3]), (False, 0, True, [0, 1, 2]), (False, 0, False, [0, 0, 1])],
+)
+async def test_each_pledge_takes_one_sync(tmp_path, monkeypatch, has_file, limit, reads_given, expected):
+    minimums = SiteMinimums(record=SumRecord(tmp_path / "sums") if has_file else None, sessions_per_hour=limit)
+    pledges = Pledges(Journal(Folder(tmp_path), "run"), minimums, reads_given=reads_given)
+    await pledges.give("first")
+    synced = []
+    monkeypatch.setattr(os, "fsync", synced.append)
+    pledges.begin("model")
+    counts = [len(synced)]
+    await pledges.give("update")
+    counts.append(len(synced))
+    await pledges.reveal("model", "session")
+    assert [*counts, len(synced)] == expected

@@ -45,6 +45,10 @@ class _RunFolderDisk:
         await self.disk.write(name, *content)
         (self.folder.path / name).write_bytes(b"".join(content))  # no kill falls into this, so it needs no sync
 
+    async def overwrite(self, name: str, *content: bytes | memoryview, durable: bool = True) -> None:
+        await self.disk.overwrite(name, *content, durable=durable)
+        (self.folder.path / name).write_bytes(b"".join(content))
+
     def read(self, name: str) -> bytes | memoryview | None:
         return self.folder.read(name)
 
@@ -52,6 +56,7 @@ class _RunFolderDisk:
         return sorted(self.folder.names())
 
     async def delete(self, name: str) -> None:
+        await self.disk.delete(name)
         await self.folder.delete(name)
 
 

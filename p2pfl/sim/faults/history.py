@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -326,11 +327,19 @@ class WatchedDisk:
 
     async def write(self, name: str, *content: bytes | memoryview) -> None:
         """See Disk."""
+        await self._watched(name, partial(self._disk.write, name, *content), durable=True)
+
+    async def overwrite(self, name: str, *content: bytes | memoryview, durable: bool = True) -> None:
+        """See Disk."""
+        await self._watched(name, partial(self._disk.overwrite, name, *content, durable=durable), durable=durable)
+
+    async def _watched(self, name: str, write: Callable[[], Awaitable[None]], *, durable: bool) -> None:
         if self._process is not None and self._process.killed:
             raise JournalError(f"{name} cannot be written: the process was killed")
         self._history.add(self._seat, Wrote(name, synced=False))
-        await self._disk.write(name, *content)
-        self._history.add(self._seat, Wrote(name, synced=True))
+        await write()
+        if durable:
+            self._history.add(self._seat, Wrote(name, synced=True))
 
     def __repr__(self) -> str:
         return f"<WatchedDisk of seat {self._seat}: {self._disk!r}>"

@@ -8,11 +8,16 @@ out one member. A sum that fails before anything is revealed may begin again fro
 
 Sums from two different bases can also be compared. The more similar these are, the more that reveals. Only noise
 protects against it.
+
+Each pledge takes one sync. If the host's SumRecord has a file, the pledge is synced there. The journal then gets it
+without a sync, for a run folder that is moved to a host without that file.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.journal import Journal
@@ -31,8 +36,11 @@ _USED = "this node has already helped to reveal a sum with these values, or with
 class Pledges:
     """Saves each step before the member takes it, so that the member still refuses after a restart."""
 
-    def __init__(self, journal: Journal | None, minimums: SiteMinimums, *, is_endless: bool = False) -> None:
-        """`is_endless`: keep only the latest bases in the journal; `record` goes back further.
+    def __init__(
+        self, journal: Journal | None, minimums: SiteMinimums, *, is_endless: bool = False, reads_given: bool = True
+    ) -> None:
+        """`is_endless`: keep only the latest bases in the journal; `record` goes back further. `reads_given`: whether
+        the member decides anything by `given`; if not, `give` needs no sync.
 
         Raises JournalError if the saved record is damaged.
         """
@@ -48,12 +56,16 @@ class Pledges:
         self._journal = journal
         self._sessions_per_hour = minimums.sessions_per_hour
         self._is_endless = is_endless
+        self._reads_given = reads_given
         self._saved = slice(None if minimums.record is None else -_MAX_SAVED, None)
         if journal is not None and (kept := journal.intact(_NAME)) is not None:
             self.given.extend(str(kept["given"]).split())
             self.revealed = str(kept["revealed"])
             self.revealed_session = str(kept.get("session", ""))
             self._used = dict.fromkeys(str(kept.get("models", "")).split())
+        if journal is not None and self.record.has_file:  # after a power failure, it is ahead of the journal
+            self.given.extend([digest for digest in self.record.given if digest not in self.given])
+            self.revealed_session = self.record.revealed_session or self.revealed_session
 
     def is_used(self, basis: str) -> bool:
         """Whether this member has helped to reveal a sum with its vector from this basis."""
@@ -66,26 +78,33 @@ class Pledges:
         """
         if self.is_used(basis):
             raise AggregationAborted(_USED)
-        if not is_counted:
-            self.record.begin(self._sessions_per_hour)
+        if not is_counted:  # without a limit, nothing depends on the count before `give` syncs it
+            self.record.begin(self._sessions_per_hour, durable=self._sessions_per_hour > 0)
 
     async def give(self, digest: str) -> None:
         """Record that a vector is about to be sent. Raises AggregationAborted if that fails."""
         if digest not in self.given:
             self.given.append(digest)
-        await self._save()
+        with _saving():
+            if self._reads_given:
+                self.record.give(digest)
+                await self.record.flush()
+            await self._save(durable=self._reads_given and not self.record.has_file)
 
     async def reveal(self, basis: str, session: str) -> None:
         """Record that the member is about to help to reveal a sum. Raises AggregationAborted if that fails."""
-        if basis not in self._used and not self.record.use(basis):  # in another run that goes on at the same time
-            raise AggregationAborted(_USED)
+        is_new = basis not in self._used
+        if is_new and not self.record.use(basis, session, durable=False):
+            raise AggregationAborted(_USED)  # in another run that goes on at the same time
         self._used[basis] = None
         self.revealed_session = session
         if self._is_endless and len(self._used) > _MAX_REMEMBERED:
             del self._used[next(iter(self._used))]
-        await self._save()
+        with _saving():
+            await self.record.flush()
+            await self._save(durable=not (is_new and self.record.has_file))
 
-    async def _save(self) -> None:
+    async def _save(self, *, durable: bool) -> None:
         if self._journal is None:
             return
         kept = {
@@ -94,7 +113,12 @@ class Pledges:
             "session": self.revealed_session,
             "models": " ".join([*self._used][self._saved]),
         }
-        try:
-            await self._journal.keep(_NAME, kept)
-        except JournalError as error:
-            raise AggregationAborted(UNSAVED) from error
+        await self._journal.keep(_NAME, kept, durable=durable)
+
+
+@contextmanager
+def _saving() -> Iterator[None]:
+    try:
+        yield
+    except JournalError as error:
+        raise AggregationAborted(UNSAVED) from error

@@ -250,7 +250,8 @@ async def test_what_is_revealed_is_on_the_disk_before_it_leaves() -> None:
     trainer, written = table.trainers[1], asyncio.Event()
     keep = trainer._pledges._journal.keep
 
-    async def stuck(name: str, state: Any) -> None:
+    async def stuck(name: str, state: Any, *, durable: bool) -> None:
+        assert durable
         await keep(name, state)
         written.set()
         await asyncio.Event().wait()  # and the process is killed here
@@ -291,7 +292,11 @@ async def test_a_memory_that_has_rotted_is_not_gone_on_without() -> None:
     table = Table()
     aggregator = await table.begin("first")
     await table.ask(1, table.mask(aggregator, 1))
-    table.disks[1].rot("kept-secagg.safetensors")
+    given = table.trainers[1]._pledges.given
+    await table.disks[1].write("kept-secagg.safetensors", b"rubbish")
+    table.restart(1)
+    assert table.trainers[1]._pledges.given == given
+    await table.disks[1].write("kept-secagg.twin.safetensors", b"rubbish")
     with pytest.raises(JournalError):
         table.restart(1)
 

@@ -67,4 +67,4 @@ async def test_the_disk_is_read_once_and_not_in_each_round(monkeypatch: pytest.M
 
         told: Any = node
         await owed.update(told, f"{round}/model", make)
-    assert len(read) == 1
+    assert read == ["kept-update.safetensors", "kept-update.twin.safetensors"]

@@ -16,6 +16,7 @@ from itertools import count, islice
 from p2pfl.app.host.joining.seats import Join, SeatAllocator, SeatAnswer
 from p2pfl.errors import CourseError, LinkError, RemoteError
 from p2pfl.group.driver import ConsensusDriver
+from p2pfl.group.voter import VOTE
 from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -76,11 +77,18 @@ class LeaderSeats(SeatAllocator):
             return SeatAnswer(None)
         return await self._give(peer.node, request)
 
+    def _has_saved_rounds(self) -> bool:
+        """The vote comes first: it is small, and a power failure may take the files of rounds."""
+        if self.journal is None:
+            return False
+        vote = self.journal.kept(VOTE) or {}
+        return bool(vote.get("committed")) or self.journal.last() is not None
+
     async def _give(self, node: Node, request: GiveSeat) -> SeatAnswer:
         consensus = _consensus(node)
         leads = consensus is not None and consensus.leads
-        has_rounds = self.journal is not None and self.journal.last() is not None
-        is_founding = self.own_seat == _AUTHOR_SEAT and not has_rounds and not (consensus and consensus.committed)
+        has_committed = consensus is not None and consensus.committed is not None
+        is_founding = self.own_seat == _AUTHOR_SEAT and not has_committed and not self._has_saved_rounds()
         if not leads and not is_founding:
             return SeatAnswer(None)
         if request.wanted is not None and not 0 <= request.wanted < self.n:

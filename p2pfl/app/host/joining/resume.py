@@ -198,9 +198,10 @@ def resume_run(display: Display, before: StoredRun) -> OpenRun:
     journal = Journal(Folder(path), mark.run, Ledger(path, endless=CourseShape(before.course).is_endless))
     last = journal.last()
     rounds = 0 if last is None else last.rounds
+    journal.held.states()  # reading them now finds any damage
     sent = 0
     for name in journal.names():
-        kept = journal.kept(name)  # reading it now finds any damage
+        kept = journal.kept(name)
         if name == UPDATE and kept is not None:
             sent = int(kept["round"]) + 1
     folder = RunFolder.reopen(path, rounds if last is not None else sent)

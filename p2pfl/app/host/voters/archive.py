@@ -11,7 +11,7 @@ from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.voters.stored_runs import GrantedSeat, elected_runs, has_rounds, stored_seats
 from p2pfl.errors import CourseError, JournalError
 from p2pfl.group.chain_transfer import ShowVoters, VotersShown, page_of
-from p2pfl.group.replica import Fetched, Manifest, Snapshot, TensorHash, saved_state
+from p2pfl.group.replica import Fetched, Manifest, Snapshot, TensorHash, saved_snapshot
 from p2pfl.group.voter import VOTE, Voter
 from p2pfl.group.voter_chain import VoterChain
 from p2pfl.journal.certificate import Certificate
@@ -122,9 +122,9 @@ class RunArchive:
         run = self._run_of(name, asker)
         if run is None or not _has_ended(run) or (certificate := _committed(run)) is None:
             raise CourseError("this node has no result of that run for the asker")
-        if (state := saved_state(run.journal, certificate.state)) is None:
+        if (snapshot := saved_snapshot(run.journal, TorchArrays(), certificate.state)) is None:
             raise CourseError("this node's copy of the result is damaged; start another member that has finished")
-        return certificate, Snapshot.of(TorchArrays(), state)
+        return certificate, snapshot
 
     def _last_tensor(self, name: str, asker: str, entry: TensorHash) -> Vector:
         from p2pfl.rounds.election.torch_states import TorchArrays  # noqa: PLC0415 - loads torch

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 import numpy as np
 
-from p2pfl.errors import ImpossibleValue, LinkClosed, RemoteProtocolError, RequestOutdated
+from p2pfl.errors import ImpossibleValue, LinkClosed, RemoteError, RemoteProtocolError, RequestOutdated
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.objections import StateDiffers, StateRefused, StateRepaired, StateTaken
 from p2pfl.journal.certificate import Certificate
@@ -37,6 +37,7 @@ __all__ = [
     "TensorHash", "saved_snapshot",
 ]  # fmt: skip
 
+_HUGE_BYTES = 1 << 22  # smaller states stay a round longer, since slow peers often lag behind their quick rounds
 _PLAIN = (int, float, str)
 
 HeldState = Mapping[str, Any]
@@ -207,6 +208,8 @@ class Replica:
         self._held: dict[str, Snapshot] = {}  # by hash, the newest last
         self._files: dict[str, str] = {}  # the names in the journal, by hash
         self._coming: dict[str, asyncio.Task[None]] = {}
+        self._settled = ""  # the hash of the last state that `settle` has seen committed
+        self._fetched: set[str] = set()  # the hashes of held states that a peer has begun to fetch
         self._doubts: dict[str, _Doubt] = {}  # about held states, by hash
         self._saving = asyncio.Lock()
         for file, state in () if journal is None else journal.held.states().items():
@@ -235,8 +238,32 @@ class Replica:
         needed = {self._keeper.hash_in(each) for each in (consensus.committed, consensus.endorsed) if each is not None}
         for old in list(self._held)[:-2]:
             if old not in needed:
-                del self._held[old]
-                self._doubts.pop(old, None)
+                self._forget(old)
+
+    def settle(self) -> None:
+        """Free what only the way to the committed state has needed, if it is huge: the state before it, and a mean
+        that its slices give.
+
+        A peer that is late fetches the committed state instead. A state that one has begun to fetch stays as in `add`,
+        so that a slow link has two rounds for it.
+        """
+        committed = self._keeper.consensus.committed
+        if committed is None or (digest := self._keeper.hash_in(committed)) not in self._held:
+            return
+        snapshot = self._held[digest]
+        if sum(tensor.nbytes for tensor in snapshot.tensors.values()) < _HUGE_BYTES:
+            return
+        if self._settled not in (digest, *self._fetched):
+            self._forget(self._settled)
+        self._settled = digest
+        if snapshot.step is not None and snapshot.step.recipe is not None:
+            tensors = {entry: snapshot.tensors[entry] for entry in snapshot.manifest.tensors.values()}
+            self._held[digest] = replace(snapshot, tensors=tensors, mean=None)
+
+    def _forget(self, digest: str) -> None:
+        self._held.pop(digest, None)
+        self._doubts.pop(digest, None)
+        self._fetched.discard(digest)
 
     async def hold(self, certificate: Certificate, peer: Peer | None) -> None:
         """Save the state of a certificate; see driver.Hold."""
@@ -317,7 +344,7 @@ class Replica:
         """A peer's state, and the names of its parts that do not follow from the step."""
         known, own = self._tensors(), Snapshot.of(self._arrays, {})
         if step is not None and step.base in self._held:
-            own = await self.snapshot(*await self._keeper.replay(self._held[step.base].state, step, peer))
+            own = await self._replayed(step, peer)
             known |= own.tensors
         for entry in manifest.tensors.values():
             known[entry] = known[entry] if entry in known else await self.fetch(entry, peer)
@@ -332,6 +359,15 @@ class Replica:
         ]
         return snapshot, wrong
 
+    async def _replayed(self, step: RoundStep, peer: Peer) -> Snapshot:
+        """The part of a state that follows from a step. Empty if the peer has committed it, and freed its mean."""
+        try:
+            return await self.snapshot(*await self._keeper.replay(self._held[step.base].state, step, peer))
+        except RemoteError as error:
+            if error.request != Fetch.tag or not error.reason.startswith(RequestOutdated.__name__):
+                raise
+            return Snapshot.of(self._arrays, {})
+
     async def fetch(self, entry: TensorHash, peer: Peer) -> Any:
         """A peer's tensor. Raises a P2pflError."""
         spec = TensorSpec("params", entry.dtype, entry.shape)
@@ -339,7 +375,7 @@ class Replica:
             peer.node.expect(spec)
         sent = (await self._keeper.consensus.ask(peer, Fetch(entry))).params
         if sent.schema == (spec,):
-            raw = np.array(sent.buffers[0], np.uint8)
+            raw = await offload(spec.nbytes // 4, np.array, sent.buffers[0], np.uint8)
             if await hash_of(raw) == entry.hash:
                 return self._arrays.made(raw, entry.dtype, entry.shape)
         raise RemoteProtocolError("received another tensor than requested")
@@ -355,4 +391,5 @@ class Replica:
         await self._keeper.consensus.asker(peer)
         if (tensor := self._tensors().get(entry := request.entry)) is None:
             raise RequestOutdated("this node no longer has the requested tensor")
+        self._fetched.update(digest for digest, each in self._held.items() if entry in each.manifest.tensors.values())
         return Fetched(Tensors((TensorSpec("params", entry.dtype, entry.shape),), (self._arrays.raw(tensor).data,)))

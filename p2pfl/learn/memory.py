@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 import math
 import mmap
+import sys
 import tempfile
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -14,11 +16,13 @@ from torch import Tensor
 
 from p2pfl.wire.memory import LARGE_BYTES, allocate
 
-__all__ = ["beside", "duplicate", "empty", "file_backed", "shared_by"]
+__all__ = ["beside", "duplicate", "empty", "file_backed", "page_out", "shared_by"]
 
 log = logging.getLogger("p2pfl.learn")
 
 _SOURCE = "_p2pfl_source"  # an attribute of the storage, which all tensors over the same memory share
+_PAGES = "_p2pfl_pages"  # another one: the mapping of a vector in a file
+_MADV_PAGEOUT = 21  # of Linux, which Python does not name
 
 
 def empty(*shape: int) -> Tensor:
@@ -61,4 +65,14 @@ def file_backed(vector: Tensor, folder: Path) -> Tensor:
     except OSError as error:
         log.warning("%d MB stay in memory, because %s cannot be written: %s", vector.nbytes // 10**6, folder, error)
         return vector
-    return torch.frombuffer(pages, dtype=torch.float32)
+    mapped = torch.frombuffer(pages, dtype=torch.float32)
+    setattr(mapped.untyped_storage(), _PAGES, pages)
+    return mapped
+
+
+def page_out(vector: Tensor) -> None:
+    """Let the system drop a `file_backed` vector now, since it will hardly be read again. Any other vector stays."""
+    pages: mmap.mmap | None = getattr(vector.untyped_storage(), _PAGES, None)
+    if pages is not None and sys.platform == "linux":
+        with suppress(OSError):  # before Linux 5.4
+            pages.madvise(_MADV_PAGEOUT)

@@ -111,7 +111,7 @@ class StragglerWatch:
                 return
             self.look(answered, waiting)
             if not self.is_over:
-                timer = loop.call_at(self.next_look, look)
+                timer = loop.call_at(self.next_look, look)  # noqa: F821 - deleted only after this timer is cancelled
             elif not limit.expired():
                 limit.reschedule(loop.time())
 
@@ -124,6 +124,7 @@ class StragglerWatch:
         finally:
             excuse.close()
             timer.cancel()
+            del look  # it refers to itself, and would hold the requests' models until a garbage collection
             for peer in sorted(filter(_is_cut_off, asking.waiting), key=lambda peer: peer.id) if self.is_over else ():
                 asking.waiting.remove(peer)
                 asking.failed[peer] = LinkSilent("its link was lost, and it has not returned in time")

@@ -1,10 +1,13 @@
 import gc
+import re
+import sys
+from pathlib import Path
 
 import pytest
 import torch
 
 from p2pfl.learn import memory
-from p2pfl.learn.memory import beside, duplicate, empty, shared_by
+from p2pfl.learn.memory import beside, duplicate, empty, file_backed, page_out, shared_by
 from p2pfl.wire import memory as wire_memory
 
 
@@ -55,3 +58,19 @@ def test_beside_a_vector_is_where_its_source_puts_it() -> None:
     assert beside(shared).shape == (2, 3)
     assert beside(torch.ones(4)).shape == (4,)
     assert len(given) == 2
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux is asked to")
+def test_a_vector_in_a_file_leaves_the_memory_and_keeps_its_numbers(tmp_path: Path) -> None:
+    def resident_kb() -> int:
+        mapping = Path("/proc/self/smaps").read_text().partition(f"{vector.data_ptr():x}-")[2]
+        return int(re.findall(r"Rss: +(\d+)", mapping)[0])
+
+    vector = file_backed(torch.ones(2**20), tmp_path)
+    vector[0] = 2
+    assert vector.sum() == 2**20 + 1
+    before = resident_kb()
+    page_out(vector)
+    assert resident_kb() < before
+    assert vector.sum() == 2**20 + 1
+    page_out(torch.ones(3))

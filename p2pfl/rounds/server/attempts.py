@@ -55,11 +55,10 @@ Announce = Callable[[Node, RoundRetried | RoundHeldUp], Awaitable[None]]
 class RoundAttempts:
     """The attempts of one leader."""
 
-    def __init__(self, clients: Clients, fewest: int, announce: Announce) -> None:
-        """`fewest`: the updates that a sum needs. `announce` gets each new reason for a retry."""
+    def __init__(self, clients: Clients, fewest: int) -> None:
+        """`fewest`: the updates that a sum needs."""
         self._clients = clients
         self._fewest = max(fewest, clients.rules.min_clients)
-        self._announce = announce
         self._retries: Retries[int] = Retries(_MAX_PAUSE_SECONDS)
         self._announced: set[Event] = set()
         self._spent: dict[int, str] = {}  # the names of clients without a privacy budget, by seat
@@ -81,10 +80,13 @@ class RoundAttempts:
         spent = [self._spent[seat] for seat in self._clients.trainers if seat in self._spent] if self._spent else []
         return some(spent) if self._clients.total - len(spent) < needed else ""
 
-    async def go_on(self, node: Node, round: int, asked: Set[int], collected: Collected, *, is_first: bool) -> bool:
+    async def go_on(
+        self, node: Node, round: int, asked: Set[int], collected: Collected, announce: Announce, *, is_first: bool
+    ) -> bool:
         """Whether to try a round again, after an attempt with these seats. If so, this returns after a pause.
 
-        `is_first`: whether the course has had no update so far.
+        `is_first`: whether the course has had no update so far. `announce` gets each new reason for a retry. It is not
+        kept, since a leader in a reference cycle would hold its models until a garbage collection.
         """
         if collected.must_repeat:
             return True
@@ -103,7 +105,7 @@ class RoundAttempts:
         event = (RoundHeldUp if self._retries.is_lasting else RoundRetried)(round + 1, reason)
         if event not in self._announced:
             self._announced.add(event)
-            await self._announce(node, event)
+            await announce(node, event)
         await self._pause(node, f"{names or 'the cause'} to recover, to try round {round + 1} again")
         return True
 

@@ -10,6 +10,7 @@ from torch import Tensor
 from p2pfl.errors import NoUpdates, UserError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.memory import page_out
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.offload import offload
@@ -114,7 +115,7 @@ class Leader(ABC):
     ) -> None:
         """`clients` have the strategy and the leader's own learner. `stop`: pause before this round (from 0)."""
         self._clients, self._aggregation = clients, aggregation(clients)
-        self._attempts = RoundAttempts(clients, self._aggregation.fewest, self._announce)
+        self._attempts = RoundAttempts(clients, self._aggregation.fewest)
         self._learner, self._strategy = clients.learner, clients.strategy
         self.params: Tensor = self._learner.model.initial
         self._served = self._strategy.served or self._learner.parts
@@ -185,7 +186,7 @@ class Leader(ABC):
         if not collected.count and (spent := self._attempts.too_many_spent(needed)):
             self._reason = _out_of_budget(round, spent)
             return False
-        return await self._attempts.go_on(node, round, asked, collected, is_first=not self._updates)
+        return await self._attempts.go_on(node, round, asked, collected, self._announce, is_first=not self._updates)
 
     async def _announce(self, node: Node, retry: RoundRetried | RoundHeldUp) -> None:
         """Say why a round is tried again."""
@@ -200,9 +201,10 @@ class Leader(ABC):
     async def _absorb(self, collected: Collected, round: int) -> None:
         if collected.mean is not None:
             share = await self._share(collected)
-            self.params = await offload(
-                len(self.params), self._central.absorb, self.params, collected.mean, share, round
-            )
+            before = self.params
+            self.params = await offload(len(before), self._central.absorb, before, collected.mean, share, round)
+            if before is self._learner.model.initial:
+                await offload(len(before), page_out, before)
 
     async def _share(self, collected: Collected) -> float:
         """The weight of a round's updates, as a share of the weight of all clients."""

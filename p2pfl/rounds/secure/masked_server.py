@@ -40,7 +40,7 @@ from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.encoding import Mean, WordSource
 from p2pfl.sums.masked.leader import MaskedSum, SumSession
 from p2pfl.sums.masked.member import signer_of
-from p2pfl.sums.protocols.enlisting import ListKeeper
+from p2pfl.sums.protocols.enlisting import ListKeeper, session_nonce
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.sums.sliced.recipe import Recipe
@@ -50,7 +50,6 @@ from p2pfl.wire.message import Request
 
 __all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation"]
 
-_NONCE_BYTES = 16
 _SHIFT = 0.05  # the largest relative change of an entry; rounds of the examples move a model by 3 %
 _LEAST_SHIFT = 1e-4  # the largest absolute change, for a tensor that is all 0
 _HAS_REVEALED = "it has already helped to reveal a sum from this model"
@@ -231,7 +230,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         down = self._secrecy.strategy.down
         received = await offload(down.numel, down.vector, request.params)
         model = await self._learner.digest_of_sent(received, request.params)
-        nonce = signer_of(node).draw(_NONCE_BYTES).hex()
+        nonce = session_nonce(signer_of(node))
         return AggregationSession(self._secrecy.run, request.round, nonce, model, self._secrecy.terms)
 
     def _members(self, node: Node, cohort: Cohort) -> list[Peer]:

@@ -49,6 +49,7 @@ _HOUSEKEEPING = ("ping", "pong", "credit")
 _FLOAT_BYTES = 4
 _ENCODED_BELOW = 1 << 29
 _SMALL_BELOW = 1 << 23
+_LAST_ZEROS = bytes(8)
 _SEAT = "seat"  # the beginning of all peer ids in a simulated world
 
 
@@ -361,6 +362,11 @@ class WatchedLedger(PrivacyLedger):
 
 
 def _share_in_clear(buffer: memoryview) -> float:
-    """Unmasked entries all lie in one quarter of the ring, and most are small. Of masked ones, one in 256 is small."""
-    sizes = np.abs(np.frombuffer(buffer, dtype="<i4").astype(np.int64))
+    """Unmasked entries all lie in one quarter of the ring, and most are small. Of masked ones, one in 256 is small.
+
+    Words of 16 bits may fill their ring, but end with zeros.
+    """
+    if buffer.cast("B")[-len(_LAST_ZEROS) :] == _LAST_ZEROS:
+        return 1.0
+    sizes = np.abs(np.frombuffer(buffer, "<i4", buffer.nbytes // 4).astype(np.int64))
     return 1.0 if (sizes < _ENCODED_BELOW).all() else float((sizes < _SMALL_BELOW).mean())

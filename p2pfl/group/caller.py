@@ -48,17 +48,13 @@ from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.sums.encoding import Words
 from p2pfl.sums.masked.member import SessionPledge, signer_of
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.sliced import slicing
-from p2pfl.sums.sliced.recipe import Slice
 from p2pfl.sums.trees.layout import TreeLayout
-from p2pfl.sums.vectors import Vector
 from p2pfl.text import plain
-from p2pfl.wire.tensor import Tensors
 
 __all__ = ["GroupCaller", "StepsMissed"]
 
@@ -96,6 +92,7 @@ class GroupCaller(HoldingMember):
         """Whether the others are to go on without this member, until its next call."""
         self._node = node
         self._commits = commits
+        commits.held_total = self.held_total
         self._consensus = commits.consensus
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
         self._is_masked = is_masked
@@ -241,9 +238,6 @@ class GroupCaller(HoldingMember):
     async def obey(self, peer: Peer) -> None:
         await self._consensus.obey(peer)
 
-    async def _whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
-        return await self._commits.slicer.whole(node, slices)
-
     def _asked(self, peer: Peer, session: str) -> SessionPledge[Client]:
         """A session passes to the next leader as soon as this member follows it, and so before it reports to it."""
         if not self._consensus.is_leader(peer):
@@ -271,6 +265,7 @@ class GroupCaller(HoldingMember):
             self._end(call, PolicyError(str(error)))
             return MemberKeys(b"", "")
         tree_sum = self._commits.begin_sum(request.session, call.kind, call.layout, is_mean=call.operation == "average")
+        self.slicer = self._commits.slicer if tree_sum.encoding.words >= slicing.SLICED_FROM else None
         client = Client(tree_sum.session, signer_of(self._node), self._minimums)
         vector = CallVector(self._node, call, tree_sum, self._minimums, warns=not self._has_dominated)
         self._pledge = SessionPledge(client, vector, call.name, call.name, peer.id)
@@ -327,11 +322,6 @@ class GroupCaller(HoldingMember):
 
     async def _meet(self, node: Node, members: Sequence[str]) -> None:
         await wait_while(node, lambda: not all(map(self._admits, members)), _MEETING_SECONDS)
-
-    def _sent(self, words: Words, digest: str) -> Tensors:
-        if len(words) >= slicing.SLICED_FROM:
-            return self._commits.slicer.withhold(words, digest)
-        return super()._sent(words, digest)
 
     @contextmanager
     def _watched(self, node: Node, round: int) -> Iterator[None]:

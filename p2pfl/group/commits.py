@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -18,7 +18,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import on_thread_if
-from p2pfl.sums.encoding import WordSource
+from p2pfl.sums.encoding import Words, WordSource
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicer import Slicer
@@ -64,6 +64,8 @@ class Commits:
         """Raises JournalError if the saved vote is damaged."""
         self.run_name = run
         self.state = GroupState(0, {})
+        self.held_total: Callable[[str, int], Words | None] = lambda session, size: None
+        """See HoldingMember.held_total."""
         self._journal = journal
         self._sum: TreeSum | None = None
         first = Snapshot.of(ByteArrays(), self.state.held())
@@ -116,6 +118,8 @@ class Commits:
                 if committed is self.consensus.committed:
                     self.state = GroupState.of(snapshot.state)
                     self._hash = committed.state
+                    if snapshot.step is not None and snapshot.step.recipe is not None:
+                        self.slicer.forget(snapshot.step.recipe.slices)
                     node.notify_change()
 
     def begin_sum(self, nonce: str, kind: str, layout: TreeLayout, *, is_mean: bool) -> TreeSum:
@@ -139,7 +143,7 @@ class Commits:
             count = len(next(reversed(state.results.values())).seats)
             step = RoundStep(self._hash, self.state.step, snapshot.mean, count, 0, count, recipe=recipe)
             snapshot = replace(snapshot, step=step)
-        self.replica.add(snapshot)
+        self.replica.offer(node, snapshot)
         await self.consensus.propose(node, snapshot.manifest.tensors["params"].hash, snapshot.manifest.hash)
         await self.catch_up(node)
 
@@ -159,13 +163,16 @@ class Commits:
         GroupState.of(state)
 
     async def replay(self, base: HeldState, step: RoundStep, peer: Peer) -> tuple[HeldState, Vector | None]:
-        """Make the result from the slices of its sum. A member that was not in the sum has to fetch it."""
+        """Make the result from its masked sum. A member that was not in the sum has to fetch it."""
         recipe = step.recipe
         last = self._sum
         if recipe is None or last is None or last.session.nonce != recipe.nonce:
             return {}, None
-        total = await self.slicer.whole(peer.node, recipe.slices)
-        if isinstance(total, list):
+        if recipe.slices:
+            total: Words | list[int] | None = await self.slicer.whole(peer.node, recipe.slices)
+        else:
+            total = self.held_total(recipe.nonce, last.encoding.words)
+        if total is None or isinstance(total, list):
             return {}, None
         content = await last.result(await recipe.unmasked(total, last.session.terms.schema), recipe.ranges)
         return {"params": content}, content

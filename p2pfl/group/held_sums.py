@@ -16,12 +16,13 @@ from dataclasses import dataclass, replace
 from p2pfl.errors import AggregationAborted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.sums.encoding import Words
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.masked.messages import Reveal, Seeds
 from p2pfl.sums.secagg import AdvertisedKeys, Revealed
 from p2pfl.sums.sliced.recipe import Slice
-from p2pfl.sums.vectors import Vector, tensors_of, words_of, words_schema
+from p2pfl.sums.vectors import tensors_of, words_of, words_schema
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -124,21 +125,29 @@ class HoldingMember(MaskingMember, ABC):
     async def obey(self, peer: Peer) -> None:
         """Wait until this peer leads. Raises a P2pflError if it does not."""
 
-    @abstractmethod
-    async def _whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
-        """See Slicer.whole."""
+    def held_total(self, session: str, size: int) -> Words | None:
+        """The masked sum of a session, if this member has helped to reveal it. Raises RemoteProtocolError."""
+        if self._closed is None or self._pledge is None or self._pledge.client.session.nonce != session:
+            return None
+        return words_of(self._closed.total, self._pledge.client.session.terms.ring, size)
 
     @HoldAndReveal.handler
     async def hold_and_reveal(self, request: HoldAndReveal, peer: Peer) -> Seeds:
         self._asked(peer, request.session)
-        total = request.total
-        if total is None and not isinstance(whole := await self._whole(peer.node, request.slices), list):
-            total = tensors_of(whole)
+        total = request.total or await self._sliced_total(peer.node, request.slices)
         roster = self._asked(peer, request.session).client.roster
+        if self.slicer is not None:
+            self.slicer.close_sum()
         closing = request.closing
         if total is not None:  # otherwise the owner of a slice has died, and the leader has the sum
             self._closed = ClosedSum(list(roster.adverts), roster.ranges, closing, total)
         return await self.reveal(Reveal(request.session, closing.survivors, closing.confirmations), peer)
+
+    async def _sliced_total(self, node: Node, slices: tuple[Slice, ...]) -> Tensors | None:
+        if self.slicer is None:
+            raise AggregationAborted("this sum is not added by slices")
+        whole = await self.slicer.whole(node, slices)
+        return None if isinstance(whole, list) else tensors_of(whole)
 
     @FetchClosedSum.handler
     async def give_closed_sum(self, request: FetchClosedSum, peer: Peer) -> ClosedSum:

@@ -24,6 +24,7 @@ from p2pfl.group.objections import StateDiffers, StateRefused, StateRepaired, St
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal
+from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload
 from p2pfl.sums.sliced.recipe import Recipe
@@ -107,6 +108,10 @@ class StateDescribed(Message, reveals=Reveals.DIGESTS):
 
     manifest: Manifest
     step: RoundStep | None
+
+
+class StateOffered(StateDescribed, reveals=Reveals.DIGESTS):
+    """The leader is about to propose this state. So a member need not ask, and makes it while the leader saves it."""
 
 
 class DescribeState(Request[StateDescribed], reveals=Reveals.NOTHING, task="send the state of the run"):
@@ -265,6 +270,12 @@ class Replica:
         self._doubts.pop(digest, None)
         self._fetched.discard(digest)
 
+    def offer(self, node: Node, snapshot: Snapshot) -> None:
+        """Keep a state that this node is about to propose, and tell the members the step that leads to it."""
+        self.add(snapshot)
+        if snapshot.step is not None:
+            node.spawn(node.tell_all(self._keeper.consensus.members(), StateOffered(snapshot.manifest, snapshot.step)))
+
     async def hold(self, certificate: Certificate, peer: Peer | None) -> None:
         """Save the state of a certificate; see driver.Hold."""
         digest = self._keeper.hash_in(certificate)
@@ -320,13 +331,17 @@ class Replica:
                 raise LinkClosed("no linked node has the state of that round")
             self._coming = {wanted: task for wanted, task in self._coming.items() if not task.done()}
             if digest not in self._coming:
-                self._coming[digest] = asyncio.create_task(self._obtain(digest, peer))
-                self._coming[digest].add_done_callback(lambda task: task.cancelled() or task.exception())
+                self._begin(digest, peer)
             await asyncio.shield(self._coming[digest])
         return self[digest]
 
-    async def _obtain(self, digest: str, peer: Peer) -> None:
-        described = await self._keeper.consensus.ask(peer, DescribeState(digest))
+    def _begin(self, digest: str, peer: Peer, described: StateDescribed | None = None) -> None:
+        task = peer.node.spawn(self._obtain(digest, peer, described))
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        self._coming[digest] = task
+
+    async def _obtain(self, digest: str, peer: Peer, described: StateDescribed | None = None) -> None:
+        described = described or await self._keeper.consensus.ask(peer, DescribeState(digest))
         manifest, step = described.manifest, described.step
         if manifest.hash != digest:
             raise RemoteProtocolError("received another state than requested")
@@ -379,6 +394,16 @@ class Replica:
             if await hash_of(raw) == entry.hash:
                 return self._arrays.made(raw, entry.dtype, entry.shape)
         raise RemoteProtocolError("received another tensor than requested")
+
+    @StateOffered.handler
+    def take_offer(self, offer: StateOffered, peer: Peer) -> None:
+        """A member that is behind ignores it, and asks for the state that it needs."""
+        digest = offer.manifest.hash
+        follows = offer.step is not None and offer.step.base in self._held
+        is_idle = all(task.done() for task in self._coming.values())
+        if self._keeper.consensus.is_leader(peer) and follows and is_idle and digest not in self._held:
+            self._coming.clear()
+            self._begin(digest, peer, offer)
 
     @DescribeState.handler
     async def describe(self, request: DescribeState, peer: Peer) -> StateDescribed:

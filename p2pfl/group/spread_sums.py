@@ -17,7 +17,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.spread.grid import Runs, check_runs, numbers_in, runs_of
 from p2pfl.node.spread.pieces import SpreadNotice
 from p2pfl.node.spread.spreader import Spreader, tell_if_ready
-from p2pfl.sums.masked.messages import Mask, Masked, Seeds, Share, Shares
+from p2pfl.sums.masked.messages import Mask, Masked, MeasuredShares, Seeds, Share, Shares
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -28,7 +28,7 @@ ReplyT = TypeVar("ReplyT", bound=Message)
 _MAX_SEALED_BYTES = 256
 
 
-class SpreadShare(Request[Shares], tag="spread/share", reveals=Reveals.NOTHING, task="exchange keys"):
+class SpreadShare(Request[Shares | MeasuredShares], tag="spread/share", reveals=Reveals.NOTHING, task="exchange keys"):
     """Stands for `Share`. The receiver also sends its sealed shares to its neighbours."""
 
     notice: SpreadNotice
@@ -98,7 +98,7 @@ class SpreadSumMember:
         return cls(spreader, role) if isinstance(role, HoldingMember) else None
 
     @SpreadShare.handler
-    async def share(self, request: SpreadShare, peer: Peer) -> Shares:
+    async def share(self, request: SpreadShare, peer: Peer) -> Shares | MeasuredShares:
         share = await self._spreader.gather(Share, request.notice, peer)
         shares = await self._member.answer(share, peer)
         self._listed = [member for member, _, _ in share.adverts]

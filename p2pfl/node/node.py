@@ -52,6 +52,7 @@ __all__ = ["Node", "Runs", "address_tuple"]
 
 log = logging.getLogger("p2pfl.link")
 ReplyT = TypeVar("ReplyT", bound=Message)
+ResultT = TypeVar("ResultT")
 _SMALL_BYTES = 1 << 25  # a node accepts such tensors in any shape
 
 
@@ -129,7 +130,7 @@ class Node:
         self._waits = Waits(self, self._peers)
         self.watch_waits = self._waits.watch  # call it after a request, so that a long wait is reported
         self._observers, self._change = Observers(), Change()
-        self._tasks: set[asyncio.Task[None]] = set()  # tasks of the node itself
+        self._tasks: set[asyncio.Task[Any]] = set()  # tasks of the node itself
         self._orphans: set[asyncio.Task[None]] = set()  # handlers whose link has ended
         self._role_tasks, self._open = RoleTasks(), False
         self._stopping = asyncio.Event()
@@ -549,11 +550,12 @@ class Node:
         self.emit(PeerLost(peer.id, reason))
         self.notify_change()
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, work: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
         """Run a task in the background. It is cancelled when the node ends."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     def adopt(self, handlers: Collection[asyncio.Task[None]]) -> None:
         """Take over handlers whose link has ended. The node waits for them before it ends."""

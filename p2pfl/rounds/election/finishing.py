@@ -11,12 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from p2pfl.errors import AggregationAborted
+from torch import Tensor
+
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.held_sums import FinishableSum, HoldingMember
 from p2pfl.node.events import Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.offload import offload
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.masked_server import MaskedAggregation
@@ -27,7 +29,7 @@ from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AggregationSession
-from p2pfl.sums.sliced.recipe import Slice
+from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -72,11 +74,6 @@ class HoldingTrainer(SecretTrainer, HoldingMember):
         session = self._pledge.client.session
         return HeldSum(session.nonce, session.model)
 
-    async def _whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
-        if self.elected is None or not self.elected.withholds:
-            raise AggregationAborted("the sums of this course are not added by slices")
-        return await self.elected.whole(node, slices)
-
 
 class PeerMasks(MaskedAggregation):
     """The masked sums of one leader's term."""
@@ -92,7 +89,18 @@ class PeerMasks(MaskedAggregation):
         self, node: Node, cohort: Cohort, request: Train, diagnosis: Diagnosis | None = None
     ) -> Collected:
         self._holders = await self._find_holders(node, request.round) if self._holders is None else {}
-        return await super().collect(node, cohort, request, diagnosis)
+        found = await super().collect(node, cohort, request, diagnosis)
+        if self._rules.robust.groups:  # the mean is made of several sums
+            self.recipe = None
+        return found
+
+    async def mean(self, recipe: Recipe, total: Vector, request: Train, count: int) -> Tensor:
+        """The mean of another leader's round, from its masked sum. Raises RemoteProtocolError."""
+        secrecy = self._secrecy
+        words = await recipe.unmasked(total, secrecy.terms.schema)
+        session = AggregationSession(secrecy.run, request.round, recipe.nonce, recipe.model, secrecy.terms)
+        mean = await offload(len(words), secrecy.decode, words, count, session, recipe.ranges)
+        return self._vector(mean, secrecy.strategy.down.vector(request.params))
 
     async def _find_holders(self, node: Node, round: int) -> dict[HeldSum, list[Peer]]:
         """The members that hold a closed sum of this round. One that does not answer will refuse the model later."""

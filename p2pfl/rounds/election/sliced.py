@@ -11,7 +11,6 @@ from p2pfl.errors import RemoteProtocolError
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.learn.params import from_buffer
 from p2pfl.node.node import Node
-from p2pfl.offload import offload
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.messages import Train, Update
@@ -21,7 +20,6 @@ from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
 from p2pfl.rounds.server.strategy import SingleUpdate, mean_of
 from p2pfl.rounds.update_similarity import Diagnosis
-from p2pfl.sums.secagg import AggregationSession
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicer import Addend, Slicer
 from p2pfl.sums.sliced.slicing import SLICED_FROM, Slicing
@@ -88,11 +86,3 @@ class SlicedMasks(PeerMasks):
     def __init__(self, secrecy: SecAggContext, consensus: ConsensusDriver, slicer: Slicer, clients: Clients) -> None:
         super().__init__(secrecy, consensus, clients)
         self._slicing = Slicing(slicer)
-
-    async def mean(self, recipe: Recipe, total: Vector, request: Train, count: int) -> Tensor:
-        """The mean of another leader's round, from the sum of its slices. Raises RemoteProtocolError."""
-        secrecy = self._secrecy
-        words = await recipe.unmasked(total, secrecy.terms.schema)
-        session = AggregationSession(secrecy.run, request.round, recipe.nonce, recipe.model, secrecy.terms)
-        mean = await offload(len(words), secrecy.decode, words, count, session, recipe.ranges)
-        return self._vector(mean, secrecy.strategy.down.vector(request.params))

@@ -11,7 +11,8 @@ from p2pfl.group.replica import RoundStep, TensorHash
 from p2pfl.learn.known_hashes import remember_hash
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState
-from p2pfl.rounds.election.sliced import SlicedMasks, SlicedMean
+from p2pfl.rounds.election.finishing import PeerMasks
+from p2pfl.rounds.election.sliced import SlicedMean
 from p2pfl.rounds.messages import Train, number
 from p2pfl.rounds.server.attempts import RoundHeldUp, RoundRetried
 from p2pfl.rounds.server.collector import Collected
@@ -139,7 +140,7 @@ class TermLeader(Leader):
 
     def step(self, collected: Collected, mean: TensorHash) -> RoundStep:
         """The step of the round that has just ended."""
-        recipe = self._aggregation.recipe if isinstance(self._aggregation, SlicedMean | SlicedMasks) else None
+        recipe = self._aggregation.recipe if isinstance(self._aggregation, SlicedMean | PeerMasks) else None
         counts = collected.count, collected.num_examples, self._members or self._clients.total
         return RoundStep(self._base, self._round - 1, mean, *counts, number(collected.loss), recipe)
 
@@ -151,8 +152,8 @@ class TermLeader(Leader):
         return await super()._ask(round)
 
     async def mean(self, step: RoundStep, recipe: Recipe, total: Vector, request: Train) -> Tensor:
-        """The mean of a step, from the sum of its slices."""
-        assert isinstance(self._aggregation, SlicedMean | SlicedMasks), "only slices have such a sum"
+        """The mean of a step, from its sum."""
+        assert isinstance(self._aggregation, SlicedMean | PeerMasks), "only these have recipes"
         return await self._aggregation.mean(recipe, total, request, step.count)
 
     async def repeat(self, step: RoundStep, mean: Tensor) -> RoleState:

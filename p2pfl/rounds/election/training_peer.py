@@ -25,6 +25,7 @@ from p2pfl.errors import (
 )
 from p2pfl.group.driver import Deposed
 from p2pfl.group.ending import Conclude, Concluded, tell_end
+from p2pfl.group.held_sums import HoldingMember
 from p2pfl.group.objections import StateDiffers, StateRefused
 from p2pfl.group.progress import ProgressWatch
 from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, TensorHash
@@ -55,7 +56,7 @@ from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.sliced.recipe import Slice
+from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.vectors import Vector, hash_in
@@ -115,6 +116,8 @@ class TrainingPeer:
             self.replica.add(Snapshot.of(self._arrays, self._leader().state()))
         if client is not None:
             client.elected = self
+        if isinstance(client, HoldingMember):
+            client.slicer = self._slicer
 
     @property
     def roles(self) -> tuple[object, ...]:
@@ -201,15 +204,22 @@ class TrainingPeer:
             raise RemoteProtocolError("received a state that the server of this course cannot have")
 
     async def replay(self, base: RoleState, step: RoundStep, peer: Peer) -> tuple[RoleState, Tensor]:
-        """See replica.Keeper. A mean that cannot be made from its slices is fetched from the peer."""
+        """See replica.Keeper. A mean that cannot be made from its sum is fetched from the peer."""
         leader, mean = self._leader(base, step.round), None
         request = await leader.request(step.round)
-        if self._slicer is not None and step.recipe is not None:
-            total = await self._slicer.whole(peer.node, step.recipe.slices)
-            mean = None if isinstance(total, list) else await leader.mean(step, step.recipe, total, request)
+        if step.recipe is not None and (total := await self._total(peer.node, step.recipe)) is not None:
+            mean = await leader.mean(step, step.recipe, total, request)
         if mean is None:
             mean = await self.replica.fetch(step.mean, peer)
         return await leader.repeat(step, mean), mean
+
+    async def _total(self, node: Node, recipe: Recipe) -> Vector | None:
+        if self._slicer is not None:
+            total = await self._slicer.whole(node, recipe.slices)
+            return None if isinstance(total, list) else total
+        if isinstance(self._client, HoldingMember) and self._parts.secrecy is not None:
+            return self._client.held_total(recipe.nonce, self._parts.secrecy.size)
+        return None
 
     # -- following -------------------------------------------------------------------------------------------------
 
@@ -293,6 +303,8 @@ class TrainingPeer:
             return
         last = self._leader(snapshot.state, rounds)
         self.common = last.params
+        if self._slicer is not None and snapshot.step is not None and snapshot.step.recipe is not None:
+            self._slicer.forget(snapshot.step.recipe.slices)
         if self.rounds < rounds:
             loss = {} if snapshot.step is None or snapshot.step.loss is None else {"train_loss": snapshot.step.loss}
             state: RoleState = {"params": last.params, "rounds": rounds}
@@ -384,10 +396,6 @@ class TrainingPeer:
         assert self._slicer is not None, "only sums by slices leave an update at its client"
         return self._slicer.withhold(vector, digest)
 
-    async def whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
-        assert self._slicer is not None, "only sums by slices have slices"
-        return await self._slicer.whole(node, slices)
-
     def has_met(self, node: Node, peer_id: str) -> bool:
         seat, end = node.members.seat_of(peer_id), math.inf if self._parts.opening else self._context.topology.n
         if seat is None or not int(not self._settings.server_trains) <= seat < end:
@@ -451,7 +459,9 @@ class TrainingPeer:
     async def _propose(self, leader: TermLeader, node: Node, collected: Collected, metrics: Mapping[str, float]) -> str:
         """See elected.Propose."""
         snapshot = await self.replica.snapshot(leader.state(), collected.mean)
-        self.replica.add(replace(snapshot, step=leader.step(collected, snapshot.mean) if snapshot.mean else None))
+        self.replica.offer(
+            node, replace(snapshot, step=leader.step(collected, snapshot.mean) if snapshot.mean else None)
+        )
         manifest = snapshot.manifest
         await self.consensus.propose(node, manifest.tensors["params"].hash, manifest.hash, collected.contributions)
         await self._catch_up(node, metrics)

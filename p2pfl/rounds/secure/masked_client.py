@@ -24,7 +24,7 @@ from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput, grid_of
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.sums.encoding import Doubles, ScaledEncoding, WeightedVector, Words
+from p2pfl.sums.encoding import Doubles, ScaledEncoding, WeightedVector
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
 from p2pfl.sums.masked.pledges import Pledges
@@ -34,7 +34,6 @@ from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.secagg import AggregationSession
 from p2pfl.sums.vectors import chunks_hash
-from p2pfl.wire.tensor import Tensors
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
 
@@ -299,8 +298,3 @@ class SecretTrainer(PledgedTrainer[Client], MaskingMember):
     """A client whose update is masked before it is sent."""
 
     client_type = Client
-
-    def _sent(self, words: Words, digest: str) -> Tensors:
-        if self.elected is not None and self.elected.withholds:
-            return self.elected.withhold(words, digest)
-        return super()._sent(words, digest)

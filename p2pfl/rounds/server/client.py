@@ -25,7 +25,6 @@ from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
 from p2pfl.rounds.server.summed_state import SummedState
 from p2pfl.rounds.server.update_cache import UpdateCache
-from p2pfl.sums.sliced.recipe import Slice
 from p2pfl.wire.memory import release_idle
 from p2pfl.wire.tensor import Tensors
 
@@ -172,9 +171,6 @@ class ElectedServer(Protocol):
 
     def withhold(self, vector: npt.NDArray[Any], digest: str) -> Tensors:
         """Keep an update for the peers that add it up. Returns the tensors that the leader gets in its place."""
-
-    async def whole(self, node: Node, slices: tuple[Slice, ...]) -> npt.NDArray[Any] | list[int]:
-        """See Slicer.whole."""
 
     def has_met(self, node: Node, peer_id: str) -> bool:
         """Whether this peer trains in the course, and has proved its identity on a link with this node."""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 from typing import Generic, Protocol, TypeVar
 
-from p2pfl.errors import AggregationAborted
+from p2pfl.errors import AggregationAborted, P2pflError
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
+from p2pfl.node.waiting import waiting_for_others
 from p2pfl.offload import unhurried
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.masked.messages import (
@@ -17,6 +20,7 @@ from p2pfl.sums.masked.messages import (
     Mask,
     Masked,
     MaskedExtents,
+    MeasuredShares,
     MeasureExtents,
     Reveal,
     Seeds,
@@ -37,6 +41,7 @@ __all__ = ["AskMembers", "MaskedSum", "SumSession"]
 
 AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
 ReplyT = TypeVar("ReplyT", bound=Message)
+_EARLY_SECONDS = 2.0  # the longest wait for early confirmations; those that lack are asked for again
 
 
 class AskMembers(Protocol):
@@ -104,11 +109,13 @@ class MaskedSum(SumSession[Aggregator]):
 
     async def total(self) -> Words:
         """The sum, once the members' keys are in the aggregator. Raises AggregationAborted and RemoteProtocolError."""
-        await self._share()
-        await self._mask()
+        summands = await self._share()
+        await self._mask(summands)
+        signatures = {} if self.slicing is None else await self._add_by_slices(self.slicing)
+        self.survivors = self.aggregator.close_sum()
         self.check_size(len(self.survivors))
-        if self.aggregator.session.terms.resilience.active:
-            await self._confirm()
+        if self._needs_confirmations:
+            await self._confirm(signatures)
         return await self.unmasked()
 
     async def unmasked(self) -> Words:
@@ -119,34 +126,45 @@ class MaskedSum(SumSession[Aggregator]):
         return self.aggregator.unmask()
 
     @property
-    def recipe(self) -> Recipe | None:
-        """The way in which other peers get the same total; None unless it was added by slices."""
-        if self.slicing is None:
-            return None
+    def recipe(self) -> Recipe:
+        """The way in which other peers get the same total."""
+        slices = () if self.slicing is None else self.slicing.slices
         roster = self.aggregator.roster
         masks = tuple((mask.secret, mask.added) for mask in self.aggregator.removed)
-        return Recipe(self.slicing.slices, self.nonce, roster.session.model, roster.sum_id, masks, roster.ranges)
+        return Recipe(slices, self.nonce, roster.session.model, roster.sum_id, masks, roster.ranges)
 
-    async def _share(self) -> None:
+    @property
+    def _needs_confirmations(self) -> bool:
+        return self.aggregator.session.terms.resilience.active
+
+    async def _share(self) -> list[bytes]:
+        """Returns the masked extents that have come with the shares."""
+        summands = []
+
         async def take(peer: Peer, shares: Shares) -> None:
             self.aggregator.deal(peer.id, Dealt(shares.commitment, shares.sealed, shares.signature))
+            if isinstance(shares, MeasuredShares):
+                summands.append(shares.summand)
 
         adverts = self.aggregator.close_list()
-        request = Share(self.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
-        await self.ask(dict.fromkeys(self.of(advert.peer for advert in adverts), request), take)
+        members = self.of(advert.peer for advert in adverts)
+        plan = None if self.slicing is None else self.slicing.plan(self.node, self.nonce, [*map(seat_of, members)])
+        request = Share(self.nonce, [(each.peer, each.keys, each.signature) for each in adverts], plan)
+        await self.ask(dict.fromkeys(members, request), take)
+        return summands
 
-    async def _mask(self) -> None:
+    async def _mask(self, summands: list[bytes]) -> None:
         aggregator = self.aggregator
+        roster = aggregator.roster
         sharers = aggregator.close_shares()
-        asked = await self.find_ranges(aggregator.roster.chosen(sharers), adverts=[])
-        ranges = aggregator.roster.ranges
-        requests = {peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), ranges) for peer in asked}
-        if self.slicing is None:
-            await self.ask(requests, self._take_words)
+        count = roster.session.terms.encoding.range_count
+        if count and len(summands) == len(roster):
+            roster.ranges = total_ranges(summands, count)
+            asked = self.of(roster.peers)
         else:
-            await self.ask(requests, self._take_hash)
-            await self._add_by_slices(self.slicing)
-        self.survivors = aggregator.close_sum()
+            asked = await self.find_ranges(roster.chosen(sharers), adverts=[])
+        requests = {peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), roster.ranges) for peer in asked}
+        await self.ask(requests, self._take_words if self.slicing is None else self._take_hash)
 
     async def _take_words(self, peer: Peer, masked: Masked) -> None:
         words = words_of(masked.words, self.aggregator.session.terms.ring, self.aggregator.size)
@@ -155,21 +173,54 @@ class MaskedSum(SumSession[Aggregator]):
     async def _take_hash(self, peer: Peer, masked: Masked) -> None:
         self.aggregator.announce(peer.id, bytes.fromhex(hash_in(masked.words)), masked.signature)
 
-    async def _add_by_slices(self, slicing: Slicing) -> None:
+    async def _add_by_slices(self, slicing: Slicing) -> dict[str, str]:
+        """Returns the confirmations of this sum that have come meanwhile, by id."""
         hashes = self.aggregator.masked
         senders = {seat_of(peer): peer.id for peer in self.of(hashes)}
         addends = [Addend(seat, hashes[sender].hex()) for seat, sender in senders.items()]
-        total, seats = await slicing.total(self.node, self.round, addends)
-        if total is None:
-            raise AggregationAborted("no masked update has reached the peers that add them")
-        self.aggregator.adopt(total, [senders[seat] for seat in sorted(seats)])
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        async with self._confirming_early() as answers:
+            total, seats = await slicing.total(self.node, self.round, addends)
+            if total is None:
+                raise AggregationAborted("no masked update has reached the peers that add them")
+            self.aggregator.adopt(total, [senders[seat] for seat in sorted(seats)])
+            if not answers or len(seats) < len(addends):
+                return {}
+            with waiting_for_others():  # the others need about as long to get the sum
+                await asyncio.wait(answers.values(), timeout=min(clock() - began, _EARLY_SECONDS))
+            return {peer_id: answer.result() for peer_id, answer in answers.items() if answer.done()}
 
-    async def _confirm(self) -> None:
+    @asynccontextmanager
+    async def _confirming_early(self) -> AsyncIterator[dict[str, asyncio.Task[str]]]:
+        """While nobody is lost, ask for confirmations as the slices move. That saves a round trip."""
+        roster = self.aggregator.roster
+        request = Confirm(self.nonce, roster.indices(roster.peers), is_early=True)
+
+        async def signature(peer: Peer) -> str:
+            with suppress(P2pflError):
+                return (await peer.ask(request)).signature
+            return ""
+
+        is_worthwhile = self._needs_confirmations and len(self.aggregator.masked) == len(roster)
+        asked = [peer for peer in self.of(roster.peers) if peer.id != self.node.id] if is_worthwhile else []
+        answers = {peer.id: self.node.spawn(signature(peer)) for peer in asked}
+        try:
+            yield answers
+        finally:
+            for answer in answers.values():
+                answer.cancel()
+
+    async def _confirm(self, early: Mapping[str, str]) -> None:
         async def take(peer: Peer, confirmation: Confirmation) -> None:
-            self.aggregator.confirm(peer.id, confirmation.signature)
+            if confirmation.signature:
+                self.aggregator.confirm(peer.id, confirmation.signature)
 
-        request = Confirm(self.nonce, self.survivors)
-        await self.ask(dict.fromkeys(self.of(self.aggregator.survivors), request), take)
+        for peer_id, signature in early.items():
+            with suppress(AggregationAborted):  # it is asked again
+                self.aggregator.confirm(peer_id, signature)
+        lacking = self.aggregator.survivors - self.aggregator.confirmations.keys()
+        await self.ask(dict.fromkeys(self.of(lacking), Confirm(self.nonce, self.survivors)), take)
 
     async def _reveal(self) -> None:
         members = self.aggregator.close_confirmations()

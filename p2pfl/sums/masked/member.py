@@ -20,6 +20,7 @@ from p2pfl.sums.masked.messages import (
     Mask,
     Masked,
     MaskedExtents,
+    MeasuredShares,
     MeasureExtents,
     Reveal,
     Seeds,
@@ -31,6 +32,7 @@ from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.protocols.secagg_masks import EncodingPass, masking
 from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
+from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.vectors import masked_hasher, tensors_of
 from p2pfl.wire.message import Message, Request, handled_by
 from p2pfl.wire.tensor import Tensors
@@ -169,12 +171,22 @@ class SumMember(Generic[ClientT]):
 class MaskingMember(SumMember[Client]):
     """A member that masks its vector, and gives out shares from which the masks of lost members can be removed."""
 
+    slicer: Slicer | None = None
+    """Set while this member's sums are added by slices."""
+    _confirmed: Confirm | None = None  # the last request that this member has signed
+
     @Share.handler
-    async def share(self, request: Share, peer: Peer) -> Shares:
+    async def share(self, request: Share, peer: Peer) -> Shares | MeasuredShares:
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
             dealt = pledge.client.share([AdvertisedKeys(*each) for each in request.adverts])
-        return Shares(dealt.commitment, dict(dealt.sealed), dealt.signature)
+            if self.slicer is not None and request.plan is not None:
+                self.slicer.follow(peer.node, request.plan)
+            if not self._finds_ranges:
+                return Shares(dealt.commitment, dict(dealt.sealed), dealt.signature)
+            extents = await pledge.vector.extents()
+            summand = self._pledged(request.session).client.measure(range(len(request.adverts)), extents)
+        return MeasuredShares(dealt.commitment, dict(dealt.sealed), dealt.signature, summand)
 
     @Mask.handler
     async def mask(self, request: Mask, peer: Peer) -> Masked:
@@ -191,13 +203,26 @@ class MaskingMember(SumMember[Client]):
 
     def _sent(self, words: Words, digest: str) -> Tensors:
         """The tensors that the leader gets: the masked vector, unless it is added by slices."""
-        return tensors_of(words)
+        return tensors_of(words) if self.slicer is None else self.slicer.withhold(words, digest)
 
     @Confirm.handler
     async def confirm(self, request: Confirm, peer: Peer) -> Confirmation:
         pledge = self._asked(peer, request.session)
+        if request.is_early and not (self.slicer is not None and await self.slicer.has_planned_sum()):
+            return Confirmation("")
+        if self._is_overtaken(request):
+            return Confirmation("")
+        pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
-            return Confirmation(pledge.client.confirm(request.survivors))
+            signature = pledge.client.confirm(request.survivors)
+        if self._confirmed is None:
+            self._confirmed = request
+        return Confirmation(signature)
+
+    def _is_overtaken(self, request: Confirm) -> bool:
+        """Whether a member was lost after the early request, so that an honest leader has asked about two sets."""
+        signed = self._confirmed
+        return signed is not None and signed.is_early != request.is_early and signed.survivors != request.survivors
 
     @Reveal.handler
     async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
@@ -207,6 +232,12 @@ class MaskingMember(SumMember[Client]):
             await self._pledges.reveal(pledge.basis, request.session)
             revealed = self._pledged(request.session).client.reveal()
         return Seeds(request.session, dict(revealed.own), dict(revealed.mask), revealed.signature)
+
+    def _leave(self) -> None:
+        self._confirmed = None
+        if self.slicer is not None and self._pledge is not None:
+            self.slicer.leave(self._pledge.client.session.nonce)
+        super()._leave()
 
 
 def signer_of(node: Node) -> Signer:

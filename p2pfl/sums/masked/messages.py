@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from p2pfl.sums.sliced.recipe import SlicePlan
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "Confirm", "Confirmation", "Mask", "Masked", "MaskedExtents", "MeasureExtents", "Reveal", "Seeds", "Share",
-    "Shares",
+    "Confirm", "Confirmation", "Mask", "Masked", "MaskedExtents", "MeasureExtents", "MeasuredShares", "Reveal",
+    "Seeds", "Share", "Shares",
 ]  # fmt: skip
 
 
@@ -20,11 +21,19 @@ class Shares(Message, reveals=Reveals.NOTHING):
     signature: str
 
 
-class Share(Request[Shares], reveals=Reveals.NOTHING, task="exchange keys"):
+class MeasuredShares(Shares, reveals=Reveals.MASKED_EXTENTS):
+    """The answer to Share, if the sum has ranges. `summand`: as for MeasureExtents with all members of the list."""
+
+    summand: bytes
+
+
+class Share(Request[Shares | MeasuredShares], reveals=Reveals.NOTHING, task="exchange keys"):
     """The complete list of the session's members: ids, keys and signatures."""
 
     session: str
     adverts: list[tuple[str, bytes, str]]
+    plan: SlicePlan | None = None
+    """For a sum by slices; see sums/sliced/head_start.py."""
 
 
 class MaskedExtents(Message, reveals=Reveals.MASKED_EXTENTS):
@@ -62,7 +71,7 @@ class Mask(Request[Masked], reveals=Reveals.RANGES, task="send a masked update")
 
 
 class Confirmation(Message, reveals=Reveals.NOTHING):
-    """The answer to Confirm: a signature of the list of survivors."""
+    """The answer to Confirm: a signature of the list of survivors; empty if the member declines."""
 
     signature: str
 
@@ -72,6 +81,8 @@ class Confirm(Request[Confirmation], reveals=Reveals.NOTHING, task="confirm who 
 
     session: str
     survivors: list[int]
+    is_early: bool = False
+    """Whether the slices are still under way. A member then signs once it has the whole sum, and else declines."""
 
 
 class Seeds(Message, reveals=Reveals.NOTHING):

@@ -11,7 +11,7 @@ from p2pfl.offload import unhurried
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
 
-__all__ = ["Addend", "Recipe", "Slice"]
+__all__ = ["Addend", "Recipe", "Slice", "SlicePlace", "SlicePlan"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,10 +36,36 @@ class Slice:
     addends: str = ""
     """For a slice of a sum, the `addends_hash` of its updates."""
 
+    @property
+    def place(self) -> SlicePlace:
+        return SlicePlace(self.seat, self.start, self.stop, is_sum=bool(self.addends))
+
+
+@dataclass(frozen=True, slots=True)
+class SlicePlace:
+    """A slice of a seat's update, or of the sum that it adds, before that has a hash."""
+
+    seat: int
+    start: int
+    stop: int
+    is_sum: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SlicePlan:
+    """The way in which a session is added if nobody is lost: the seats that send, and the slices of the sum."""
+
+    session: str
+    senders: tuple[int, ...]
+    sums: tuple[SlicePlace, ...]
+
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """The slices of a sum. For a masked one also its session, the masks left in it with their signs, its ranges."""
+    """The slices of a sum. For a masked one also its session, the masks left in it with their signs, its ranges.
+
+    A small masked sum has no slices, since its members hold it whole.
+    """
 
     slices: tuple[Slice, ...]
     nonce: str = ""

@@ -3,7 +3,8 @@
 Each peer fetches one slice of every update and adds them. Then all fetch the slices of the sum. So a peer sends less
 than two updates' worth of bytes, however many peers there are. This is an all-reduce, as a reduce-scatter and an
 all-gather: R. Thakur, R. Rabenseifner, W. Gropp: "Optimization of Collective Communication Operations in MPICH", 2005,
-https://doi.org/10.1177/1094342005051521. The leader only assigns the slices; see slicing.py.
+https://doi.org/10.1177/1094342005051521. The leader only assigns the slices; see slicing.py. Masked slices
+move before it asks; see head_start.py.
 
 A sender signs a checksum of each slice that it gives out, and the adder passes these on with its sum. So every peer
 notices a wrong sum, and knows who has added it; see checksums.py. A peer that gives different slices of the sum to
@@ -16,89 +17,42 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import reduce
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import numpy as np
 
-from p2pfl.crypto.signing import Signer
-from p2pfl.errors import ImpossibleValue, P2pflError, RemoteProtocolError, RequestOutdated
+from p2pfl.errors import P2pflError, RemoteProtocolError, RequestOutdated
+from p2pfl.node.flow.handling import patiently
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
-from p2pfl.node.waiting import waiting_for_others
-from p2pfl.offload import offload, on_thread_if
-from p2pfl.sums.sliced.checksums import KeptUpdate, SignedChecksum, addends_hash, adds_up, checksum, checksum_statement
+from p2pfl.node.waiting import Change, waiting_for_others
+from p2pfl.offload import offload
+from p2pfl.sums.sliced.checksums import KeptUpdate, addends_hash
 from p2pfl.sums.sliced.events import SliceWrong, UpdateDamaged
-from p2pfl.sums.sliced.recipe import Addend, Slice
+from p2pfl.sums.sliced.head_start import HeadStart
+from p2pfl.sums.sliced.messages import (
+    AddSlice,
+    AwaitSlice,
+    FetchSlice,
+    MaskedSlice,
+    PlainSlice,
+    SliceAdded,
+    SlicesAdded,
+)
+from p2pfl.sums.sliced.packing import empty_vector, packed, schemas_of, unpacked
+from p2pfl.sums.sliced.parts import SlicePart, is_intact, is_right, signed_part
+from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan
 from p2pfl.sums.vectors import Vector, by_hash, hash_of
-from p2pfl.wire.message import Message, Request
-from p2pfl.wire.reveals import Reveals
-from p2pfl.wire.tensor import DType, Tensors, TensorSpec
+from p2pfl.wire.tensor import DType, Tensors
 
 __all__ = ["AddSlice", "Addend", "SliceAdded", "Slicer", "SlicesAdded", "SlicingPeers"]
 
-_NUMPY: dict[DType, str] = {"f32": "<f4", "u32": "<u4", "u64": "<u8"}
 _LINKING_SECONDS = 2.0
+_PLAN_SECONDS = 2.0  # for the leader's plan to come, once another peer has asked for a slice of it
 _TURN_SECONDS = 0.002  # between the answers to peers that ask at the same time
-_HEAD_START_SECONDS = 0.1  # the longest wait for the other peers, which ask one latency later than the leader
-_LONG = 1 << 20  # entries of a slice whose checksum is made in a thread
+_FOLLOWERS_SECONDS = 0.1  # the longest wait for the other peers, which ask one latency later than the leader
 _SUMS_WITHOUT_A_SLICE = 64  # for a peer that has added wrongly; for ever would let rare faults use up all adders
-
-
-class PlainSlice(Message, reveals=Reveals.UPDATE):
-    """The answer to FetchSlice, in a course without masks.
-
-    A slice of an update has its own checksum. A slice of a sum has its addends, and the checksum of each.
-    """
-
-    entries: Tensors
-    checksums: list[SignedChecksum]
-    addends: list[Addend]
-
-
-class MaskedSlice(Message, reveals=Reveals.MASKED_UPDATE):
-    """The answer to FetchSlice, in a course with masks; see PlainSlice."""
-
-    entries: Tensors
-    checksums: list[SignedChecksum]
-    addends: list[Addend]
-
-
-class FetchSlice(Request[PlainSlice | MaskedSlice], reveals=Reveals.NOTHING, task="send a slice"):
-    """Asks for a slice of the receiver's update, or for the slice of the sum that it has added."""
-
-    slice: Slice
-
-
-class SliceAdded(Message, reveals=Reveals.DIGESTS):
-    """The answer to AddSlice: the seconds that each update's slice took to come, or None if it did not come.
-
-    `hash` is that of the sum; empty if an update is missing or garbled. `garbled`: the seats whose slices did not match
-    their checksums, which may be the fault of either end.
-    """
-
-    seconds: list[float | None]
-    hash: str
-    garbled: tuple[int, ...] = ()
-
-
-class AddSlice(Request[SliceAdded], reveals=Reveals.DIGESTS, task="add up a slice"):
-    """Fetch these entries of these updates, and add them in this order."""
-
-    addends: list[Addend]
-    start: int
-    stop: int
-
-    def __post_init__(self) -> None:
-        if not self.addends or len({each.seat for each in self.addends if each.weight > 0}) < len(self.addends):
-            raise ImpossibleValue("the updates of a sum must be of different seats, and have positive weights")
-
-
-class SlicesAdded(Message, reveals=Reveals.DIGESTS):
-    """The slices of a round's sum are ready to be fetched."""
-
-    slices: tuple[Slice, ...]
 
 
 class SlicingPeers(Protocol):
@@ -117,48 +71,17 @@ class SlicingPeers(Protocol):
         """Wait until this peer leads. Raises a P2pflError if it does not."""
 
 
-class _Part(NamedTuple):
-    """A slice with the fields of its message, and the seconds that it took to come."""
-
-    entries: Vector
-    checksums: list[SignedChecksum]
-    addends: list[Addend]
-    seconds: float = 0.0
-
-
-def _signer(node: Node) -> Signer:
-    assert node.transport.signer is not None, "peers that vote can sign"
-    return node.transport.signer
-
-
-def _is_signed(node: Node, addend: Addend, wanted: Slice, signed: SignedChecksum) -> bool:
-    sums, signature = signed
-    statement = checksum_statement(addend.hash, wanted.start, wanted.stop, sums)
-    return _signer(node).verifies(addend.sender, statement, signature)
-
-
-async def _is_intact(node: Node, addend: Addend, wanted: Slice, part: _Part) -> bool:
-    """Whether a slice of an update matches the checksum that its sender has signed."""
-    if len(part.checksums) != 1 or not _is_signed(node, addend, wanted, part.checksums[0]):
-        return False
-    sums, _ = part.checksums[0]
-    return await on_thread_if(len(part.entries) >= _LONG, checksum, part.entries) == sums
-
-
-async def _is_right(node: Node, wanted: Slice, part: _Part) -> bool:
-    """Whether a slice of a sum matches the signed checksums of the updates that the leader names."""
-    if addends_hash(part.addends) != wanted.addends or len(part.checksums) != len(part.addends):
-        return False
-    pairs = zip(part.addends, part.checksums, strict=True)
-    if not all(addend.weight > 0 and _is_signed(node, addend, wanted, signed) for addend, signed in pairs):
-        return False
-    sums = [each for each, _ in part.checksums]
-    weights = [each.weight for each in part.addends]
-    return await on_thread_if(len(part.entries) >= _LONG, adds_up, part.entries, sums, weights)
-
-
 def _wrapping_sum(parts: list[Vector], addends: list[Addend]) -> Vector:
-    return reduce(np.add, parts)
+    if len(parts) == 1:
+        return parts[0]
+    total: Vector = np.add(parts[0], parts[1], out=empty_vector(len(parts[0]), parts[0].dtype))
+    for part in parts[2:]:
+        total += part
+    return total
+
+
+def _joined(parts: list[Vector]) -> Vector:
+    return np.concatenate(parts, out=empty_vector(sum(map(len, parts)), parts[0].dtype))
 
 
 class Slicer:
@@ -185,11 +108,14 @@ class Slicer:
         self._dtype = dtype
         self.combine = combine
         self._update: KeptUpdate | None = None
-        self._sums: deque[tuple[Slice, _Part]] = deque(maxlen=2)  # a slow peer may ask for that of the last round
+        self._sums: deque[tuple[Slice, SlicePart]] = deque(maxlen=2)  # until a later sum is whole
         self._gathered = 0  # the number of whole sums
         self._faults: dict[int, int] = {}  # by seat, `_gathered` when it last added wrongly
         self._asked = asyncio.Event()  # by a peer that does not lead
         self._whole: tuple[tuple[Slice, ...], asyncio.Task[Vector | list[int]]] | None = None
+        self._head_start: HeadStart | None = None
+        self._made: set[SlicePlace] = set()  # the slices of sums that were added since the head start began
+        self._change = Change()  # of the head start, the update or the sums
 
     @property
     def broken(self) -> set[int]:
@@ -199,7 +125,95 @@ class Slicer:
     def withhold(self, vector: Vector, digest: str) -> Tensors:
         """Keep an update for the peers that add it up. Returns the tensors that the leader gets in its place."""
         self._update = KeptUpdate(vector, digest)
+        self._change.notify()
         return by_hash(digest)
+
+    # -- the head start ----------------------------------------------------------------------------------------------
+
+    def follow(self, node: Node, plan: SlicePlan) -> None:
+        """Begin a session with a head start. Raises RemoteProtocolError for a plan that no leader makes."""
+        if self._is_in(plan.session):
+            return
+        adders = [place.seat for place in plan.sums if place.is_sum]
+        has_distinct_seats = len(set(adders)) == len(plan.sums) and len(set(plan.senders)) == len(plan.senders)
+        if not has_distinct_seats or not self._fit(plan.sums):
+            raise RemoteProtocolError("the slices of a sum do not fit together")
+        self.close_sum()
+        self._whole = None
+        self._head_start = HeadStart(node, plan, self)
+
+    def close_sum(self) -> None:
+        """Free the update and end the head start, since no more slices are added."""
+        if self._head_start is not None:
+            self._head_start.close()
+        self._head_start = None
+        self._update = None
+        self._made.clear()
+        self._change.notify()
+
+    def leave(self, session: str) -> None:
+        """`close_sum`, unless another session has begun."""
+        if self._head_start is None or self._head_start.session == session:
+            self.close_sum()
+
+    def forget(self, slices: tuple[Slice, ...]) -> None:
+        """Free a whole sum whose round is committed. This peer's slice stays, since a slow peer may ask for it."""
+        if self._whole is not None and self._whole[0] == slices:
+            self._whole = None
+
+    async def has_planned_sum(self) -> bool:
+        """Wait for the sum of all senders of the plan. False if it cannot be had that way."""
+        return self._head_start is not None and await patiently(self._head_start.has_sum())
+
+    def early_slice(self, place: SlicePlace) -> Slice | None:
+        """The slice that has come for this place ahead of time, if any."""
+        return None if self._head_start is None else self._head_start.names.get(place)
+
+    async def awaited(self, node: Node, session: str, place: SlicePlace) -> SlicePart | None:
+        """A slice of a session, as soon as it is made; None if it does not come, or is unusable."""
+        with suppress(P2pflError, TimeoutError):
+            if place.seat == node.seat:
+                return await self._once_made(node, session, place)
+            return await self._received(await self._linked(node, place), AwaitSlice(session, place), place)
+        return None
+
+    async def collects(self, node: Node, slices: tuple[Slice, ...]) -> bool:
+        """Whether these slices give a whole sum. False if the leader has named others meanwhile."""
+        is_wanted = self._whole is None or self._whole[0] == slices
+        return is_wanted and not isinstance(await self.whole(node, slices), list)
+
+    def _is_in(self, session: str) -> bool:
+        return self._head_start is not None and self._head_start.session == session
+
+    async def _once_made(self, node: Node, session: str, place: SlicePlace) -> SlicePart:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_PLAN_SECONDS):
+                while not self._is_in(session):
+                    await self._change.wait()
+        while self._is_in(session):
+            if place in self._made:
+                return self._made_part(place)
+            if not place.is_sum and self._update is not None:
+                return await self._kept(node, Slice(place.seat, self._update.hash, place.start, place.stop))
+            await self._change.wait()
+        raise RequestOutdated("this node is not in that session")
+
+    def _made_part(self, place: SlicePlace) -> SlicePart:
+        for added, part in reversed(self._sums):
+            if added.place == place:
+                return part
+        raise RequestOutdated("this node does not have that slice")
+
+    # -- adding and collecting ---------------------------------------------------------------------------------------
+
+    async def answer(self, node: Node, request: AddSlice) -> SliceAdded:
+        """`add`, unless the head start does it already."""
+        early = None if self._head_start is None else self._head_start.claim(request)
+        if early is not None:
+            await asyncio.wait([early])
+            if not early.cancelled() and (added := early.result()) is not None:
+                return added
+        return await self.add(node, request)
 
     async def add(self, node: Node, request: AddSlice) -> SliceAdded:
         """Add one slice of the updates, and keep the sum."""
@@ -210,12 +224,15 @@ class Slicer:
             return SliceAdded(seconds, "")
         parts = [each for each in came if each is not None]
         checked = zip(request.addends, wanted, parts, strict=True)
-        if garbled := [addend.seat for addend, each, part in checked if not await _is_intact(node, addend, each, part)]:
+        if garbled := [addend.seat for addend, each, part in checked if not await is_intact(node, addend, each, part)]:
             return SliceAdded(seconds, "", tuple(garbled))
         entries = [part.entries for part in parts]
         total = await offload(len(entries) * len(entries[0]), self._sum, entries, request.addends)
         added = Slice(seat_of(node), await hash_of(total), request.start, request.stop, addends_hash(request.addends))
-        self._sums.append((added, _Part(total, [part.checksums[0] for part in parts], request.addends)))
+        checksums = [part.checksums[0] for part in parts]
+        self._sums.append((added, SlicePart(total, checksums, request.addends, added.hash)))
+        self._made.add(added.place)
+        self._change.notify()
         return SliceAdded(seconds, added.hash)
 
     def _sum(self, parts: list[Vector], addends: list[Addend]) -> Vector:
@@ -234,7 +251,7 @@ class Slicer:
             node.adopt([self._whole[1]])  # type: ignore[list-item]  # the node only waits for it
         return self._whole[1]
 
-    def _fit(self, slices: tuple[Slice, ...]) -> bool:
+    def _fit(self, slices: tuple[Slice, ...] | tuple[SlicePlace, ...]) -> bool:
         return [0, *(each.stop for each in slices)] == [*(each.start for each in slices), self.size]
 
     async def _gather(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
@@ -247,77 +264,103 @@ class Slicer:
         if failed:
             return failed
         self._gathered += 1
-        return await offload(self.size, np.concatenate, parts)
+        if any(added in slices for added, _ in self._sums):
+            self._sums = deque((each for each in self._sums if each[0] in slices), self._sums.maxlen)
+        return await offload(self.size, _joined, parts)
 
-    async def _accepts(self, node: Node, wanted: Slice, part: _Part) -> bool:
+    async def _accepts(self, node: Node, wanted: Slice, part: SlicePart) -> bool:
         """Check a slice of the sum, and name its adder if it is wrong."""
         adder = node.at(wanted.seat)
         if await hash_of(part.entries) != wanted.hash:
             if adder is not None:
                 adder.strike("its slice of the sum differs from the one that the leader names")
             return False
-        if await _is_right(node, wanted, part):
+        if await is_right(node, wanted, part):
             return True
         self._faults[wanted.seat] = self._gathered
         name = node.name if wanted.seat == node.seat else adder and adder.name
         node.emit(SliceWrong(wanted.seat, name or f"seat {wanted.seat}"))
         return False
 
-    async def _fetch_all(self, node: Node, wanted: list[Slice]) -> list[_Part | None]:
+    # -- fetching ----------------------------------------------------------------------------------------------------
+
+    async def _fetch_all(self, node: Node, wanted: list[Slice]) -> list[SlicePart | None]:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(self._fetch(node, each)) for each in wanted]
         return [task.result() for task in tasks]
 
-    async def _fetch(self, node: Node, wanted: Slice) -> _Part | None:
+    async def _fetch(self, node: Node, wanted: Slice) -> SlicePart | None:
         """A slice; None if it does not come, or is unusable."""
-        clock = asyncio.get_running_loop().time
         with suppress(P2pflError, TimeoutError):
             if wanted.seat == node.seat:
-                return await self._kept(node, wanted)
-            async with asyncio.timeout(_LINKING_SECONDS):
-                (peer,) = await node.meet([wanted.seat])
-            spec = self._spec(wanted)
-            node.expect(spec)
-            began = clock()
+                return await self._early_part(wanted) or await self._kept(node, wanted)
             async with asyncio.timeout(self.deadline_seconds or None):
                 with waiting_for_others():
-                    reply = await peer.ask(FetchSlice(wanted))
-            if reply.entries.schema == (spec,):
-                vector = np.frombuffer(reply.entries.buffers[0], _NUMPY[self._dtype])
-                if wanted.addends or self._dtype != "f32" or np.isfinite(vector).all():  # a sum has its own check
-                    return _Part(vector, reply.checksums, reply.addends, clock() - began)
+                    if (part := await self._early_part(wanted)) is not None:
+                        return part
+                    peer = await self._linked(node, wanted.place)
+                    return await self._received(peer, FetchSlice(wanted), wanted.place)
         return None
 
-    def _spec(self, wanted: Slice) -> TensorSpec:
-        if not 0 <= wanted.start < wanted.stop <= self.size:
-            raise RemoteProtocolError(f"an update has no entries {wanted.start} to {wanted.stop}")
-        return TensorSpec("entries", self._dtype, (wanted.stop - wanted.start,))
+    async def _early_part(self, wanted: Slice) -> SlicePart | None:
+        return None if self._head_start is None else await self._head_start.take(wanted)
 
-    async def _kept(self, node: Node, wanted: Slice) -> _Part:
+    async def _linked(self, node: Node, place: SlicePlace) -> Peer:
+        async with asyncio.timeout(_LINKING_SECONDS):
+            (peer,) = await node.meet([place.seat])
+        return peer
+
+    async def _received(self, peer: Peer, request: FetchSlice | AwaitSlice, place: SlicePlace) -> SlicePart | None:
+        size = self._length(place)
+        for schema in schemas_of(self._dtype, size):
+            peer.node.expect(*schema)
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        reply = await peer.ask(request)
+        seconds = clock() - began
+        if isinstance(reply, MaskedSlice):
+            seconds -= min(seconds, max(0.0, reply.waited))
+        entries = await offload(size if self._dtype == "f32" else 0, self._usable, reply.entries, place)
+        digest = reply.hash if isinstance(reply, MaskedSlice) else ""
+        return None if entries is None else SlicePart(entries, reply.checksums, reply.addends, digest, seconds)
+
+    def _usable(self, tensors: Tensors, place: SlicePlace) -> Vector | None:
+        entries = unpacked(tensors, self._dtype, place.stop - place.start)
+        must_be_finite = self._dtype == "f32" and not place.is_sum  # a sum has its own check
+        return None if entries is None or (must_be_finite and not np.isfinite(entries).all()) else entries
+
+    def _length(self, place: SlicePlace) -> int:
+        if not 0 <= place.start < place.stop <= self.size:
+            raise RemoteProtocolError(f"an update has no entries {place.start} to {place.stop}")
+        return place.stop - place.start
+
+    # -- giving ------------------------------------------------------------------------------------------------------
+
+    async def _kept(self, node: Node, wanted: Slice) -> SlicePart:
         """A slice of a sum, or one of the update. That is signed only now, since the leader has chosen its bounds."""
-        for added, part in self._sums:
+        for added, kept in self._sums:
             if added == wanted:
-                return part
+                return kept
         update = self._update
         if update is None or update.hash != wanted.hash or not 0 <= wanted.start < wanted.stop <= len(update.vector):
             raise RequestOutdated("this node does not have that slice")
-        sums = await on_thread_if(wanted.stop - wanted.start >= _LONG, update.checksum, wanted.start, wanted.stop)
-        if sums is None:
-            if self._update is update:
-                self._update = None
-                node.emit(UpdateDamaged())
-            raise RequestOutdated("this node's update has changed in memory")
-        signature = _signer(node).sign(checksum_statement(update.hash, wanted.start, wanted.stop, sums))
-        return _Part(update.vector[wanted.start : wanted.stop], [(sums, signature)], [])
+        if (part := await signed_part(node, update, wanted.start, wanted.stop)) is not None:
+            return part
+        if self._update is update:
+            self.close_sum()
+            node.emit(UpdateDamaged())
+        raise RequestOutdated("this node's update has changed in memory")
 
-    async def _await_turn(self, peer: Peer) -> None:
-        """Serve the seats above our own first. So each peer begins with another, and no downlink gets all at once."""
+    async def _await_followers(self, peer: Peer) -> None:
         if self.peers.is_leader(peer):
             self._asked.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(_HEAD_START_SECONDS):
+                async with asyncio.timeout(_FOLLOWERS_SECONDS):
                     await self._asked.wait()
         self._asked.set()
+
+    async def _await_turn(self, peer: Peer) -> None:
+        """Serve the seats above our own first. So each peer begins with another, and no downlink gets all at once."""
         own = peer.node.seat or 0
         places = {each: ((each.seat or 0) < own, each.seat or 0) for each in (peer, *self.peers.members())}
         await asyncio.sleep(_TURN_SECONDS * sum(place < places[peer] for place in places.values()))
@@ -325,16 +368,29 @@ class Slicer:
     @FetchSlice.handler
     async def fetch_slice(self, request: FetchSlice, peer: Peer) -> PlainSlice | MaskedSlice:
         await self.peers.asker(peer)
-        spec = self._spec(request.slice)
+        size = self._length(request.slice.place)
         part = await self._kept(peer.node, request.slice)
+        entries = await offload(size if self._dtype == "f32" else 0, packed, part.entries, self._dtype)
+        await self._await_followers(peer)
         await self._await_turn(peer)
         kind = PlainSlice if self._dtype == "f32" else MaskedSlice
-        return kind(Tensors((spec,), (part.entries.data,)), part.checksums, part.addends)
+        return kind(entries, part.checksums, part.addends)
+
+    @AwaitSlice.handler
+    async def await_slice(self, request: AwaitSlice, peer: Peer) -> MaskedSlice:
+        """Only a member of a masked session has a head start, so no other slice leaves this way."""
+        await self.peers.asker(peer)
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        part = await patiently(self._once_made(peer.node, request.session, request.place))
+        waited = clock() - began
+        await self._await_turn(peer)
+        return MaskedSlice(packed(part.entries, self._dtype), part.checksums, part.addends, part.hash, waited)
 
     @AddSlice.handler
     async def add_slice(self, request: AddSlice, peer: Peer) -> SliceAdded:
         await self.peers.obey(peer)
-        return await self.add(peer.node, request)
+        return await self.answer(peer.node, request)
 
     @SlicesAdded.handler
     def slices_added(self, news: SlicesAdded, peer: Peer) -> None:

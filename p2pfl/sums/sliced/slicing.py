@@ -16,8 +16,10 @@ from p2pfl.node.node import Node
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import waiting_for_others
 from p2pfl.sums.sliced.checksums import addends_hash
-from p2pfl.sums.sliced.recipe import Addend, Slice
-from p2pfl.sums.sliced.slicer import AddSlice, SliceAdded, Slicer, SlicesAdded
+from p2pfl.sums.sliced.messages import AddSlice, SliceAdded, SlicesAdded
+from p2pfl.sums.sliced.parts import id_at
+from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan
+from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.vectors import Vector
 
 __all__ = ["SLICED_FROM", "Slicing"]
@@ -29,14 +31,6 @@ _LEAST_SHARE = 1 / 16  # of a usual slice; a slow peer keeps so much, so that it
 _LOST = "its slices did not reach the peers that add them"
 _REST = 20  # times the wait in vain, for which an adder that has hung gets no slice
 _WITNESSES = 2  # adders that get garbled slices of a sender; with one, the fault may be the adder's own
-
-
-def _id_at(node: Node, seat: int) -> str:
-    """The id of the node in a seat; empty if that has left, and its update cannot be fetched."""
-    if seat == node.seat:
-        return node.id
-    member = node.members.at(seat)
-    return "" if member is None else member.id
 
 
 class Slicing:
@@ -51,18 +45,25 @@ class Slicing:
         self._shares: dict[int, float] = {}  # by seat, the size of its slice as a share of a usual one
         self._rests_until: dict[int, float] = {}  # by seat, on the event loop's clock
 
+    def plan(self, node: Node, session: str, seats: Sequence[int]) -> SlicePlan:
+        """The slices that `total` will ask for, if all these seats send their updates. This node begins on them."""
+        owners = sorted(self._owners(node, seats) - self._resting() - self._slicer.broken)
+        plan = SlicePlan(session, tuple(seats), self._cut(owners or [seat_of(node)]))
+        self._slicer.follow(node, plan)
+        return plan
+
     async def total(self, node: Node, round: int, addends: Sequence[Addend]) -> tuple[Vector | None, set[int]]:
         """The sum of those updates that can be fetched, and their seats.
 
         After a failure, the same updates are added again without the peer at fault. At last the leader adds alone.
         """
         own = seat_of(node)
-        addends = [replace(each, sender=_id_at(node, each.seat)) for each in addends]
-        unfit = {seat for seat, until in self._rests_until.items() if until > asyncio.get_running_loop().time()}
+        addends = [replace(each, sender=id_at(node, each.seat)) for each in addends]
+        unfit = self._resting()
         garbled: set[tuple[int, int]] = set()  # owners and senders
         while addends:
-            owners = sorted(self._owners(node, addends) - unfit - self._slicer.broken)
-            asks = self._cut(list(addends), owners or [own])
+            owners = sorted(self._owners(node, [each.seat for each in addends]) - unfit - self._slicer.broken)
+            asks = {each.seat: AddSlice(list(addends), each.start, each.stop) for each in self._cut(owners or [own])}
             answers = await self._ask(node, asks)
             missed = {
                 (owner, addend.seat)
@@ -99,25 +100,29 @@ class Slicing:
         await node.tell_all(self._slicer.peers.members(), SlicesAdded(self.slices))
         return await self._slicer.whole(node, self.slices)
 
-    def _owners(self, node: Node, addends: Sequence[Addend]) -> set[int]:
+    def _resting(self) -> set[int]:
+        return {seat for seat, until in self._rests_until.items() if until > asyncio.get_running_loop().time()}
+
+    def _owners(self, node: Node, seats: Sequence[int]) -> set[int]:
         """The seats that need no relay. If all of the leader's links have one, it is the leader that needs it."""
-        peers = list(filter(None, (node.at(each.seat) for each in addends)))
+        peers = list(filter(None, map(node.at, seats)))
         direct = {seat_of(peer) for peer in peers if not peer.connection().link.relay}
         return {seat_of(node), *direct} if direct else set(map(seat_of, peers))
 
-    def _cut(self, addends: list[Addend], owners: Sequence[int]) -> dict[int, AddSlice]:
-        """The request of each owner whose slice is not empty."""
+    def _cut(self, owners: Sequence[int]) -> tuple[SlicePlace, ...]:
+        """The slices of the owners, without the empty ones."""
         size, (*before, whole) = self._slicer.size, accumulate(self._shares.get(seat, 1.0) for seat in owners)
         cuts = pairwise((0, *(int(size * share / whole) // _ALIGNED * _ALIGNED for share in before), size))
-        return {seat: AddSlice(addends, *cut) for seat, cut in zip(owners, cuts, strict=True) if cut[0] < cut[1]}
+        places = (SlicePlace(seat, *cut, is_sum=True) for seat, cut in zip(owners, cuts, strict=True))
+        return tuple(place for place in places if place.start < place.stop)
 
     async def _ask(self, node: Node, asks: dict[int, AddSlice]) -> dict[int, SliceAdded]:
-        """The answers of the owners that do answer."""
+        """The answers of the owners that do answer, or whose slices have come before they fell silent."""
         answers: dict[int, SliceAdded] = {}
 
         async def ask(seat: int, request: AddSlice) -> None:
             if seat == node.seat:
-                answers[seat] = await self._slicer.add(node, request)
+                answers[seat] = await self._slicer.answer(node, request)
             elif (peer := node.at(seat)) is not None:
                 seconds = 2 * self._slicer.deadline_seconds
                 with suppress(P2pflError, TimeoutError), waiting_for_others():
@@ -131,6 +136,10 @@ class Slicing:
         async with asyncio.TaskGroup() as group:
             for seat, request in asks.items():
                 group.create_task(ask(seat, request))
+        for seat, request in asks.items():
+            early = self._slicer.early_slice(SlicePlace(seat, request.start, request.stop, is_sum=True))
+            if seat not in answers and early is not None and early.addends == addends_hash(request.addends):
+                answers[seat] = SliceAdded([0.0] * len(request.addends), early.hash)
         return answers
 
     def _adapt(self, addends: Sequence[Addend], answers: dict[int, SliceAdded]) -> None:

@@ -48,7 +48,7 @@ from p2pfl.group.caller import GroupCaller
 from p2pfl.group.commits import Commits
 from p2pfl.group.founding import Founding
 from p2pfl.group.readmission import Readmission
-from p2pfl.group.spread_sums import SpreadSumMember
+from p2pfl.group.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.group.steps import StepLeader
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
@@ -82,9 +82,9 @@ from p2pfl.rounds.vertical.prediction import PredictingPassiveParty
 from p2pfl.rounds.vertical.tree_passive import BoostPassiveParty, FetchBins
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
-from p2pfl.sums.masked.messages import MeasureExtents
-from p2pfl.sums.sliced.recipe import Slice
-from p2pfl.sums.sliced.slicer import FetchSlice, MaskedSlice, PlainSlice, Slicer
+from p2pfl.sums.masked.messages import MeasureExtents, Share
+from p2pfl.sums.sliced.recipe import Slice, SlicePlace
+from p2pfl.sums.sliced.slicer import AwaitSlice, FetchSlice, MaskedSlice, PlainSlice, Slicer
 from p2pfl.wire.codec import decode
 from p2pfl.wire.message import Request, answer_of, handled_by, reveals_of
 from p2pfl.wire.reveals import Reveals
@@ -355,6 +355,11 @@ async def gives_only_slices_of_charged_updates_and_of_their_sum(setup, seats, _)
         await other.ask(seat, FetchSlice(Slice(1, "00", 0, 64)))
 
 
+async def gives_slices_only_within_a_session(setup, seats, _):
+    with pytest.raises(RemoteError, match="not in that session"):
+        await seats[2].ask(seats[1], AwaitSlice("00", SlicePlace(1, 0, 64, is_sum=False)))
+
+
 async def gives_only_a_mean_of_models_that_have_left(setup, seats, seat):
     learner = setup.learner(0, Inline())
     pulled = learner.vector((await seats[seats.index(seat) - 1].ask(seat, Pull(0))).params)
@@ -396,9 +401,11 @@ REFUSALS = {
 CHARGES = {
     Trainer.train: charges_each_update_and_gives_no_further_one,
     PledgedTrainer.measure_extents: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
+    SecretTrainer.share: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SecretTrainer.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     SpreadSumMember.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Slicer.fetch_slice: gives_only_slices_of_charged_updates_and_of_their_sum,
+    Slicer.await_slice: gives_slices_only_within_a_session,
     SummingMixer.measure: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SummingMixer.give: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Gossiping.pull: gives_only_a_mean_of_models_that_have_left,
@@ -414,6 +421,10 @@ def proofs_needed(setup):
         replies = {reveals_of(reply) for reply in answer_of(kind).kinds} if issubclass(kind, Request) else set()
         if handler is Slicer.fetch_slice:  # it gives what its client would have sent; the run shows which reply it uses
             replies = {Reveals.MASKED_UPDATE if terms.sums else Reveals.UPDATE}
+        if handler is Slicer.await_slice and not terms.sums:  # only a masked session has a plan of slices
+            replies = set()
+        if Reveals.MASKED_EXTENTS not in listed(setup) and kind in (Share, SpreadShare):  # the run shows its reply
+            replies.discard(Reveals.MASKED_EXTENTS)
         if not replies <= listed(setup):
             assert handler in REFUSALS, f"{handler.__qualname__} reveals what is not listed; show that it refuses"
             needed[handler] = REFUSALS[handler]

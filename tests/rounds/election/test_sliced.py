@@ -86,7 +86,8 @@ def test_the_slice_of_an_owner_that_dies_goes_to_others_in_the_same_round(monkey
 
     spy(monkeypatch, Slicer, step, die)
     run.run()
-    assert [event.participants for event in run.told(RoundEnded)] == [6, 5, 5]
+    has_sent_all = step == "whole" and privacy != "plain"  # masked slices move before the leader asks
+    assert [event.participants for event in run.told(RoundEnded)] == [6, 5 + has_sent_all, 5]
     assert len({run.model(seat) for seat in (0, 1, 2, 4, 5)}) == 1
     assert not run.told(AggregationFailed) and not run.told(StateDiffers)
 

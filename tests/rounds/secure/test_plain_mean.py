@@ -22,7 +22,7 @@ from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.wrappers.noisy import check_model
 from p2pfl.sums.encoding import TensorSpan
 from p2pfl.sums.masked.member import AggregationLeft
-from p2pfl.sums.masked.messages import Mask, MaskedExtents, MeasureExtents
+from p2pfl.sums.masked.messages import Mask, MaskedExtents, MeasureExtents, Share, Shares
 from tests.rounds.secure.test_combinations import tapped
 from tests.rounds.secure.test_masked_server import failing, fedavg, plain
 
@@ -135,6 +135,14 @@ def test_the_others_measure_again_without_a_client_that_is_lost(privacy, kind):
             if self._pledge.round == 0:
                 raise CourseError("it is gone")
             return await super().measure_extents(request, peer)
+
+        if kind is SecretTrainer:
+
+            @Share.handler
+            async def share(self, request: Share, peer: p2pfl.Peer) -> Shares:
+                """Its extents stay out, so the leader asks all for them."""
+                shares = await super().share(request, peer)
+                return Shares(shares.commitment, shares.sealed, shares.signature)
 
     played = replace(fedavg(privacy=privacy, secagg=SecAggSpec()), **failing("", 3, kind=Lost)).play()
     assert [ended.participants for ended in played.told(RoundEnded)] == [5, 6]

@@ -11,6 +11,7 @@ from p2pfl.group.replica import RoundStep, TensorHash
 from p2pfl.learn.known_hashes import remember_hash
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState
+from p2pfl.rounds.election.exchange import ExchangedMean
 from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.election.sliced import SlicedMean
 from p2pfl.rounds.messages import Train, number
@@ -140,7 +141,8 @@ class TermLeader(Leader):
 
     def step(self, collected: Collected, mean: TensorHash) -> RoundStep:
         """The step of the round that has just ended."""
-        recipe = self._aggregation.recipe if isinstance(self._aggregation, SlicedMean | PeerMasks) else None
+        way = self._aggregation
+        recipe = way.recipe if isinstance(way, SlicedMean | PeerMasks | ExchangedMean) else None
         counts = collected.count, collected.num_examples, self._members or self._clients.total
         return RoundStep(self._base, self._round - 1, mean, *counts, number(collected.loss), recipe)
 

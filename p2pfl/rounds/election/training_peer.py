@@ -44,17 +44,19 @@ from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.course_consensus import CourseConsensus
+from p2pfl.rounds.election.exchange import ExchangedMean, UpdateExchange, is_cheaper_than_slices
 from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.election.term_leader import PeersGivenUp, RoundWaits, TermLeader, digest_of
 from p2pfl.rounds.election.torch_states import TorchArrays
-from p2pfl.rounds.messages import Finish
+from p2pfl.rounds.messages import Finish, Update
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.wrappers.compressed import Coded
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicer import Slicer
@@ -110,7 +112,8 @@ class TrainingPeer:
         spreader = self.consensus.spreader
         spreader.deadline_seconds = self._settings.deadline_seconds
         self._spread_sums = SpreadSumMember.beside(client, spreader)
-        self._slicer = self._make_slicer()
+        self._exchange = self._make_exchange()
+        self._slicer = None if self._exchange else self._make_slicer()
         self.withholds = self._slicer is not None
         if self.consensus.committed is None:
             self.replica.add(Snapshot.of(self._arrays, self._leader().state()))
@@ -122,7 +125,7 @@ class TrainingPeer:
     @property
     def roles(self) -> tuple[object, ...]:
         """This role, and those that it needs besides its client."""
-        optional = filter(None, [self._slicer, self._spread_sums])
+        optional = filter(None, [self._slicer, self._exchange, self._spread_sums])
         return self, self.consensus, self.replica, self.consensus.spreader, *optional
 
     @property
@@ -150,13 +153,27 @@ class TrainingPeer:
         if self._durable.journal is not None:
             await self._durable.journal.keep(_VOTE, vote)
 
+    @property
+    def _has_large_means(self) -> bool:
+        """Whether updates are large, and only their mean is needed."""
+        settings = self._settings
+        is_large = self._parts.strategy.up.numel >= sliced.SLICED_FROM or self._context.always_slices
+        return is_large and settings.robust.plain and not settings.diagnose
+
+    def _make_exchange(self) -> UpdateExchange | None:
+        """The role for updates that are sent to every peer, if their compression makes that the cheapest way."""
+        up = self._parts.strategy.up
+        is_unmasked_mean = self._has_large_means and self._settings.privacy == "plain"
+        if is_unmasked_mean and isinstance(up, Coded) and is_cheaper_than_slices(up, self._context.topology.n):
+            return UpdateExchange(self.consensus, up, self._learner)
+        return None
+
     def _make_slicer(self) -> Slicer | None:
-        """The role for sums by slices, if updates are large and nothing needs them whole."""
-        settings, secrecy, numel = self._settings, self._parts.secrecy, self._parts.strategy.up.numel
-        is_added_as_sent = type(self._parts.strategy.up).vector is Payload.vector  # unlike a compressed update
-        is_a_mean = is_added_as_sent and settings.robust.plain and not settings.diagnose
-        is_small = numel < sliced.SLICED_FROM and not self._context.always_slices
-        if is_small or not is_a_mean or settings.privacy not in ("plain", SECAGG, CONSISTENT):
+        """The role for sums by slices. A compressed update is added as it is decoded."""
+        settings, secrecy, up = self._settings, self._parts.secrecy, self._parts.strategy.up
+        numel = up.numel
+        is_dense = isinstance(up, Coded) or type(up).vector is Payload.vector  # unlike the update of one cluster
+        if not self._has_large_means or not is_dense or settings.privacy not in ("plain", SECAGG, CONSISTENT):
             return None
         if secrecy is None:
             return Slicer(self.consensus, numel, "f32", settings.deadline_seconds, sliced.mean_of_slices)
@@ -171,7 +188,9 @@ class TrainingPeer:
         if parts.secrecy is not None:  # with fewer, each round would fail at once
             with_noise = parts.secrecy.terms.encoding.least(0)
             rules = replace(rules, min_clients=max(rules.min_clients, _FEWEST_IN_A_SUM, with_noise))
-        if self._slicer is not None and parts.secrecy is None:
+        if self._exchange is not None:
+            aggregation = ExchangedMean
+        elif self._slicer is not None and parts.secrecy is None:
             aggregation = partial(sliced.SlicedMean, self._slicer)
         elif self._slicer is not None and parts.secrecy is not None:
             aggregation = partial(sliced.SlicedMasks, parts.secrecy, self.consensus, self._slicer)
@@ -207,7 +226,9 @@ class TrainingPeer:
         """See replica.Keeper. A mean that cannot be made from its sum is fetched from the peer."""
         leader, mean = self._leader(base, step.round), None
         request = await leader.request(step.round)
-        if step.recipe is not None and (total := await self._total(peer.node, step.recipe)) is not None:
+        if step.recipe is not None and self._exchange is not None:
+            mean = await self._exchange.mean(peer.node, step.round, step.recipe.updates)
+        elif step.recipe is not None and (total := await self._total(peer.node, step.recipe)) is not None:
             mean = await leader.mean(step, step.recipe, total, request)
         if mean is None:
             mean = await self.replica.fetch(step.mean, peer)
@@ -392,6 +413,10 @@ class TrainingPeer:
             raise RequestOutdated("this node leads no round")
         return Fetched(sent)
 
+    def note_sent(self, update: Update) -> None:
+        if self._exchange is not None:
+            self._exchange.sent = update
+
     def withhold(self, vector: Vector, digest: str) -> Tensors:
         assert self._slicer is not None, "only sums by slices leave an update at its client"
         return self._slicer.withhold(vector, digest)
@@ -468,4 +493,4 @@ class TrainingPeer:
         return manifest.hash
 
 
-ROLES = (TrainingPeer, CourseConsensus, Replica, Spreader, Slicer, Slicing)
+ROLES = (TrainingPeer, CourseConsensus, Replica, Spreader, Slicer, Slicing, UpdateExchange)

@@ -169,6 +169,9 @@ class ElectedServer(Protocol):
     async def model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
         """The model to train from, which `sent` may only name. Raises a P2pflError if the round is over."""
 
+    def note_sent(self, update: Update) -> None:
+        """Hear of an update that the leader gets whole. Other peers may need it too."""
+
     def withhold(self, vector: npt.NDArray[Any], digest: str) -> Tensors:
         """Keep an update for the peers that add it up. Returns the tensors that the leader gets in its place."""
 
@@ -294,7 +297,10 @@ class Trainer:
         params = await self._model(request.round, request.params, peer)
         update = await self._clear_update(node, request.round, params, request.counted)
         self._last_request = replace(request, params=params) if self._duties.endless else None
-        if self.elected is None or not self.elected.withholds:
+        if self.elected is None:
+            return update
+        if not self.elected.withholds:
+            self.elected.note_sent(update)
             return update
         vector = await self.outbox.vector(update)
         return replace(update, params=self.elected.withhold(vector.numpy(), await self._learner.digest(vector)))

@@ -73,6 +73,8 @@ class Recipe:
     roster: bytes = b""
     masks: tuple[tuple[bytes, bool], ...] = ()
     ranges: bytes = b""
+    updates: tuple[Addend, ...] = ()
+    """In place of slices: the compressed updates that each peer fetches whole."""
 
     async def unmasked(self, total: Words, schema: str) -> Words:
         """A copy of the sum of the slices, without its masks. `schema`: that of the session's terms."""

@@ -98,7 +98,11 @@ class TermLeader(Leader):
             await self._clients.begin(node)
         if self._best.params is not None and self._best.value is None:  # measured on another leader's examples
             self._best.value = self._goal.merit(await self._measure(self._best.params, self._round - 1))
-        await self.lead(node)
+        try:
+            await self.lead(node)
+        finally:  # both lie in reference cycles, which would hold models until a garbage collection
+            del self._propose
+            self._clients.known_model = None
 
     async def _run_round(self, node: Node, round: int) -> None:
         self._clients.given_up.clear()

@@ -331,6 +331,7 @@ class TrainingPeer:
             state: RoleState = {"params": last.params, "rounds": rounds}
             await self._durable.commit(node, rounds, state, metrics or loss, certificate, final=bool(last.reason))
         self._last, self.rounds = last, rounds
+        self.replica.settle()
         if self._client is not None:
             self._client.end_rounds(rounds)
         node.notify_change()

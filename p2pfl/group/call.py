@@ -40,7 +40,7 @@ class GroupCall:
 
     operation: Operation
     layout: TreeLayout
-    addend: TreeAddend
+    _addend: TreeAddend | None
     name: str = field(default_factory=lambda: secrets.token_hex(8))
     sessions: list[str] = field(default_factory=list)
     """The sessions that its value has entered."""
@@ -54,6 +54,17 @@ class GroupCall:
     def kind(self) -> str:
         """See `kind_of`."""
         return kind_of(self.operation, self.layout.digest)
+
+    @property
+    def addend(self) -> TreeAddend:
+        """The copy of the tree, with its weight. Raises AggregationAborted after `spend`."""
+        if self._addend is None:
+            raise AggregationAborted("this member's value is in a sum already")
+        return self._addend
+
+    def spend(self) -> None:
+        """Free the copy. Its sum is being revealed, so it can enter no other."""
+        self._addend = None
 
 
 @dataclass(slots=True, eq=False)

@@ -49,6 +49,7 @@ from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.sums.masked.member import SessionPledge, signer_of
+from p2pfl.sums.masked.messages import Reveal, Seeds
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
@@ -103,6 +104,7 @@ class GroupCaller(HoldingMember):
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
         self._missed = 0  # calls in a row whose values were not added
         self._has_dominated = False
+        self._answered = ""  # the last session for which this member has given out its shares
         self._is_noted = False  # by another node that led, and knew no later result
 
     @property
@@ -152,6 +154,9 @@ class GroupCaller(HoldingMember):
         next result is of its kind; that brings a program with several kinds of calls back into step.
         """
         state = self._commits.state
+        pledge = self._pledge
+        if pledge is not None and pledge.client.session.nonce == self._answered and pledge.round < state.step:
+            self._leave()  # frees the masked sum, which no leader needs any more
         call = self._open_call
         if call is None or (result := state.results.get(call.kind)) is None:
             return
@@ -316,6 +321,14 @@ class GroupCaller(HoldingMember):
         return call if call is not None and call.name == name else None
 
     # -- within a session --------------------------------------------------------------------------------------------
+
+    @Reveal.handler
+    async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
+        seeds = await super().reveal(request, peer)
+        self._answered = request.session
+        if self._call is not None and self._pledges.is_used(self._call.name):
+            self._call.spend()
+        return seeds
 
     def _admits(self, peer_id: str) -> bool:
         return peer_id == self._node.id or (peer_id in self._consensus.seats and self._node.transport.admits(peer_id))

@@ -118,6 +118,8 @@ class Commits:
                 if committed is self.consensus.committed:
                     self.state = GroupState.of(snapshot.state)
                     self._hash = committed.state
+                    self._sum = None  # it has the result before this one
+                    self.replica.settle()
                     if snapshot.step is not None and snapshot.step.recipe is not None:
                         self.slicer.forget(snapshot.step.recipe.slices)
                     node.notify_change()

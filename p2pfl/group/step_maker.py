@@ -226,7 +226,7 @@ class StepMaker:
         if not seats:
             raise AggregationAborted("no member has sent its value")
         if step.status.operation == "start_from":
-            return _Outcome(addends[seats[0]].content.copy(), seats)
+            return _Outcome(await offload(step.layout.numel, addends[seats[0]].content.copy), seats)
         encoding = TreeEncoding(step.layout, step.status.operation == "average", has_base=False)
         try:
             content = await offload(step.layout.nbytes, encoding.plain_result, [addends[seat] for seat in seats])

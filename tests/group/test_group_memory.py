@@ -1,0 +1,89 @@
+"""The buffers of a step do not outlive it."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import tracemalloc
+import weakref
+
+import numpy as np
+import pytest
+
+from p2pfl.group import group as group_module
+from p2pfl.group import replica
+from p2pfl.sums.sliced import slicing
+from p2pfl.sums.trees.encoding import TreeEncoding
+from p2pfl.sums.trees.flat import FlatTree
+from tests.group.members import Hosts
+
+WEIGHTS = 100_000
+MEMBERS = 4
+
+
+@pytest.fixture(autouse=True)
+def without_the_collector():
+    """It runs too rarely to free a model that a cycle holds."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.parametrize("way", ["sliced", "whole", "plain"])
+async def test_between_two_steps_a_member_keeps_little_more_than_the_last_result(way, monkeypatch):
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1 if way == "sliced" else 10**9)
+    monkeypatch.setattr(replica, "_HUGE_BYTES", WEIGHTS)
+
+    async def program(group, number):
+        await group.start_from(np.zeros(WEIGHTS, np.float32))
+        tracemalloc.start()
+        for step in range(2):
+            await group.average(np.full(WEIGHTS, step + number, np.float32))
+        await asyncio.sleep(1)
+        large = [trace.size for trace in tracemalloc.take_snapshot().traces if trace.size > WEIGHTS // 2]
+        await asyncio.sleep(1)
+        return sum(large) / (4 * WEIGHTS) / MEMBERS
+
+    try:
+        models = await Hosts(MEMBERS, masked=way != "plain").run(program)
+    finally:
+        tracemalloc.stop()
+    assert 1 <= max(models) < 1.3  # with its slice of the sum, for which a slow member may still ask
+
+
+async def test_the_copy_of_a_tree_is_gone_before_the_result_is_made(monkeypatch):
+    copies = []
+    alive = []
+    copied = FlatTree.of
+    result = TreeEncoding.result
+
+    def watched_copy(tree):
+        flat = copied(tree)
+        copies.append(weakref.ref(flat.content))
+        return flat
+
+    def watched_result(*given):
+        alive.append(sum(each() is not None for each in copies))
+        return result(*given)
+
+    monkeypatch.setattr(FlatTree, "of", watched_copy)
+    monkeypatch.setattr(TreeEncoding, "result", watched_result)
+    assert await Hosts(MEMBERS).run(lambda group, number: group.average(1.0)) == [1.0] * MEMBERS
+    assert len(copies) == MEMBERS and set(alive) == {0}
+
+
+async def test_a_call_that_is_cancelled_while_its_result_is_copied_has_not_got_it(monkeypatch):
+    async def slowly(numel, work, *given):
+        await asyncio.sleep(10 if numel == 1 and work.__name__ == "separated" else 0)
+        return work(*given)
+
+    async def program(group, number):
+        if number == 0:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(5):
+                    await group.sum(1)
+            assert group.step == 0
+        return await group.sum(100 if number == 0 else 1), group.step
+
+    monkeypatch.setattr(group_module, "offload", slowly)
+    assert await Hosts(3).run(program) == [(3, 1)] * 3

@@ -48,4 +48,5 @@ nav:
       - Python API: reference/api.md
       - Status as JSON: reference/status.md
       - Protocol: reference/protocol.md
+      - Files of a run: reference/files.md
       - Coming from FederatedScope: reference/federatedscope.md

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.errors import JournalError
 from p2pfl.journal.disk import Disk, is_unfinished
-from p2pfl.journal.state import State, dumped, parse
+from p2pfl.journal.state import HUGE_BYTES, State, dumped, nbytes, parse
 
 __all__ = ["HELD_FILE", "HeldFiles", "array_key"]
 
@@ -48,6 +48,7 @@ class HeldFiles:
         self._turn = asyncio.Lock()
         self._contents: dict[str, _Content] = {}  # of the intact files that were read or written
         self._synced: set[str] = set()  # an earlier process may have been killed before it synced the others
+        self._last: tuple[object, str] = None, ""  # the state that was saved last, with keys for arrays, and its file
 
     def states(self) -> dict[str, State]:
         """Read all states whose arrays are intact."""
@@ -96,9 +97,21 @@ class HeldFiles:
 
         `hashes`: the `array_hash` of each array. `wanted`: the files whose states must stay.
         """
+        if nbytes(state) < HUGE_BYTES:
+            return await self._save(state, hashes, wanted)
+        # The slowest voter is cancelled once a quorum has signed, and then needs the same state for the commit.
+        saving = asyncio.create_task(self._save(state, hashes, wanted))
+        saving.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return await asyncio.shield(saving)
+
+    async def _save(self, state: State, hashes: Mapping[str, str], wanted: Collection[str]) -> str:
         async with self._turn:
             arrays: dict[str, Any] = {name: state[name] for name in hashes}
             keys = {name: array_key(array, hashes[name]) for name, array in arrays.items()}
+            last, file = self._last
+            if last == {**state, **keys} and self.is_synced(file):
+                return file
+            self._last = None, ""
             large = (keys[name] for name, array in arrays.items() if array.nbytes >= _SHARED_BYTES)
             shared = set(filter(self.has_synced, large))
             names = {key: name for name, key in keys.items() if key not in shared}
@@ -115,6 +128,7 @@ class HeldFiles:
             await self._disk.overwrite(file, *content)
             self._contents[file] = _Content(frozenset(names), frozenset(keys.values()))
             self._synced.add(file)
+            self._last = {**state, **keys}, file
             return file
 
     def _free(self, wanted: Collection[str], shared: Collection[str]) -> list[str]:

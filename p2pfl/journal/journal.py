@@ -85,16 +85,18 @@ class Journal:
                 self._skipped(name, error)
         return None
 
-    async def commit(self, commit: Commit) -> None:
+    async def commit(self, commit: Commit, *, is_restored: bool = False) -> None:
         """Save the state after a round. Once this returns, it cannot be lost.
 
         Raises JournalError, and then the previous commit stays valid, unless only the ledger cannot be written.
+        `is_restored`: if the ledger has this round already, it keeps that entry with its metrics.
         """
         async with self._turn:
             unrecorded = None
             if self._ledger is not None:  # first: after a crash in between, the round is repeated and recorded again
+                entry = commit.rounds, commit.certificate, commit.metrics
                 try:
-                    await asyncio.to_thread(self._ledger.record, commit.rounds, commit.certificate, commit.metrics)
+                    await asyncio.to_thread(self._ledger.record, *entry, not is_restored)
                 except JournalError as error:
                     unrecorded = error
             await self._write_round(commit)
@@ -113,7 +115,7 @@ class Journal:
                 await self._disk.write(_copy_name(commit.rounds), *content)
             return
         # This needs no sync. A peer has synced the round's state and, in its vote, the certificate. If a power failure
-        # takes this file, the peer commits the round again from those two.
+        # takes this file, the peer restores the round from those two.
         self._pin(model)
         rest = {name: value for name, value in commit.state.items() if name != _MODEL}
         content = await dumped(rest, {**about, "model": model})

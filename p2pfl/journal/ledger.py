@@ -91,10 +91,13 @@ class Ledger:
             except (OSError, sqlite3.Error) as still:
                 raise JournalError(f"{self.path} cannot be written: {still}") from still
 
-    def record(self, round: int, certificate: Certificate | None, metrics: Mapping[str, float]) -> None:
+    def record(
+        self, round: int, certificate: Certificate | None, metrics: Mapping[str, float], replaces: bool = True
+    ) -> None:
         """Add a round.
 
-        It replaces this round and later ones if they were recorded before a crash. Raises JournalError.
+        It replaces this round and later ones if they were recorded before a crash. Without `replaces`, a recorded round
+        stays as it is. Raises JournalError.
         """
         term, aggregate, text = None, None, None
         if certificate is not None:
@@ -102,6 +105,8 @@ class Ledger:
             text = msgspec.json.encode(certificate).decode()
         try:
             with closing(self._connect()) as database, database:
+                if not replaces and database.execute("select 1 from rounds where round = ?", (round,)).fetchone():
+                    return
                 database.execute("delete from rounds where round >= ?", (round,))
                 database.execute(
                     "insert into rounds values (?, ?, ?, ?, ?)", (round, term, aggregate, text, time.time())

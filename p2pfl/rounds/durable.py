@@ -84,6 +84,15 @@ class RoundStore:
         else:
             node.emit(RoundCommitted(rounds, certificate))
 
+    async def restore(self, node: Node, rounds: int, state: State, certificate: Certificate) -> None:
+        """Save a round again that a peer had committed before its restart, since a power failure may take its file."""
+        if self.journal is None:
+            return
+        try:
+            await self.journal.commit(Commit(rounds, state, certificate), is_restored=True)
+        except JournalError as error:
+            node.emit(NotDurable(f"round {rounds}", str(error)))
+
     async def conclude(self, node: Node, rounds: int, result: State, end: Callable[[], None]) -> None:
         """Save the result of a course, and then call `end`.
 

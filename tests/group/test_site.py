@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+import os
 
 import numpy as np
 import pytest
@@ -171,3 +172,24 @@ async def test_bad_arguments_get_one_sentence_without_a_secret(options, said, tm
         await enter(folder=tmp_path / "state", **options)
     assert "5ec2e7" not in str(raised.value) and "secret" not in str(raised.value)
     assert not (tmp_path / "state").exists()
+
+
+async def test_a_step_takes_four_syncs_and_writes_no_result_of_another_kind(tmp_path, monkeypatch):
+    model, synced, sizes = np.ones(20_000, np.float32), [], []
+
+    def fsync(descriptor):
+        found = os.fstat(descriptor)
+        if any(os.path.samestat(found, path.stat()) for path in (tmp_path / "1", *(tmp_path / "1").glob("kept-*"))):
+            sizes.append(found.st_size)
+
+    async def program(group, number):
+        await group.average(model * number)
+        for step in range(6):
+            await group.sum(step)
+            if number == 1:
+                synced.append(len(sizes))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    assert await Hosts(3, tmp_path, latency=0.01).run(program) == [None] * 3
+    assert 0 < synced[-1] - synced[-3] <= 2 * 4
+    assert max(sizes[synced[0] :]) < model.nbytes

@@ -7,6 +7,7 @@ from random import Random
 import numpy as np
 import pytest
 
+from p2pfl.journal import held as held_module
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Disk, Folder
 from p2pfl.journal.journal import Commit, Journal
@@ -127,3 +128,15 @@ def test_a_crash_at_any_moment_leaves_the_last_saved_state(torn):
 
     for seed in range(10):
         run_virtual(lives(seed))
+
+
+async def test_a_large_state_whose_saving_is_cancelled_is_not_written_twice(monkeypatch):
+    monkeypatch.setattr(held_module, "HUGE_BYTES", SIZE)
+    disk = SimulatedDisk(Random(0), 1.0)
+    holder = Holder(disk)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.5):
+            await holder.hold(params=1)
+    async with asyncio.timeout(0.75):
+        await holder.hold(params=1)
+    assert held(disk) == [{"params": 1}]

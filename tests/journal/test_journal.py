@@ -158,3 +158,13 @@ def test_a_crash_at_any_moment_loses_what_was_not_said_to_be_committed_and_nothi
 
     run_virtual(crash())
     assert (rounds_of(Journal(there, "run").last()) or 0) in (said, said + 1)
+
+
+async def test_a_restored_round_keeps_its_metrics_in_the_ledger(tmp_path: Path) -> None:
+    journal = Journal(Folder(tmp_path), "run", Ledger(tmp_path))
+    await journal.commit(commit(1))
+    for rounds in (1, 2):
+        await journal.commit(replace(commit(rounds), metrics={}), is_restored=True)
+    with closing(sqlite3.connect(tmp_path / LEDGER)) as database:
+        assert database.execute("select round from rounds order by round").fetchall() == [(1,), (2,)]
+        assert database.execute("select round, value from metrics").fetchall() == [(1, 0.5)]

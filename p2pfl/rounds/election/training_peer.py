@@ -114,6 +114,7 @@ class TrainingPeer:
         self._spread_sums = SpreadSumMember.beside(client, spreader)
         self._exchange = self._make_exchange()
         self._slicer = None if self._exchange else self._make_slicer()
+        self._resumed = self.consensus.committed  # before a restart
         self.withholds = self._slicer is not None
         if self.consensus.committed is None:
             self.replica.add(Snapshot.of(self._arrays, self._leader().state()))
@@ -249,7 +250,7 @@ class TrainingPeer:
         node.agree((strategy.served or self._learner.parts).schema, *strategy.down.schemas, *strategy.up.schemas)
         if self._parts.secrecy is not None and self._slicer is None:  # each member holds the masked sum
             node.agree(self._parts.secrecy.schema)
-        self._began, resumed = asyncio.get_running_loop().time(), self.consensus.committed
+        self._began = asyncio.get_running_loop().time()
         await self.consensus.begun()
         self._watch = watch = ProgressWatch(node, self.consensus, self._pace, lambda: self.rounds)
         with watch.running(self._fewest, None if self._settings.deadline_seconds else self._slicer):
@@ -263,7 +264,7 @@ class TrainingPeer:
                 await (self._run_term(node) if self.consensus.leads else self._follow(node, looked))
         served = await last.result()
         self.common = last.params
-        lingers = self.consensus.leads or self.consensus.committed is resumed
+        lingers = self.consensus.leads or self.consensus.committed is self._resumed
         await tell_end(node, self.consensus, self._linger_seconds, self.common.nbytes, self._began if lingers else None)
         self.consensus.end_course()
         last.require_updates()
@@ -329,7 +330,10 @@ class TrainingPeer:
         if self.rounds < rounds:
             loss = {} if snapshot.step is None or snapshot.step.loss is None else {"train_loss": snapshot.step.loss}
             state: RoleState = {"params": last.params, "rounds": rounds}
-            await self._durable.commit(node, rounds, state, metrics or loss, certificate, final=bool(last.reason))
+            if certificate is self._resumed and not last.reason:
+                await self._durable.restore(node, rounds, state, certificate)
+            else:
+                await self._durable.commit(node, rounds, state, metrics or loss, certificate, final=bool(last.reason))
         self._last, self.rounds = last, rounds
         self.replica.settle()
         if self._client is not None:

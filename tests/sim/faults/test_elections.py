@@ -24,6 +24,7 @@ from p2pfl.rounds.election import training_peer as candidate
 from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.server.client import Outbox
+from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.faults.history import History, Injected, Sent
 from p2pfl.sim.faults.invariants import checked, checked_when_open
 from p2pfl.sim.faults.nemesis import Crash, Fault, Partition
@@ -123,6 +124,23 @@ def test_a_death_at_any_step_of_a_session_costs_one_round_at_most(
 def test_a_peer_resumes_with_committed_rounds_in_its_journal() -> None:
     violations, history = trial_of().violations(0, [Crash(1.5, 1.6, 2)])
     assert not violations and sorted(history.states) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.slow
+def test_a_power_failure_that_takes_all_files_of_rounds_loses_no_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    crash, lost = SimulatedDisk.crash, []
+
+    def without_rounds(disk: SimulatedDisk) -> None:
+        crash(disk)
+        lost.extend(disk._files.pop(name) for name in disk.names() if name.startswith("round-"))
+
+    trial = trial_of()
+    quiet = trial.run(0, ())
+    at = min(entry.seconds for entry, event in quiet.of(RoundEnded) if event.round == 2) + 0.01
+    monkeypatch.setattr(SimulatedDisk, "crash", without_rounds)
+    violations, history = trial.violations(0, [Crash(at, at + 1, seat) for seat in range(5)])
+    assert lost and not violations
+    assert history.models[0].equal(quiet.models[0])
 
 
 @pytest.mark.slow

@@ -7,10 +7,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from p2pfl.app.host.joining.leader_seats import GiveSeat, LeaderSeats
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, FetchCourse
 from p2pfl.app.host.joining.seats import Join, SeatAllocator
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
+from p2pfl.group.voter import VOTE, Voter
+from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.node.membership import Member, Membership
@@ -132,3 +135,12 @@ async def test_the_seat_of_a_removed_node_is_not_waited_for_and_goes_to_another(
     assert [seat_allocator.given_up(place) for place in range(3)] == [False, True, False]
     assert await seat(seat_allocator, "c") == 1
     assert not seat_allocator.given_up(1)
+
+
+async def test_an_author_whose_vote_has_a_round_does_not_found_the_run_again(tmp_path: Path) -> None:
+    """A power failure may have taken its files of rounds."""
+    journal, members = Journal(Folder(tmp_path), "run"), Membership(Member("author", "", ()))
+    await journal.keep(VOTE, Voter("run", committed=Certificate("run", 0, 1, "hash", ())).state())
+    seats = LeaderSeats("right", 4, 0, {}, members, journal, author="author", parts=())
+    member: Any = SimpleNamespace(seat=1, node=SimpleNamespace(roles=()))
+    assert (await seats.give(GiveSeat("newcomer", None), member)).seat is None

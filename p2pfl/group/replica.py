@@ -12,13 +12,14 @@ import asyncio
 import hashlib
 import math
 from collections.abc import Mapping
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import numpy as np
 
-from p2pfl.errors import ImpossibleValue, LinkClosed, RemoteError, RemoteProtocolError, RequestOutdated
+from p2pfl.errors import ImpossibleValue, LinkClosed, LinkError, RemoteError, RemoteProtocolError, RequestOutdated
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.objections import StateDiffers, StateRefused, StateRepaired, StateTaken
 from p2pfl.journal.certificate import Certificate
@@ -26,6 +27,7 @@ from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.spread.pieces import SpreadNotice
 from p2pfl.offload import offload
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.vectors import Vector, hash_of, vector_hash
@@ -112,6 +114,12 @@ class StateDescribed(Message, reveals=Reveals.DIGESTS):
 
 class StateOffered(StateDescribed, reveals=Reveals.DIGESTS):
     """The leader is about to propose this state. So a member need not ask, and makes it while the leader saves it."""
+
+
+class SpreadOffer(Message, tag="spread/offer", reveals=Reveals.DIGESTS):
+    """Stands for `StateOffered` in a large group."""
+
+    notice: SpreadNotice
 
 
 class DescribeState(Request[StateDescribed], reveals=Reveals.NOTHING, task="send the state of the run"):
@@ -217,6 +225,7 @@ class Replica:
         self._fetched: set[str] = set()  # the hashes of held states that a peer has begun to fetch
         self._doubts: dict[str, _Doubt] = {}  # about held states, by hash
         self._saving = asyncio.Lock()
+        self._last_offer = ExitStack()  # keeps its pieces for members that lack one
         for file, state in () if journal is None else journal.held.states().items():
             snapshot = Snapshot.of(arrays, state, known=self._tensors())
             self._held[snapshot.manifest.hash] = snapshot
@@ -273,8 +282,14 @@ class Replica:
     def offer(self, node: Node, snapshot: Snapshot) -> None:
         """Keep a state that this node is about to propose, and tell the members the step that leads to it."""
         self.add(snapshot)
-        if snapshot.step is not None:
-            node.spawn(node.tell_all(self._keeper.consensus.members(), StateOffered(snapshot.manifest, snapshot.step)))
+        if snapshot.step is None:
+            return
+        consensus = self._keeper.consensus
+        offer = StateOffered(snapshot.manifest, snapshot.step)
+        self._last_offer.close()
+        notices = self._last_offer.enter_context(consensus.spreader.spread(offer, consensus.members()))
+        notice = next(iter(notices.values()), None)  # all members are linked, so all or none have it
+        node.spawn(node.tell_all(consensus.members(), offer if notice is None else SpreadOffer(notice)))
 
     async def hold(self, certificate: Certificate, peer: Peer | None) -> None:
         """Save the state of a certificate; see driver.Hold."""
@@ -404,6 +419,11 @@ class Replica:
         if self._keeper.consensus.is_leader(peer) and follows and is_idle and digest not in self._held:
             self._coming.clear()
             self._begin(digest, peer, offer)
+
+    @SpreadOffer.handler
+    async def take_spread_offer(self, offer: SpreadOffer, peer: Peer) -> None:
+        with suppress(LinkError, RemoteError, RequestOutdated):  # the member then asks for the state that it needs
+            self.take_offer(await self._keeper.consensus.spreader.gather(StateOffered, offer.notice, peer), peer)
 
     @DescribeState.handler
     async def describe(self, request: DescribeState, peer: Peer) -> StateDescribed:

@@ -19,6 +19,7 @@ from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.aggregation import PlainAggregation
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.profiles import ProfileCollector, ProfileServer
@@ -191,6 +192,10 @@ def other_roles(settings: FedAvgSettings, server: type[Server] = Server) -> tupl
         from p2pfl.rounds.assembly.summing import secure_roles  # noqa: PLC0415 - loads what few courses need
 
         rest = secure_roles(settings)
+        if settings.coordinator == "elect" and settings.privacy in (SECAGG, CONSISTENT):
+            from p2pfl.group.spread_sums import SpreadSumMember  # noqa: PLC0415 - as above
+
+            rest = (*rest, SpreadSumMember)
     return (*leading, *rest)
 
 

@@ -7,6 +7,7 @@ Whoever had seen both could subtract them. group/held_sums.py has the protocol.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -15,6 +16,7 @@ from torch import Tensor
 
 from p2pfl.group.driver import ConsensusDriver
 from p2pfl.group.held_sums import FinishableSum, HoldingMember
+from p2pfl.group.spread_sums import spread_stage
 from p2pfl.node.events import Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -23,7 +25,7 @@ from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.masked_server import MaskedAggregation
 from p2pfl.rounds.secure.session import SecAggContext
-from p2pfl.rounds.server.clients import Clients, Cohort
+from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.masked.member import signer_of
@@ -101,6 +103,17 @@ class PeerMasks(MaskedAggregation):
         session = AggregationSession(secrecy.run, request.round, recipe.nonce, recipe.model, secrecy.terms)
         mean = await offload(len(words), secrecy.decode, words, count, session, recipe.ranges)
         return self._vector(mean, secrecy.strategy.down.vector(request.params))
+
+    async def _ask(
+        self,
+        node: Node,
+        round: int,
+        requests: Mapping[Peer, Request[ReplyT]],
+        take: Callable[[Peer, ReplyT], Awaitable[None]],
+        enough: int = 0,
+    ) -> None:
+        with spread_stage(self._consensus.spreader, requests) as sent:
+            await super()._ask(node, round, sent, take, enough)
 
     async def _find_holders(self, node: Node, round: int) -> dict[HeldSum, list[Peer]]:
         """The members that hold a closed sum of this round. One that does not answer will refuse the model later."""

@@ -6,6 +6,7 @@ import pytest
 
 from p2pfl.sums.sliced import slicer
 from tests.benchmarks.among_peers import cost
+from tests.benchmarks.large_groups import load
 from tests.sweeps import full
 
 SMALLER = 20  # than the benchmark's model, on links that are so many times slower
@@ -26,3 +27,9 @@ def test_the_busiest_of_32_peers_sends_about_two_models(privacy: str) -> None:
     among, star = (cost(each, privacy, 32, 1_000_000) for each in ("elect", "fixed"))
     # Keys, checksums and the held sum do not shrink with the model. Here they are 0.4 of this small one.
     assert among.models <= 2.4 and star.models == pytest.approx(31, rel=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("peers", [32, full(128)])
+def test_no_peer_of_a_large_group_sends_three_times_the_median(peers: int) -> None:
+    assert load(peers).skew <= 3

@@ -39,6 +39,7 @@ from p2pfl.sums.encoding import (
     WeightedVector,
     Words,
     WordSource,
+    has_short_words,
     unpacked_ranges,
 )
 from p2pfl.sums.protocols.additive import MAX_CLIENTS
@@ -126,7 +127,10 @@ class SecAggContext:
         schema = f"{learner.model.layout.digest if learner.variety is None else 'shared'}/{strategy.up.numel}"
         clip_weight = spec.most_examples if weighed else 1
         encoding: ScaledEncoding | Distributed
-        encoding = ScaledEncoding(strategy.up.spans, clients, spec.bits, spec.clip, clip_weight, spec.most_loss)
+        is_short = not few and has_short_words(spec.bits, clients, is_open=opening is not None)  # shares need more
+        encoding = ScaledEncoding(
+            strategy.up.spans, clients, spec.bits, spec.clip, clip_weight, spec.most_loss, is_short
+        )
         noise = None
         if shares_noise:
             assert context.account is not None, "a seat with a privacy mode needs an account"

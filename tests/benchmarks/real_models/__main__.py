@@ -37,14 +37,16 @@ def _progress(name: str, line: str) -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.real_models", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(WORKLOADS)}; by default all")
-    names = parser.parse_args(arguments).names or list(WORKLOADS)
+    parser.add_argument("--bits", type=int, default=0, help="course.secagg.bits; 16 gives words of 16 bits")
+    options = parser.parse_args(arguments)
+    names = options.names or list(WORKLOADS)
     if unknown := [name for name in names if name not in WORKLOADS]:
         parser.error(f"there is no model {unknown[0]}; choose from {', '.join(WORKLOADS)}")
     rows, misses = [], []
     for name in names:
         began = time.process_time()
         with tempfile.TemporaryDirectory() as folder:
-            found = compare(WORKLOADS[name], Path(folder), partial(_progress, name))
+            found = compare(WORKLOADS[name], Path(folder), partial(_progress, name), options.bits)
         rows.append(_row(name, found, time.process_time() - began))
         _progress(name, rows[-1])
         misses += [f"{name}: {miss}" for miss in found.misses()]

@@ -30,6 +30,8 @@ from tests.benchmarks.real_models.workloads import Workload
 
 MOST_ERROR = 1e-4
 """Of a round's mean update, relative to its length."""
+MOST_ERROR_WITH_BITS = 1e-2
+"""The same, if the course sets `course.secagg.bits`."""
 MOST_ACCURACY_BEHIND = 0.03
 MOST_LOSS_BEHIND = 0.05
 """As a share of the pooled loss."""
@@ -51,6 +53,8 @@ class Comparison:
     masked: float
     unmasked_error: float
     masked_error: float
+    bits: int = 0
+    """`course.secagg.bits` of the masked course."""
 
     def misses(self) -> Iterator[str]:
         """A sentence for each bound that is missed. NaN misses every bound."""
@@ -59,7 +63,7 @@ class Comparison:
         for name, score in (("unmasked", self.unmasked), ("masked", self.masked)):
             if not self._keeps_up(score):
                 yield f"the {name} run is too far behind: {self.metric} {score:.3f}, pooled {self.pooled:.3f}"
-        if not self.masked_error <= MOST_ERROR:
+        if not self.masked_error <= (MOST_ERROR_WITH_BITS if self.bits else MOST_ERROR):
             yield f"a masked mean is off by {self.masked_error:.1e} of its length"
 
     def _has_learnt(self) -> bool:
@@ -105,7 +109,7 @@ class MeanCheck:
         self._progress(f"round {round} of {self._setup.config.course.rounds}, error {self.errors[-1]:.1e}")
 
 
-def compare(workload: Workload, folder: Path, progress: Progress = lambda line: None) -> Comparison:
+def compare(workload: Workload, folder: Path, progress: Progress = lambda line: None, bits: int = 0) -> Comparison:
     """Run the course of `p2pfl init --peers`, the same without masks, and a plain loop. `folder` gets their files."""
     *sites, test_source = _write_data(workload, folder)
     course = _course(workload, sites, folder)
@@ -123,7 +127,7 @@ def compare(workload: Workload, folder: Path, progress: Progress = lambda line: 
             return float(functional.cross_entropy(logits, y))
         return float(logits.argmax(1).eq(y).float().mean()) if logits.isfinite().all() else torch.nan
 
-    setup = prepared({})
+    setup = prepared({"course.secagg.bits": bits})
     assert setup.config.shape.settings.has_secure_sums, "init --peers writes a masked course"
     untrained = deepcopy(setup.model.module)
     masked, masked_check = _federated(setup, lambda line: progress(f"masked, {line}"))
@@ -138,6 +142,7 @@ def compare(workload: Workload, folder: Path, progress: Progress = lambda line: 
         masked=score(masked),
         unmasked_error=_largest(unmasked_check.errors),
         masked_error=_largest(masked_check.errors),
+        bits=bits,
     )
 
 

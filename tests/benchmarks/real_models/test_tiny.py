@@ -94,6 +94,7 @@ def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Worklo
         replace(SOUND, masked=math.nan),
         replace(SOUND, masked_error=2e-4),
         replace(SOUND, masked_error=math.nan),
+        replace(SOUND, masked_error=0.02, bits=16),
         replace(SOUND_LOSS, untrained=3.0),
         replace(SOUND_LOSS, masked=2.11),
         replace(SOUND_LOSS, masked=math.nan),
@@ -107,8 +108,7 @@ def test_a_missed_bound_fails_the_command(found: Comparison, monkeypatch: pytest
 
 
 @pytest.mark.slow
-def test_the_error_of_a_coarse_grid_is_noticed(tmp_path: Path) -> None:
-    workload = lstm(tmp_path)
-    coarse = {**workload.settings, "course.rounds": 1, "course.secagg.bits": 12}
-    found = compare(replace(workload, settings=coarse), tmp_path)
-    assert found.unmasked_error < 1e-4 < found.masked_error
+def test_with_16_bits_the_error_is_noticed_and_does_no_harm(tmp_path: Path) -> None:
+    found = compare(lstm(tmp_path), tmp_path, bits=16)
+    assert list(found.misses()) == [], found
+    assert 10 * found.unmasked_error < found.masked_error

@@ -135,6 +135,20 @@ def test_a_weight_is_the_number_of_examples_up_to_the_courses_bound() -> None:
     assert secrecy(weights="equal").weight(3) == 1.0
 
 
+@pytest.mark.parametrize(
+    ("clients", "bits", "word"),
+    [(4, 0, 32), (4, 8, 16), (4, 16, 16), (4, 17, 32), (64, 16, 16), (65, 16, 32), (128, 9, 16), (129, 9, 32)],
+)
+def test_words_have_16_bits_in_a_small_course_and_where_the_sum_fits(clients: int, bits: int, word: int) -> None:
+    assert secrecy(n=clients + 1, secagg=SecAggSpec(bits=bits)).terms.ring.bits == word
+
+
+def test_an_open_course_has_words_of_16_bits_whatever_its_limit() -> None:
+    at = replace(place(secagg=SecAggSpec(bits=16)), least=6)
+    terms = SecAggContext.of(at, averaging(at.learner)).terms
+    assert (terms.most_clients, terms.ring.bits) == (256, 16)
+
+
 @pytest.mark.parametrize("bits", [16, 24])
 def test_masked_updates_travel_as_they_are(bits: int) -> None:
     one = secrecy(n=400, secagg=SecAggSpec(bits=bits))

@@ -113,7 +113,7 @@ class FinishableSum(MaskedSum):
         closing = SumClosing(self.survivors, hashes, aggregator.commitments, aggregator.confirmations, revealed)
         if self.slicing is not None:
             return HoldAndReveal(self.nonce, closing, None, self.slicing.slices)
-        return HoldAndReveal(self.nonce, closing, tensors_of(aggregator.masked_total.copy()), ())
+        return HoldAndReveal(self.nonce, closing, tensors_of(aggregator.masked_total), ())
 
 
 class HoldingMember(MaskingMember, ABC):

@@ -238,7 +238,7 @@ class SessionRoster:
     @property
     def binding(self) -> Binding:
         """The values that all masks of the session depend on."""
-        return Binding(self.sum_id, self.session.model, self.session.terms.schema)
+        return Binding(self.sum_id, self.session.model, self.session.terms.schema, self.cipher)
 
     def __contains__(self, peer: object) -> bool:
         return peer in self._index

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+import torch
 from torch import Tensor
 
 from p2pfl.group.driver import ConsensusDriver
@@ -20,7 +21,6 @@ from p2pfl.group.spread_sums import spread_stage
 from p2pfl.node.events import Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import offload
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.masked_server import MaskedAggregation
@@ -101,8 +101,9 @@ class PeerMasks(MaskedAggregation):
         secrecy = self._secrecy
         words = await recipe.unmasked(total, secrecy.terms.schema)
         session = AggregationSession(secrecy.run, request.round, recipe.nonce, recipe.model, secrecy.terms)
-        mean = await offload(len(words), secrecy.decode, words, count, session, recipe.ranges)
-        return self._vector(mean, secrecy.strategy.down.vector(request.params))
+        base = secrecy.strategy.reference(secrecy.strategy.down.vector(request.params))
+        mean = await secrecy.mean(words, count, session, recipe.ranges, base)
+        return torch.from_numpy(mean.vector)
 
     async def _ask(
         self,

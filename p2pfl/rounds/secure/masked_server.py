@@ -13,9 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
 
-import numpy as np
 import torch
-from torch import Tensor
 
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Contribution
@@ -37,7 +35,7 @@ from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.update_similarity import Diagnosis
-from p2pfl.sums.encoding import Mean, WordSource
+from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.masked.leader import MaskedSum, SumSession
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.protocols.enlisting import ListKeeper, session_nonce
@@ -309,11 +307,6 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         if len(willing) < self.fewest:
             return False
         return len(willing) >= plan(len(needs), self._secrecy.terms.resilience).threshold
-
-    def _vector(self, mean: Mean, received: Tensor) -> Tensor:
-        """The mean of the updates, from the mean of their differences."""
-        difference = torch.from_numpy(mean.vector.astype(np.float32, copy=False))
-        return difference.add_(self._secrecy.strategy.reference(received))
 
     async def _collected(
         self,

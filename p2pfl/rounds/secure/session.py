@@ -189,13 +189,6 @@ class SecAggContext:
             return way.encoding(words, given.difference, session.rotation, Keyed(given.seed))
         return grid_of(way, ranges).encoding_steps(words, given.addend, given.seed)
 
-    def decode(self, total: Words, clients: int, session: AggregationSession, ranges: bytes = b"") -> Mean:
-        """Decode the sum of `clients` updates. Raises RemoteProtocolError if it is invalid."""
-        way = self.way
-        if isinstance(way, Distributed):
-            return way.mean(total, clients, session.rotation)
-        return grid_of(way, ranges).decode(total, clients)
-
     async def mean(
         self, total: WordSource, clients: int, session: AggregationSession, ranges: bytes, base: Tensor
     ) -> Mean:

@@ -13,7 +13,6 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import waiting_for_others
 from p2pfl.offload import unhurried
-from p2pfl.sums.encoding import Words
 from p2pfl.sums.masked.messages import (
     Confirm,
     Confirmation,
@@ -29,6 +28,7 @@ from p2pfl.sums.masked.messages import (
 )
 from p2pfl.sums.protocols.enlisting import ListKeeper
 from p2pfl.sums.protocols.ranges import total_ranges
+from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import Dealt, Revealed
 from p2pfl.sums.sliced.recipe import Recipe
@@ -107,7 +107,7 @@ class MaskedSum(SumSession[Aggregator]):
 
     slicing: Slicing | None = None
 
-    async def total(self) -> Words:
+    async def total(self) -> UnmaskedSum:
         """The sum, once the members' keys are in the aggregator. Raises AggregationAborted and RemoteProtocolError."""
         summands = await self._share()
         await self._mask(summands)
@@ -118,7 +118,7 @@ class MaskedSum(SumSession[Aggregator]):
             await self._confirm(signatures)
         return await self.unmasked()
 
-    async def unmasked(self) -> Words:
+    async def unmasked(self) -> UnmaskedSum:
         """The last stage of `total`, for a sum that is closed."""
         await self._reveal()
         self.aggregator.close_reveals()
@@ -131,7 +131,7 @@ class MaskedSum(SumSession[Aggregator]):
         slices = () if self.slicing is None else self.slicing.slices
         roster = self.aggregator.roster
         masks = tuple((mask.secret, mask.added) for mask in self.aggregator.removed)
-        return Recipe(slices, self.nonce, roster.session.model, roster.sum_id, masks, roster.ranges)
+        return Recipe(slices, self.nonce, roster.session.model, roster.sum_id, masks, roster.ranges, roster.cipher)
 
     @property
     def _needs_confirmations(self) -> bool:

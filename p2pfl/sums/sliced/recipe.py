@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import numpy as np
-
-from p2pfl.crypto.masks import Binding
-from p2pfl.offload import unhurried
+from p2pfl.crypto.masks import Binding, MaskCipher
 from p2pfl.sums.encoding import Words
-from p2pfl.sums.protocols.secagg_masks import SeededMask, masking
+from p2pfl.sums.protocols.secagg_masks import SeededMask, UnmaskedSum
 
 __all__ = ["Addend", "Recipe", "Slice", "SlicePlace", "SlicePlan"]
 
@@ -62,7 +59,8 @@ class SlicePlan:
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """The slices of a sum. For a masked one also its session, the masks left in it with their signs, its ranges.
+    """The slices of a sum. For a masked one also its session, the masks left in it with their signs, its ranges and
+    its cipher.
 
     A small masked sum has no slices, since its members hold it whole.
     """
@@ -73,12 +71,11 @@ class Recipe:
     roster: bytes = b""
     masks: tuple[tuple[bytes, bool], ...] = ()
     ranges: bytes = b""
+    cipher: MaskCipher = "chacha20"
     updates: tuple[Addend, ...] = ()
     """In place of slices: the compressed updates that each peer fetches whole."""
 
-    async def unmasked(self, total: Words, schema: str) -> Words:
-        """A copy of the sum of the slices, without its masks. `schema`: that of the session's terms."""
-        words = np.array(total)
+    async def unmasked(self, total: Words, schema: str) -> UnmaskedSum:
+        """The sum without its masks. `total` is only read. `schema`: that of the session's terms."""
         masks = (SeededMask(*each) for each in self.masks)
-        await unhurried(masking(words, masks, Binding(self.roster, self.model, schema)))
-        return words
+        return UnmaskedSum(total, masks, Binding(self.roster, self.model, schema, self.cipher))

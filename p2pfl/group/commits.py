@@ -176,5 +176,5 @@ class Commits:
             total = self.held_total(recipe.nonce, last.encoding.words)
         if total is None or isinstance(total, list):
             return {}, None
-        content = await last.result(await recipe.unmasked(total, last.session.terms.schema), recipe.ranges)
+        content = await last.result(recipe.unmasked(total, last.session.terms.schema), recipe.ranges)
         return {"params": content}, content

@@ -36,8 +36,9 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.node.stragglers import StragglerWatch
 from p2pfl.offload import offload
-from p2pfl.sums.encoding import Words
+from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.masked.member import MaskingMember, signer_of
+from p2pfl.sums.protocols.enlisting import session_nonce
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.retries import Retries
 from p2pfl.sums.secagg import AdvertisedKeys
@@ -53,7 +54,6 @@ __all__ = ["FEWEST_MASKED", "GroupStep", "StepFailed", "StepMaker", "StepRetried
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 FEWEST_MASKED = 3
-_NONCE_BYTES = 16
 _MAX_PAUSE_SECONDS = 8.0
 _MAX_LOST = 64  # sessions that are remembered, for members that have been cut off since
 
@@ -169,7 +169,7 @@ class StepMaker:
         await asyncio.sleep(self.retries.pause)
 
     async def _masked(self, step: GroupStep) -> _Outcome:
-        nonce = signer_of(self._node).draw(_NONCE_BYTES).hex()
+        nonce = session_nonce(signer_of(self._node))
         tree_sum, session = self._session(step, nonce, step.calls)
         if tree_sum.encoding.words >= slicing.SLICED_FROM:
             session.slicing = self._slicing
@@ -196,7 +196,7 @@ class StepMaker:
         aggregator = Aggregator(tree_sum.session, tree_sum.encoding.words, signer_of(self._node).verifies)
         return tree_sum, FinishableSum(self._node, aggregator, members, self._ask_stage)
 
-    async def _outcome(self, tree_sum: TreeSum, session: FinishableSum, total: Words) -> _Outcome:
+    async def _outcome(self, tree_sum: TreeSum, session: FinishableSum, total: WordSource) -> _Outcome:
         content = await tree_sum.result(total, session.aggregator.roster.ranges)
         seats = sorted(map(self.seat_of, session.of(session.aggregator.survivors)))
         return _Outcome(content, tuple(seats), session.recipe)

@@ -99,7 +99,7 @@ class PeerMasks(MaskedAggregation):
     async def mean(self, recipe: Recipe, total: Vector, request: Train, count: int) -> Tensor:
         """The mean of another leader's round, from its masked sum. Raises RemoteProtocolError."""
         secrecy = self._secrecy
-        words = await recipe.unmasked(total, secrecy.terms.schema)
+        words = recipe.unmasked(total, secrecy.terms.schema)
         session = AggregationSession(secrecy.run, request.round, recipe.nonce, recipe.model, secrecy.terms)
         base = secrecy.strategy.reference(secrecy.strategy.down.vector(request.params))
         mean = await secrecy.mean(words, count, session, recipe.ranges, base)

@@ -75,7 +75,7 @@ class Recipe:
     updates: tuple[Addend, ...] = ()
     """In place of slices: the compressed updates that each peer fetches whole."""
 
-    async def unmasked(self, total: Words, schema: str) -> UnmaskedSum:
+    def unmasked(self, total: Words, schema: str) -> UnmaskedSum:
         """The sum without its masks. `total` is only read. `schema`: that of the session's terms."""
         masks = (SeededMask(*each) for each in self.masks)
         return UnmaskedSum(total, masks, Binding(self.roster, self.model, schema, self.cipher))

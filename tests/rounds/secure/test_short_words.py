@@ -7,9 +7,11 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.crypto import masks
 from p2pfl.group.replica import Replica
 from p2pfl.rounds.election import sliced
 from p2pfl.sums.protocols import enlisting
+from p2pfl.sums.secagg import AdvertisedKeys
 
 PEERS = {"coordinator": "elect"}
 
@@ -74,3 +76,14 @@ def test_followers_unmask_with_the_cipher_of_the_session(monkeypatch):
         monkeypatch.setattr(enlisting, "aes_available", cycle(have_aes).__next__)
         changes.append(trained(0, **PEERS)[0])
     assert torch.equal(*changes)
+
+
+@pytest.mark.parametrize("has_aes", [False, True])
+def test_a_server_without_aes_instructions_gets_masks_that_it_can_draw_quickly(monkeypatch, has_aes):
+    streams = []
+    fill = masks.fill_by_aegis
+    monkeypatch.setattr(masks, "fill_by_aegis", lambda *given: streams.append(fill(*given)))
+    monkeypatch.setattr(enlisting, "aes_available", lambda: has_aes)
+    monkeypatch.setattr(AdvertisedKeys, "has_aes", True)
+    trained(0)
+    assert bool(streams) == has_aes

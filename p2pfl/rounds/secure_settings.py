@@ -32,8 +32,9 @@ class SecAggSpec:
     """The table [course.secagg] of a course file, for every `privacy` except plain."""
 
     bits: int = 0
-    """The number of bits for an entry of an update, 8 to 24. With `privacy.mode = "ddp"`, for an entry of the sum, by
-    default 16. 0: as many as fit.
+    """The number of bits for an entry of an update, 8 to 24. 16 halves the bytes of masked updates, in an open course
+    or with at most 64 clients; the sum then has 16 bits, also with a lower value. With `privacy.mode = "ddp"`, the bits
+    for an entry of the sum, by default 16. 0: as many as fit.
     """
     clip: float = 0.0
     """Entries of an update, multiplied by its weight, are clipped to this value. With `ddp`, privacy.clip applies

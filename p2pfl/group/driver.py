@@ -535,6 +535,8 @@ class ConsensusDriver:
         finally:
             holding.cancel()
         if holding.cancelled():
+            with suppress(asyncio.CancelledError):
+                holding.result()  # the task then lets go of its error, whose traceback holds the state
             raise LinkClosed("nobody waits for the state any more")
         holding.result()
 

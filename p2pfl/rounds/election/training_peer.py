@@ -323,22 +323,28 @@ class TrainingPeer:
                 snapshot = snapshot or await self.replica.obtain(self.hash_in(certificate), peer)
         if snapshot is None:
             return
-        last = self._leader(snapshot.state, rounds)
+        last, step = self._leader(snapshot.state, rounds), snapshot.step
+        del snapshot  # it has the mean
         self.common = last.params
-        if self._slicer is not None and snapshot.step is not None and snapshot.step.recipe is not None:
-            self._slicer.forget(snapshot.step.recipe.slices)
+        self._free_past(step, rounds)
         if self.rounds < rounds:
-            loss = {} if snapshot.step is None or snapshot.step.loss is None else {"train_loss": snapshot.step.loss}
+            loss = {} if step is None or step.loss is None else {"train_loss": step.loss}
             state: RoleState = {"params": last.params, "rounds": rounds}
             if certificate is self._resumed and not last.reason:
                 await self._durable.restore(node, rounds, state, certificate)
             else:
                 await self._durable.commit(node, rounds, state, metrics or loss, certificate, final=bool(last.reason))
         self._last, self.rounds = last, rounds
+        node.notify_change()
+
+    def _free_past(self, step: RoundStep | None, rounds: int) -> None:
+        """Free the vectors of the committed rounds. The next one may begin while this node waits for its disk."""
+        self._last = None
         self.replica.settle()
         if self._client is not None:
             self._client.end_rounds(rounds)
-        node.notify_change()
+        if self._slicer is not None and step is not None and step.recipe is not None:
+            self._slicer.forget(step.recipe.slices)
 
     @RoundWaits.handler
     def round_waits(self, news: RoundWaits, peer: Peer) -> None:

@@ -12,6 +12,8 @@ import torch
 from p2pfl.errors import RequestOutdated
 from p2pfl.group import replica
 from p2pfl.group.replica import Fetch, Replica
+from p2pfl.journal import held
+from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.torch_states import TorchArrays
@@ -67,6 +69,22 @@ def alive_at_each_step(monkeypatch, **course):
 @pytest.mark.parametrize("coordinator", ["elect", "fixed"])
 def test_a_masked_step_finds_only_the_state_that_it_starts_from(monkeypatch, coordinator):
     assert alive_at_each_step(monkeypatch, privacy=MASKED, coordinator=coordinator) == {("model", 1), ("v", 1)}
+
+
+def test_a_peer_that_saves_more_slowly_than_the_quorum_holds_no_more(monkeypatch):
+    save = HeldFiles._save
+
+    async def slowly(self, *arguments):
+        if self not in order:
+            order.append(self)
+        if order.index(self) == 3:
+            await asyncio.sleep(0.1)
+        return await save(self, *arguments)
+
+    order = []
+    monkeypatch.setattr(held, "HUGE_BYTES", 0)
+    monkeypatch.setattr(HeldFiles, "_save", slowly)
+    assert alive_at_each_step(monkeypatch, privacy=MASKED) == {("model", 1), ("v", 1)}
 
 
 def test_a_plain_step_finds_its_own_update_besides(monkeypatch):

@@ -17,12 +17,20 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.spread.grid import Runs, check_runs, numbers_in, runs_of
 from p2pfl.node.spread.pieces import SpreadNotice
 from p2pfl.node.spread.spreader import Spreader, tell_if_ready
-from p2pfl.sums.masked.messages import Mask, Masked, MeasuredShares, Seeds, Share, Shares
+from p2pfl.sums.masked.messages import Confirm, Confirmation, Mask, Masked, MeasuredShares, Seeds, Share, Shares
 from p2pfl.wire.codec import encode
-from p2pfl.wire.message import Message, Request
+from p2pfl.wire.message import Message, Request, task_in
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["SealedShare", "SpreadMask", "SpreadReveal", "SpreadShare", "SpreadSumMember", "spread_stage"]
+__all__ = [
+    "SealedShare",
+    "ShortConfirm",
+    "SpreadMask",
+    "SpreadReveal",
+    "SpreadShare",
+    "SpreadSumMember",
+    "spread_stage",
+]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 _MAX_SEALED_BYTES = 256
@@ -51,6 +59,16 @@ class SpreadMask(Request[Masked], tag="spread/mask", reveals=Reveals.RANGES, tas
         check_runs(self.sharers)
 
 
+class ShortConfirm(Request[Confirmation], tag="spread/confirm", reveals=Reveals.NOTHING, task=task_in(Confirm)):
+    """`Confirm`, with a list that does not grow with the group."""
+
+    session: str
+    survivors: Runs
+
+    def __post_init__(self) -> None:
+        check_runs(self.survivors)
+
+
 class SpreadReveal(Request[Seeds], tag="spread/reveal", reveals=Reveals.MASKED_SUM, task="help to unmask the sum"):
     """Stands for `HoldAndReveal`."""
 
@@ -73,10 +91,14 @@ def spread_stage(
             for peer, notice in offers.enter_context(spreader.spread(first, peers)).items():
                 short[peer] = SpreadShare(notice) if isinstance(first, Share) else SpreadReveal(notice)
         for peer, request in requests.items():
-            if isinstance(request, Mask) and peer.connected:
+            if not peer.connected:  # the leader's own member, or one that may return later
+                continue
+            if isinstance(request, Mask):
                 notice = offers.enter_context(spreader.withhold(request, peer))
                 own = {owner: sealed for owner, sealed in request.sealed.items() if owner == peer.node.id}
                 short[peer] = SpreadMask(notice, runs_of(request.sharers), replace(request, sharers=[], sealed=own))
+            elif isinstance(request, Confirm) and not request.is_early:
+                short[peer] = ShortConfirm(request.session, runs_of(request.survivors))
         yield {**requests, **short}
 
 
@@ -122,6 +144,10 @@ class SpreadSumMember:
         sealed = {owner: known[owner] for owner in owners if owner in self._neighbours and owner in known}
         guess = replace(request.rest, sharers=sharers, sealed=sealed)
         return await self._member.answer(await self._spreader.gather(Mask, request.notice, peer, guess), peer)
+
+    @ShortConfirm.handler
+    async def confirm(self, request: ShortConfirm, peer: Peer) -> Confirmation:
+        return await self._member.answer(Confirm(request.session, numbers_in(request.survivors)), peer)
 
     @SpreadReveal.handler
     async def reveal(self, request: SpreadReveal, peer: Peer) -> Seeds:

@@ -10,7 +10,7 @@ from p2pfl.group import spread_sums
 from p2pfl.group.consensus import Consensus
 from p2pfl.group.messages import Consult, Follow
 from p2pfl.group.replica import DescribeState, Fetch
-from p2pfl.group.spread_sums import SealedShare, SpreadMask, SpreadReveal, SpreadShare
+from p2pfl.group.spread_sums import SealedShare, ShortConfirm, SpreadMask, SpreadReveal, SpreadShare
 from p2pfl.group.spread_votes import SpreadEndorse, SpreadFollow
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import RoundEnded
@@ -25,7 +25,7 @@ from tests.rounds.election.peers import peers
 
 N = 7
 MASKED = "secagg+consistency"
-STAGES = (SpreadShare, SpreadMask, SpreadReveal, SpreadEndorse, SpreadFollow)
+STAGES = (SpreadShare, SpreadMask, ShortConfirm, SpreadReveal, SpreadEndorse, SpreadFollow)
 
 
 def course(privacy=MASKED):
@@ -66,7 +66,10 @@ def test_the_model_is_the_same_and_nothing_is_fetched_from_the_leader(monkeypatc
     tags = spreading(monkeypatch)
     run = course(privacy).run()
     assert {run.model(seat) for seat in range(N)} == {expected}
-    assert {tags[stage.tag] for stage in STAGES[3 * (privacy == "plain") :]} == {2 * (N - 1)}
+    stages = {SpreadEndorse, SpreadFollow} if privacy == "plain" else set(STAGES)
+    if is_sliced:  # the members have confirmed while the slices were under way
+        stages.remove(ShortConfirm)
+    assert {tags[stage.tag] for stage in stages} == {2 * (N - 1)}
     assert not tags[FetchPieces.tag] and not tags[DescribeState.tag] and not run.troubles
     assert privacy == "plain" or not tags[Fetch.tag]
 
@@ -147,7 +150,7 @@ def test_the_others_go_on_if_the_leader_dies(monkeypatch, stage, seconds):
     expected = direct_model()
     run = killed_at(monkeypatch, stage, 0, seconds)
     [model] = {run.model(seat) for seat in range(1, N)}
-    has_revealed = STAGES.index(stage) > 2 or (stage is SpreadReveal and seconds > 0.01)
+    has_revealed = STAGES.index(stage) > 3 or (stage is SpreadReveal and seconds > 0.01)
     assert (model == expected) == has_revealed
     assert not run.told(ModelShifted)
     if stage is SpreadReveal:

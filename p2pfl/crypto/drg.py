@@ -6,6 +6,7 @@ up to three times as long as the stream itself.
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import nacl.bindings  # noqa: F401 - importing it initialises libsodium
@@ -16,7 +17,7 @@ __all__ = ["AEGIS_SPARE_BYTES", "SEED_BYTES", "fill", "fill_by_aegis", "random_s
 SEED_BYTES = 32
 AEGIS_SPARE_BYTES = 32  # for the tag, which libsodium writes behind the stream
 _AEGIS_NONCE_BYTES = 32
-_ZEROS = bytes(1 << 19)  # as long as the longest AEGIS stream
+_LONGEST_AEGIS_BYTES = 1 << 19  # a chunk of a mask with words of 64 bits
 
 
 def fill(out: bytearray | memoryview, seed: bytes) -> None:
@@ -43,10 +44,15 @@ def fill_by_aegis(out: bytearray | memoryview, size: int, key: bytes, nonce: byt
     # libsodium does not check sizes, so these checks protect the memory
     if len(key) != SEED_BYTES or len(nonce) != _AEGIS_NONCE_BYTES:
         raise ValueError(f"the key and the nonce must have 32 bytes each, not {len(key)} and {len(nonce)}")
-    if not 0 <= size <= min(len(_ZEROS), len(target) - AEGIS_SPARE_BYTES):
+    if not 0 <= size <= min(_LONGEST_AEGIS_BYTES, len(target) - AEGIS_SPARE_BYTES):
         raise ValueError(f"a stream of {size} bytes is too long, or does not fit into {len(target)} with its tag")
-    if lib.crypto_aead_aegis256_encrypt(target, ffi.NULL, _ZEROS, size, ffi.NULL, 0, ffi.NULL, nonce, key) != 0:
+    if lib.crypto_aead_aegis256_encrypt(target, ffi.NULL, _zeros(), size, ffi.NULL, 0, ffi.NULL, nonce, key) != 0:
         raise OSError("this build of libsodium has no AEGIS-256; install PyNaCl from its wheel")
+
+
+@cache
+def _zeros() -> bytes:
+    return bytes(_LONGEST_AEGIS_BYTES)
 
 
 def random_stream(seed: bytes, size: int) -> bytes:

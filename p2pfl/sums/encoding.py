@@ -467,7 +467,7 @@ def _rows(start: int, count: int, size: int) -> tuple[slice, ...]:
 
 def _begins_step(piece: _Piece) -> bool:
     """Whether a piece reaches a multiple of `_CHUNK`. So the first step is short, and a short vector has no other."""
-    return piece.entries.start // _CHUNK < piece.entries.stop // _CHUNK
+    return bool(piece.entries.start // _CHUNK < piece.entries.stop // _CHUNK)
 
 
 def _dither(random: np.random.SFC64, out: npt.NDArray[np.float32]) -> npt.NDArray[np.float32]:

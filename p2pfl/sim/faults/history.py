@@ -49,7 +49,7 @@ _HOUSEKEEPING = ("ping", "pong", "credit")
 _FLOAT_BYTES = 4
 _ENCODED_BELOW = 1 << 29
 _SMALL_BELOW = 1 << 23
-_LAST_ZEROS = bytes(8)
+_LAST_ZEROS = b"\0" * 8
 _SEAT = "seat"  # the beginning of all peer ids in a simulated world
 
 

@@ -167,10 +167,10 @@ def test_i3_sees_a_round_that_is_played_and_committed_again() -> None:
     assert not found(trial(FEDAVG, "I3"), crash)
 
 
-def secret(*invariants: str, recast: Callable[[object], object] = lambda role: role) -> Trial:
+def secret(*invariants: str, recast: Callable[[object], object] = lambda role: role, bits: int = 20) -> Trial:
     """Federated averaging of six that add up in secret."""
     changed = replace(FEDAVG, play=lambda place: tuple(recast(role) for role in FEDAVG.play(place)))
-    settings = FEDAVG.settings(rounds=2, privacy=CONSISTENT, weights="equal", secagg=SecAggSpec(bits=20))
+    settings = FEDAVG.settings(rounds=2, privacy=CONSISTENT, weights="equal", secagg=SecAggSpec(bits=bits))
     return Trial(changed, settings, build("star", 7), invariants or checked(FEDAVG, settings))
 
 
@@ -210,8 +210,10 @@ class Curious(Server):
 
 
 @pytest.mark.slow
-def test_i4_sees_what_is_not_masked() -> None:
-    violations = found(secret("I4", recast=as_a(Unmasked, SecretTrainer)))
+@pytest.mark.parametrize("bits", [16, 20])
+def test_i4_sees_what_is_not_masked(bits: int) -> None:
+    assert not found(secret("I4", bits=bits))
+    violations = found(secret("I4", recast=as_a(Unmasked, SecretTrainer), bits=bits))
     assert "seat 1 has sent an update as masked that is not masked" in sentences(violations)
 
 

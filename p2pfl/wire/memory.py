@@ -1,8 +1,9 @@
 """Allocates large pieces of memory quickly, and gives unused memory back to the system.
 
 New memory of 100 MB causes 25,000 page faults, which take much longer than writing to it. With huge pages it causes 50,
-on kernels that give them on request, as Linux does by default. Memory that was used before costs nothing, so idle
-pieces are kept until one of another size is needed. Pieces of gigabytes are returned to the system at once.
+on kernels that give them on request, as Linux does by default. But these must still be zeroed, and a virtual machine
+may have to get them from its host. Memory that was used before costs nothing, so blocks are kept for the next round.
+Blocks of gigabytes are returned to the system at once.
 """
 
 from __future__ import annotations
@@ -14,42 +15,105 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
+from weakref import ref
 
 __all__ = ["LARGE_BYTES", "allocate", "is_allocated", "release_idle", "trim_regularly"]
 
 LARGE_BYTES = 4 * 2**20  # smaller pieces would waste much of their last huge page
 _HUGE_PAGE = 2 * 2**20
-_KEPT = 16  # the most pieces that are kept for reuse ...
-_KEPT_BYTES = 2**30  # ... and their total size
+_KEPT = 24  # the most blocks that are kept for reuse ...
+_KEPT_BYTES = 2**31 - 1  # ... and their total size
 _TRIM_SECONDS = 30.0
 
-_used: list[mmap.mmap] = []
+
+class _Piece:
+    """A part of a block. It lives as long as any view of it."""
+
+
+@lru_cache(maxsize=64)
+def _piece_type(size: int) -> type[ctypes.Array[ctypes.c_ubyte]]:
+    """Before Python 3.12, only ctypes lets a class of our own export memory."""
+    return type("Piece", (ctypes.c_ubyte * size, _Piece), {})
+
+
+class _Block:
+    """Pages from the system, which are lent in pieces."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.is_stale = False  # whether nothing was lent since the last trim
+        self._pieces: dict[tuple[int, int], ref[object]] = {}  # by start and stop; changed only under the lock
+        self._pages = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        with suppress(OSError):  # some kernels are built without huge pages
+            self._pages.madvise(mmap.MADV_HUGEPAGE)
+
+    @property
+    def is_idle(self) -> bool:
+        return all(piece() is None for piece in self._pieces.values())
+
+    def _room_for(self, size: int) -> int | None:
+        """The first place at which so many bytes are free, if any."""
+        at = 0
+        for start, stop in sorted(self._pieces):
+            if start - at >= size:
+                return at
+            at = stop
+        return at if self.size - at >= size else None
+
+    def lend(self, size: int) -> memoryview | None:
+        """A piece of so many bytes, if there is room."""
+        self._pieces = {place: piece for place, piece in self._pieces.items() if piece() is not None}
+        if (at := self._room_for(size)) is None:
+            return None
+        piece = _piece_type(size).from_buffer(self._pages, at)
+        self._pieces[at, at + size] = ref(piece)
+        self.is_stale = False
+        return memoryview(piece).cast("B")
+
+
+_blocks: list[_Block] = []
 _lock = threading.Lock()
-
-
-class _Pages(mmap.mmap):
-    """Large memory from `allocate`."""
 
 
 def is_allocated(buffer: memoryview) -> bool:
     """Whether a buffer is large memory straight from `allocate`, as links deliver it, and not a view of an array."""
-    return isinstance(buffer.obj, _Pages)
+    return isinstance(buffer.obj, _Piece)
 
 
-def allocate(size: int) -> memoryview:
-    """Allocate memory to write to. Its old content is undefined, so fill it completely before you pass it on."""
+def allocate(size: int, *, is_brief: bool = False) -> memoryview:
+    """Allocate memory to write to. Its old content is undefined, so fill it completely before you pass it on.
+
+    `is_brief`: whether it will likely be freed soon. It may then be a part of a larger block, as the slices of a sum
+    fill the block of a model that is gone.
+    """
     if size < LARGE_BYTES or not hasattr(mmap, "MADV_HUGEPAGE"):
         return memoryview(bytearray(size))
-    whole_pages = -(-size // _HUGE_PAGE) * _HUGE_PAGE  # Linux aligns only such pieces to huge pages
-    with _lock:  # until the view exists, which marks the memory as used
-        return memoryview(_pages(whole_pages))[:size]
+    rounded = -(-size // _HUGE_PAGE) * _HUGE_PAGE  # Linux aligns only such blocks to huge pages
+    with _lock:
+        fitting = [block for block in _blocks if block.size == rounded or (is_brief and block.size > rounded)]
+        for block in sorted(fitting, key=lambda block: (block.size, block.is_idle)):
+            if (piece := block.lend(rounded)) is not None:
+                return piece[:size]
+        piece = _new_block(rounded).lend(rounded)
+    assert piece is not None, "a new block is empty"
+    return piece[:size]
+
+
+def _new_block(size: int) -> _Block:
+    """Idle blocks would raise the peak beside it. Much larger ones stay, or two sizes would drive each other out."""
+    _blocks[:] = [block for block in _blocks if not block.is_idle or block.size >= 2 * size]
+    block = _Block(size)
+    _blocks.append(block)
+    while len(_blocks) > _KEPT or sum(each.size for each in _blocks) > _KEPT_BYTES:
+        del _blocks[0]  # its pieces keep the memory alive
+    return block
 
 
 def release_idle() -> None:
-    """Return the idle pieces to the system. Call it before work that takes much memory elsewhere, such as training."""
+    """Return the idle blocks to the system. Call it before long work that takes much memory elsewhere."""
     with _lock:
-        _forget_idle()
+        _blocks[:] = [block for block in _blocks if not block.is_idle]
 
 
 async def trim_regularly() -> None:
@@ -63,7 +127,10 @@ async def trim_regularly() -> None:
 
 
 def _trim() -> None:
-    release_idle()
+    with _lock:
+        _blocks[:] = [block for block in _blocks if not (block.is_stale and block.is_idle)]
+        for block in _blocks:
+            block.is_stale = True
     if (malloc_trim := _malloc_trim()) is not None:
         malloc_trim(ctypes.c_size_t(0))
 
@@ -72,30 +139,3 @@ def _trim() -> None:
 def _malloc_trim() -> Callable[[ctypes.c_size_t], int] | None:
     """The function of glibc, which changes no setting of the process. Other C libraries have none."""
     return getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
-
-
-def _pages(size: int) -> mmap.mmap:
-    for pages in _used:
-        if len(pages) == size and _is_idle(pages):
-            return pages
-    _forget_idle()  # beside the new piece, they would raise the peak
-    pages = _Pages(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    with suppress(OSError):  # some kernels are built without huge pages
-        pages.madvise(mmap.MADV_HUGEPAGE)
-    _used.append(pages)
-    while len(_used) > _KEPT or sum(map(len, _used)) > _KEPT_BYTES:
-        del _used[0]  # existing views keep the memory alive
-    return pages
-
-
-def _forget_idle() -> None:
-    _used[:] = [pages for pages in _used if not _is_idle(pages)]
-
-
-def _is_idle(pages: mmap.mmap) -> bool:
-    """Whether no view of this memory is left. Python does not resize memory with views."""
-    try:
-        pages.resize(len(pages))
-    except BufferError:
-        return False
-    return True

@@ -217,7 +217,7 @@ class IncomingPacket:
         """Allocate the buffers, or continue with the part from another link."""
         self._held = False
         if partial is None:
-            self._buffers = tuple([allocate(size) for size in self.sizes])
+            self._buffers = tuple([allocate(size, is_brief=True) for size in self.sizes])
             return
         self._buffers = partial.buffers
         self.left -= partial.received

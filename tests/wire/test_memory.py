@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import mmap
 import threading
-import weakref
 
 import pytest
 
@@ -13,11 +12,13 @@ from p2pfl.node.node import Node
 from p2pfl.wire import memory
 from p2pfl.wire.memory import allocate
 
+MB = 2**20
+
 
 @pytest.fixture(autouse=True)
 def _everything_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "LARGE_BYTES", 0)
-    monkeypatch.setattr(memory, "_used", [])
+    monkeypatch.setattr(memory, "_blocks", [])
 
 
 def test_memory_is_used_again_once_nobody_looks_into_it() -> None:
@@ -42,20 +43,45 @@ def test_a_kernel_without_huge_pages_has_memory_all_the_same(monkeypatch: pytest
     assert allocate(8192).nbytes == 8192
 
 
-def test_sizes_that_differ_by_a_few_words_share_a_piece() -> None:
-    piece = allocate(10_000_000).obj
+def test_sizes_that_differ_by_a_few_words_share_a_block() -> None:
+    allocate(10_000_000)[:3] = b"abc"
     view = allocate(10_000_008)
-    assert view.obj is piece
+    assert bytes(view[:3]) == b"abc"
     assert view.nbytes == 10_000_008
 
 
-def test_idle_pieces_go_before_a_new_one_comes() -> None:
+def test_idle_blocks_go_before_a_larger_one_comes() -> None:
     held = allocate(4096)
-    idle = weakref.ref(allocate(4096).obj)
-    assert idle() is not None
-    larger = allocate(10_000_000)
-    assert idle() is None
-    assert memory._used == [held.obj, larger.obj]
+    allocate(4096)
+    larger = allocate(10 * MB)
+    assert [block.size for block in memory._blocks] == [2 * MB, larger.nbytes]
+    assert memory.is_allocated(held)
+
+
+def test_brief_pieces_fill_an_idle_block_and_never_overlap() -> None:
+    allocate(8 * MB)
+    pieces = [allocate(2 * MB, is_brief=True) for _ in range(4)]
+    del pieces[1]
+    pieces.append(allocate(2 * MB, is_brief=True))
+    assert len(memory._blocks) == 1
+    pieces += [allocate(2 * MB, is_brief=True), allocate(8 * MB)]
+    for number, piece in enumerate(pieces):
+        piece[:] = bytes([number]) * piece.nbytes
+    assert [{piece[0], piece[-1]} for piece in pieces] == [{number} for number in range(6)]
+
+
+def test_a_lasting_piece_leaves_a_large_block_free() -> None:
+    allocate(8 * MB)[:3] = b"abc"
+    lasting = allocate(2 * MB)
+    assert bytes(allocate(8 * MB)[:3]) == b"abc" != bytes(lasting[:3])
+
+
+def test_only_idle_blocks_are_released() -> None:
+    held = allocate(4096)
+    allocate(4096)
+    memory.release_idle()
+    assert len(memory._blocks) == 1
+    assert memory.is_allocated(held)
 
 
 @pytest.mark.sockets(patient=True)
@@ -68,11 +94,11 @@ async def test_a_node_on_a_host_gives_free_memory_back_on_another_thread(monkeyp
 
     monkeypatch.setattr(memory, "_TRIM_SECONDS", 0.01)
     monkeypatch.setattr(memory, "_malloc_trim", lambda: malloc_trim)
-    idle = weakref.ref(allocate(4096).obj)
+    allocate(4096)
     async with Node(), asyncio.timeout(30):
         assert await threads.get() != threading.get_ident()
         await threads.get()
-    assert idle() is None
+    assert not memory._blocks
 
 
 def test_only_a_few_pieces_are_kept() -> None:
@@ -80,16 +106,16 @@ def test_only_a_few_pieces_are_kept() -> None:
     for number, view in enumerate(views):
         view[0] = number
     assert [view[0] for view in views] == list(range(40))
-    assert len(memory._used) == memory._KEPT
+    assert len(memory._blocks) == memory._KEPT
 
 
 def test_pieces_of_gigabytes_are_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "_HUGE_PAGE", 4096)
     monkeypatch.setattr(memory, "_KEPT_BYTES", 3 * 4096)
     kept = [allocate(4096), allocate(2 * 4096)]
-    assert len(memory._used) == 2
+    assert len(memory._blocks) == 2
     kept.append(allocate(4 * 4096))
-    assert not memory._used
+    assert not memory._blocks
     assert [view.nbytes for view in kept] == [4096, 2 * 4096, 4 * 4096], "whoever has one keeps it"
 
 
@@ -113,4 +139,4 @@ def test_two_threads_never_get_one_piece() -> None:
 def test_what_is_small_is_fresh(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "LARGE_BYTES", 1 << 40)
     assert bytes(allocate(5)) == bytes(5)
-    assert not memory._used
+    assert not memory._blocks

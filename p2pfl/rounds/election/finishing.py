@@ -76,6 +76,11 @@ class HoldingTrainer(SecretTrainer, HoldingMember):
         session = self._pledge.client.session
         return HeldSum(session.nonce, session.model)
 
+    def _free_pledge(self, rounds: int) -> None:
+        super()._free_pledge(rounds)
+        if self._pledge is not None and self._pledge.round < rounds:
+            self._closed = None
+
 
 class PeerMasks(MaskedAggregation):
     """The masked sums of one leader's term."""

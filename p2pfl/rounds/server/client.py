@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -32,6 +34,7 @@ __all__ = ["ElectedServer", "Outbox", "Trainer", "duties_of"]
 
 _LOCAL = "local."  # prefix for the state of the client's half
 _SERVED = "served"  # in the state of a client that has received the result
+_QUICK_SECONDS = 1.0  # beside a training that is quicker, getting new memory each round would be a large cost
 
 
 class Outbox:
@@ -46,6 +49,7 @@ class Outbox:
         self._learner = learner
         self._strategy = strategy
         self._summed = SummedState(strategy, self.local)
+        self._training_seconds = math.inf  # of the last training, in real time
         held = durable.journal is not None or self.local.stateful
         self._owed = UpdateCache(durable, self._packed, self._unpacked, strategy.up.numel) if held else None
         if self._owed is not None and (kept := self._owed.kept) is not None:
@@ -125,8 +129,11 @@ class Outbox:
         if self._strategy.summed and counted is not None:
             self._summed.begin(round, counted)
         learner = self._learner.at(round)
-        release_idle()  # the buffers of the last round would lie beside the gradients and activations
+        if self._training_seconds > _QUICK_SECONDS:
+            release_idle()  # the buffers of the last round would lie beside the gradients and activations
+        began = time.monotonic()
         trained = await self.local.train(replace(learner, salt=salt) if salt else learner, received, round)
+        self._training_seconds = time.monotonic() - began
         with _own_numbers():
             sent = await offload(self._strategy.up.numel, self._strategy.up.tensors, trained.vector)
         return Update(round, sent, trained.num_examples, number(trained.loss))

@@ -16,9 +16,10 @@ from p2pfl.journal import held
 from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal
 from p2pfl.rounds.election import sliced
+from p2pfl.rounds.election.finishing import HoldingTrainer
 from p2pfl.rounds.election.torch_states import TorchArrays
 from p2pfl.rounds.election.training_peer import TrainingPeer
-from p2pfl.rounds.server import update_cache
+from p2pfl.rounds.server import client, update_cache
 from p2pfl.rounds.server.server import Leader
 from p2pfl.rounds.server.strategy import Training
 from p2pfl.sim.disk import SimulatedDisk
@@ -148,3 +149,25 @@ async def test_a_state_outlasts_the_next_commit_only_if_a_peer_has_begun_to_fetc
         await commit(3.0)
     with pytest.raises(RequestOutdated):
         await states.give(Fetch(first["v"]), None)
+
+
+def test_a_held_sum_is_freed_before_the_next_training(monkeypatch):
+    holding, train = [], Training.train
+
+    async def trained(self, learner, received, round):
+        holding.append(run.role(learner.seat, HoldingTrainer)._closed is not None)
+        return await train(self, learner, received, round)
+
+    monkeypatch.setattr(Training, "train", trained)
+    run = peers(privacy=MASKED)
+    run.run()
+    assert holding == [False] * 12
+
+
+@pytest.mark.parametrize(("quick_seconds", "times"), [(-1, 12), (1e9, 4)])
+def test_idle_memory_is_released_before_a_first_or_a_long_training(monkeypatch, quick_seconds, times):
+    releases = []
+    monkeypatch.setattr(client, "release_idle", lambda: releases.append(None))
+    monkeypatch.setattr(client, "_QUICK_SECONDS", quick_seconds)
+    peers().run()
+    assert len(releases) == times

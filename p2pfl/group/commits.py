@@ -119,10 +119,16 @@ class Commits:
                     self.state = GroupState.of(snapshot.state)
                     self._hash = committed.state
                     self._sum = None  # it has the result before this one
-                    self.replica.settle()
+                    self.replica.settle(is_anyone_behind=not self._have_all_added)
                     if snapshot.step is not None and snapshot.step.recipe is not None:
                         self.slicer.forget(snapshot.step.recipe.slices)
                     node.notify_change()
+
+    @property
+    def _have_all_added(self) -> bool:
+        """Whether each member is in the newest result, and so has had the state before it."""
+        newest = next(reversed(self.state.results.values()), None)
+        return newest is not None and set(self.consensus.seats.values()) <= set(newest.seats)
 
     def begin_sum(self, nonce: str, kind: str, layout: TreeLayout, *, is_mean: bool) -> TreeSum:
         """Prepare a session for the next step. Its masks depend on the present state, so all must have the same."""

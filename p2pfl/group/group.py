@@ -41,6 +41,7 @@ TreeT = TypeVar("TreeT")
 _LEAST_WEIGHT = 1e-12
 _GATHERING_SECONDS = 30.0  # for the listed hosts that have not started yet, before the first result
 _LEAVING_SECONDS = 5.0
+_IDLE_SECONDS = 1.0  # a call that follows sooner reuses the last one's buffers; otherwise the training needs the room
 
 
 class Group:
@@ -100,6 +101,7 @@ class Group:
         self._is_entered = False
         self._is_open = False
         self._is_calling = False
+        self._releasing: asyncio.TimerHandle | None = None
         self._latest: tuple[FlatTree[Any], StepResult] | None = None
 
     # -- calls -------------------------------------------------------------------------------------------------------
@@ -132,6 +134,7 @@ class Group:
         if self._is_calling:
             raise UserError("another call of this group is under way; await it first, or put both trees into one dict")
         self._is_calling = True
+        self._keep_buffers()
         try:
             flat, call = await self._new_call(operation, tree, weight)
             with self._caller.calling(call), self.node.waiting(f"the group's result of {operation}"):
@@ -139,13 +142,17 @@ class Group:
                 if isinstance(call.outcome, P2pflError):
                     raise call.outcome
                 assert call.outcome is not None, "the call has ended"
-                release_idle()  # the step's buffers make room for the result, and for the program's own work
                 leaves = await offload(flat.layout.numel, flat.separated, call.outcome.content)
                 self._caller.hand_over(call, call.outcome)  # no wait follows, so a cancelled call has got nothing
         finally:
             self._is_calling = False
+            self._releasing = asyncio.get_running_loop().call_later(_IDLE_SECONDS, release_idle)
         self._latest = flat, call.outcome
         return flat.assembled(leaves)
+
+    def _keep_buffers(self) -> None:
+        if self._releasing is not None:
+            self._releasing.cancel()
 
     async def _new_call(self, operation: Operation, tree: TreeT, weight: float) -> tuple[FlatTree[TreeT], GroupCall]:
         try:

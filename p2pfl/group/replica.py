@@ -254,12 +254,12 @@ class Replica:
             if old not in needed:
                 self._forget(old)
 
-    def settle(self) -> None:
+    def settle(self, *, is_anyone_behind: bool = True) -> None:
         """Free what only the way to the committed state has needed, if it is huge: the state before it, and a mean
         that its slices give.
 
         A peer that is late fetches the committed state instead. A state that one has begun to fetch stays as in `add`,
-        so that a slow link has two rounds for it.
+        so that a slow link has two rounds for it, unless all members are known to have it.
         """
         committed = self._keeper.consensus.committed
         if committed is None or (digest := self._keeper.hash_in(committed)) not in self._held:
@@ -267,6 +267,8 @@ class Replica:
         snapshot = self._held[digest]
         if sum(tensor.nbytes for tensor in snapshot.tensors.values()) < _HUGE_BYTES:
             return
+        if not is_anyone_behind:
+            self._fetched &= {digest}
         if self._settled not in (digest, *self._fetched):
             self._forget(self._settled)
         self._settled = digest

@@ -278,10 +278,10 @@ async def test_a_member_that_spoils_each_sum_is_left_out_of_the_next_attempt(mon
     async def full_disk(vector, ranges):
         if vector.node is hosts.nodes[3]:
             raise AggregationAborted("the disk is full")
-        return await encoded(vector, ranges)
+        return await encoding(vector, ranges)
 
-    encoded = CallVector.encoded
-    monkeypatch.setattr(CallVector, "encoded", full_disk)
+    encoding = CallVector.encoding
+    monkeypatch.setattr(CallVector, "encoding", full_disk)
     hosts = Hosts(4)
     async with asyncio.timeout(60):
         assert await hosts.run(lambda group, number: group.sum(10**number)) == [111] * 4

@@ -10,9 +10,11 @@ import weakref
 import numpy as np
 import pytest
 
+from p2pfl.crypto import drg
 from p2pfl.group import group as group_module
 from p2pfl.group import replica
-from p2pfl.sums.sliced import slicing
+from p2pfl.sums.sliced import parts, slicing
+from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts
@@ -40,7 +42,8 @@ async def test_between_two_steps_a_member_keeps_little_more_than_the_last_result
         for step in range(2):
             await group.average(np.full(WEIGHTS, step + number, np.float32))
         await asyncio.sleep(1)
-        large = [trace.size for trace in tracemalloc.take_snapshot().traces if trace.size > WEIGHTS // 2]
+        snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(False, drg.__file__)])  # a constant
+        large = [trace.size for trace in snapshot.traces if trace.size > WEIGHTS // 2]
         await asyncio.sleep(1)
         return sum(large) / (4 * WEIGHTS) / MEMBERS
 
@@ -70,6 +73,39 @@ async def test_the_copy_of_a_tree_is_gone_before_the_result_is_made(monkeypatch)
     monkeypatch.setattr(TreeEncoding, "result", watched_result)
     assert await Hosts(MEMBERS).run(lambda group, number: group.average(1.0)) == [1.0] * MEMBERS
     assert len(copies) == MEMBERS and set(alive) == {0}
+
+
+async def test_a_masked_vector_is_gone_before_the_slices_of_its_sum_are_joined(monkeypatch):
+    vectors = []
+    alive = []
+    withhold = Slicer.withhold
+    joined = parts._joined
+
+    def watched_vector(slicer, vector, digest):
+        vectors.append(weakref.ref(vector))
+        return withhold(slicer, vector, digest)
+
+    def watched_join(slices):
+        alive.append(sum(each() is not None for each in vectors))
+        return joined(slices)
+
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
+    monkeypatch.setattr(Slicer, "withhold", watched_vector)
+    monkeypatch.setattr(parts, "_joined", watched_join)
+    await Hosts(MEMBERS).run(lambda group, number: group.sum(np.ones(1000, np.float32)))
+    assert alive == [3, 2, 1, 0]
+
+
+async def test_idle_buffers_are_released_unless_another_call_follows_at_once(monkeypatch):
+    async def program(group, number):
+        for _ in range(5):
+            await group.sum(1)
+        await asyncio.sleep(10)
+
+    releases = []
+    monkeypatch.setattr(group_module, "release_idle", lambda: releases.append(None))
+    await Hosts(1, masked=False).run(program)
+    assert len(releases) == 1
 
 
 async def test_a_call_that_is_cancelled_while_its_result_is_copied_has_not_got_it(monkeypatch):

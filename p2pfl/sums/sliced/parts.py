@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from typing import NamedTuple
+
+import numpy as np
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.node.node import Node
-from p2pfl.offload import on_thread_if
+from p2pfl.offload import offload, on_thread_if
 from p2pfl.sums.sliced.checksums import KeptUpdate, SignedChecksum, addends_hash, adds_up, checksum, checksum_statement
+from p2pfl.sums.sliced.packing import empty_vector
 from p2pfl.sums.sliced.recipe import Addend, Slice
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["SlicePart", "id_at", "is_intact", "is_right", "signed_part"]
+__all__ = ["CheckedSum", "SlicePart", "id_at", "is_intact", "is_right", "signed_part"]
 
 _LONG = 1 << 20  # entries of a slice whose checksum is made in a thread
 
@@ -24,6 +29,29 @@ class SlicePart(NamedTuple):
     addends: list[Addend]
     hash: str
     seconds: float = 0.0
+
+
+class CheckedSum:
+    """All slices of a sum. They are joined only when the sum is used, since that takes their memory once more."""
+
+    def __init__(self, parts: Sequence[SlicePart]) -> None:
+        self.updates = {addend.hash for part in parts for addend in part.addends}
+        """The hashes of the updates in it."""
+        self._slices = [part.entries for part in parts]
+        self._vector: Vector | None = None
+        self._joining = asyncio.Lock()
+
+    async def joined(self) -> Vector:
+        """The same vector for all callers."""
+        async with self._joining:
+            if self._vector is None:
+                self._vector = await offload(sum(map(len, self._slices)), _joined, self._slices)
+                self._slices = []
+        return self._vector
+
+
+def _joined(slices: list[Vector]) -> Vector:
+    return np.concatenate(slices, out=empty_vector(sum(map(len, slices)), slices[0].dtype))
 
 
 def id_at(node: Node, seat: int) -> str:

@@ -41,7 +41,7 @@ from p2pfl.sums.sliced.messages import (
     SlicesAdded,
 )
 from p2pfl.sums.sliced.packing import empty_vector, packed, schemas_of, unpacked
-from p2pfl.sums.sliced.parts import SlicePart, is_intact, is_right, signed_part
+from p2pfl.sums.sliced.parts import CheckedSum, SlicePart, is_intact, is_right, signed_part
 from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan
 from p2pfl.sums.vectors import Vector, by_hash, hash_of
 from p2pfl.wire.tensor import DType, Tensors
@@ -80,10 +80,6 @@ def _wrapping_sum(parts: list[Vector], addends: list[Addend]) -> Vector:
     return total
 
 
-def _joined(parts: list[Vector]) -> Vector:
-    return np.concatenate(parts, out=empty_vector(sum(map(len, parts)), parts[0].dtype))
-
-
 class Slicer:
     """A peer's role in sums by slices: it keeps its update, adds a slice of all, and collects the sum."""
 
@@ -112,7 +108,7 @@ class Slicer:
         self._gathered = 0  # the number of whole sums
         self._faults: dict[int, int] = {}  # by seat, `_gathered` when it last added wrongly
         self._asked = asyncio.Event()  # by a peer that does not lead
-        self._whole: tuple[tuple[Slice, ...], asyncio.Task[Vector | list[int]]] | None = None
+        self._whole: tuple[tuple[Slice, ...], asyncio.Task[CheckedSum | list[int]]] | None = None
         self._head_start: HeadStart | None = None
         self._made: set[SlicePlace] = set()  # the slices of sums that were added since the head start began
         self._change = Change()  # of the head start, the update or the sums
@@ -180,7 +176,7 @@ class Slicer:
     async def collects(self, node: Node, slices: tuple[Slice, ...]) -> bool:
         """Whether these slices give a whole sum. False if the leader has named others meanwhile."""
         is_wanted = self._whole is None or self._whole[0] == slices
-        return is_wanted and not isinstance(await self.whole(node, slices), list)
+        return is_wanted and not isinstance(await asyncio.shield(self._begin(node, slices)), list)
 
     def _is_in(self, session: str) -> bool:
         return self._head_start is not None and self._head_start.session == session
@@ -240,10 +236,19 @@ class Slicer:
         return self.combine(parts, addends)
 
     async def whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
-        """The sum that consists of these slices, or the seats that have not delivered a right one."""
-        return await asyncio.shield(self._begin(node, slices))
+        """The sum that consists of these slices, or the seats that have not delivered a right one.
 
-    def _begin(self, node: Node, slices: tuple[Slice, ...]) -> asyncio.Task[Vector | list[int]]:
+        Only for the slices that the leader has settled on. A masked update that is in them is added no more, so the
+        whole sum takes its memory.
+        """
+        checked = await asyncio.shield(self._begin(node, slices))
+        if isinstance(checked, list):
+            return checked
+        if self._dtype != "f32" and self._update is not None and self._update.hash in checked.updates:
+            self._update = None
+        return await checked.joined()
+
+    def _begin(self, node: Node, slices: tuple[Slice, ...]) -> asyncio.Task[CheckedSum | list[int]]:
         if not self._fit(slices):
             raise RemoteProtocolError("the slices of a sum do not fit together")
         if self._whole is None or self._whole[0] != slices:
@@ -254,11 +259,11 @@ class Slicer:
     def _fit(self, slices: tuple[Slice, ...] | tuple[SlicePlace, ...]) -> bool:
         return [0, *(each.stop for each in slices)] == [*(each.start for each in slices), self.size]
 
-    async def _gather(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
+    async def _gather(self, node: Node, slices: tuple[Slice, ...]) -> CheckedSum | list[int]:
         parts, failed = [], []
         for wanted, came in zip(slices, await self._fetch_all(node, list(slices)), strict=True):
             if came is not None and await self._accepts(node, wanted, came):
-                parts.append(came.entries)
+                parts.append(came)
             else:
                 failed.append(wanted.seat)
         if failed:
@@ -266,7 +271,7 @@ class Slicer:
         self._gathered += 1
         if any(added in slices for added, _ in self._sums):
             self._sums = deque((each for each in self._sums if each[0] in slices), self._sums.maxlen)
-        return await offload(self.size, _joined, parts)
+        return CheckedSum(parts)
 
     async def _accepts(self, node: Node, wanted: Slice, part: SlicePart) -> bool:
         """Check a slice of the sum, and name its adder if it is wrong."""

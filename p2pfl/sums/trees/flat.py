@@ -17,12 +17,15 @@ from p2pfl.errors import InvalidTree
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import UnfitArrayError, bytes_of, is_torch, spec_of, to_torch
+from p2pfl.wire.memory import LARGE_BYTES, allocate
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["FlatTree"]
 
 TreeT = TypeVar("TreeT")
 _ROOT = "the value"  # the name of a tree that is a single leaf
+_SHARING_BYTES = 1 << 16  # of the shortest leaf of a result that shares a block
+_ALIGNED = 64  # bytes, as torch aligns its tensors
 
 _Rebuild = Callable[[list[Vector]], Any]
 """Makes a part of a tree from the bytes of all leaves."""
@@ -71,14 +74,38 @@ class FlatTree(Generic[TreeT]):
     def separated(self, content: Vector) -> list[Vector]:
         """The first half of `rebuilt`, which any thread may do: a copy of each leaf's bytes.
 
-        The leaves share no memory, so one that is kept does not keep the whole tree alive.
+        Neighbours share a block of a few megabytes, since malloc would keep their freed memory for each thread. So a
+        leaf that the program keeps does not keep the whole tree alive, and a short one keeps nothing else.
         """
-        return [entries.view(np.uint8).copy() for _, entries in self.layout.views(content)]
+        leaves = [entries.view(np.uint8) for _, entries in self.layout.views(content)]
+        copies = {number: leaf.copy() for number, leaf in enumerate(leaves) if len(leaf) < _SHARING_BYTES}
+        for block in _blocks({number: len(leaf) for number, leaf in enumerate(leaves) if number not in copies}):
+            free = allocate(sum(block.values()))
+            for number, size in block.items():
+                copies[number] = np.frombuffer(free, np.uint8, len(leaves[number]))
+                copies[number][:] = leaves[number]
+                free = free[size:]
+        return [copies[number] for number in range(len(leaves))]
 
     def assembled(self, leaves: list[Vector]) -> TreeT:
         """The second half. It is for the caller's thread, since torch and JAX have settings for each thread."""
         tree: TreeT = self._rebuild(leaves)
         return tree
+
+
+def _blocks(sizes: dict[int, int]) -> list[dict[int, int]]:
+    """Deal leaves to blocks that are large enough for `allocate`, and round their sizes up to keep them aligned."""
+    blocks: list[dict[int, int]] = []
+    filled = 0
+    left = sum(sizes.values())
+    for number, size in sizes.items():
+        if not blocks or min(filled, left) >= LARGE_BYTES:
+            blocks.append({})
+            filled = 0
+        blocks[-1][number] = size + -size % _ALIGNED
+        filled += size
+        left -= size
+    return blocks
 
 
 def _walk(part: Any, path: str, leaves: list[_Leaf]) -> _Rebuild:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import namedtuple
+from collections import Counter, namedtuple
 from types import MappingProxyType
 
 import numpy as np
@@ -118,3 +118,14 @@ def test_the_gaps_between_leaves_are_zero_in_memory_that_was_used_before():
     FlatTree.of(np.full(size + 16, 255, np.uint8))
     flat = FlatTree.of([np.zeros(size, np.uint8), np.zeros(1, np.uint8)])
     assert not flat.content.any()
+
+
+def test_a_kept_leaf_of_a_result_keeps_only_its_neighbours_alive():
+    tree = [np.full(size, place, np.uint8) for place, size in enumerate([2**20 + 1, 7] * 14)]
+    flat = FlatTree.of(tree)
+    leaves = flat.separated(flat.content)
+    assert all(np.array_equal(*pair) for pair in zip(leaves, tree, strict=True))
+    assert all(leaf.base is None for leaf in leaves[1::2])
+    blocks = Counter(id(leaf.base.obj) for leaf in leaves[::2])
+    assert list(blocks.values()) == [4, 4, 6]
+    assert not any(leaf.ctypes.data % 8 for leaf in leaves)

@@ -51,10 +51,10 @@ def test_who_asks_in_the_clear_or_out_of_turn_gets_nothing() -> None:
 class Forgetful(Pledges):
     """Cannot write down what it gives in the first round."""
 
-    async def _save(self) -> None:
+    async def _save(self, *, durable: bool = True) -> None:
         if len(self.given) == 1:
             raise AggregationAborted("the client sends nothing: the disk is full")
-        await super()._save()
+        await super()._save(durable=durable)
 
 
 def test_what_is_given_is_written_down_before_shares_leave() -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
@@ -39,7 +40,7 @@ from p2pfl.rounds.server import collector
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.server import Server
 from p2pfl.sim.faults.checkers import Evidence, Violation, check
-from p2pfl.sim.faults.history import Charged, WatchedLedger
+from p2pfl.sim.faults.history import Charged, WatchedLedger, _share_in_clear
 from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import Crash, Cut, Fault
 from p2pfl.sums.masked.messages import Mask, Masked, Reveal, Seeds
@@ -215,6 +216,13 @@ def test_i4_sees_what_is_not_masked(bits: int) -> None:
     assert not found(secret("I4", bits=bits))
     violations = found(secret("I4", recast=as_a(Unmasked, SecretTrainer), bits=bits))
     assert "seat 1 has sent an update as masked that is not masked" in sentences(violations)
+
+
+def test_i4_sees_unmasked_words_of_16_bits_that_fill_their_ring() -> None:
+    words = np.random.default_rng(0).integers(0, 1 << 16, 1001, "<u2")
+    assert _share_in_clear(words.data) < 0.05
+    words[-4:] = 0
+    assert _share_in_clear(words.data) == 1
 
 
 @pytest.mark.slow

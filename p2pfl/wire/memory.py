@@ -92,7 +92,8 @@ def allocate(size: int, *, is_brief: bool = False) -> memoryview:
     rounded = -(-size // _HUGE_PAGE) * _HUGE_PAGE  # Linux aligns only such blocks to huge pages
     with _lock:
         fitting = [block for block in _blocks if block.size == rounded or (is_brief and block.size > rounded)]
-        for block in sorted(fitting, key=lambda block: (block.size, block.is_idle)):
+        fitting.sort(key=lambda block: (block.is_idle, -block.size))  # small blocks are left to lasting pieces
+        for block in fitting:
             if (piece := block.lend(rounded)) is not None:
                 return piece[:size]
         piece = _new_block(rounded).lend(rounded)

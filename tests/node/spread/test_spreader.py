@@ -236,6 +236,20 @@ async def test_pieces_may_come_before_their_notice():
         assert not there.fetches and not any(each.spreader._early for each in there.listeners)
 
 
+async def test_a_member_cannot_spoil_pieces_that_are_not_its_to_pass_on():
+    async with hall() as there:
+
+        def disturb(grid):
+            victim, *_ = grid.heads
+            forger = next(seat for seat in range(1, SEATS) if seat not in (victim, *grid.sources(victim)))
+            [offered] = there.leader.spreader._offered
+            forged = replace(offered, content=bytes(len(offered.content))).piece(1)
+            spreader.tell_if_ready(there.at(forger).node.at(victim), forged)
+
+        await there.say(speech(), disturb)
+        assert not there.fetches
+
+
 async def test_a_request_does_not_overtake_an_earlier_one(monkeypatch):
     async with hall() as there:
         change_pieces(monkeypatch, there.at(3), lambda piece: None if b"aaa" in piece else piece)

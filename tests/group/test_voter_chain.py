@@ -135,9 +135,9 @@ async def test_a_group_writes_its_chain_only_at_changes_and_shows_it_when_the_fo
             await group.sum(1)
             await asyncio.sleep(1)
 
-    async def keep(journal, name, state):
+    async def keep(journal, name, state, **options):
         written.append(name)
-        await real(journal, name, state)
+        await real(journal, name, state, **options)
 
     real = Journal.keep
     written = []

@@ -96,6 +96,24 @@ async def test_a_masked_vector_is_gone_before_the_slices_of_its_sum_are_joined(m
     assert alive == [3, 2, 1, 0]
 
 
+async def test_the_slice_of_the_last_sum_is_gone_once_all_are_in_the_next(monkeypatch):
+    kept = []
+    withhold = Slicer.withhold
+
+    def watched(slicer, vector, digest):
+        kept.append(len(slicer._sums))
+        return withhold(slicer, vector, digest)
+
+    async def program(group, number):
+        for _ in range(2):
+            await group.sum(np.ones(1000, np.float32))
+
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
+    monkeypatch.setattr(Slicer, "withhold", watched)
+    await Hosts(MEMBERS).run(program)
+    assert kept == [0] * 2 * MEMBERS
+
+
 async def test_idle_buffers_are_released_unless_another_call_follows_at_once(monkeypatch):
     async def program(group, number):
         for _ in range(5):

@@ -136,6 +136,8 @@ class Slicer:
             raise RemoteProtocolError("the slices of a sum do not fit together")
         self.close_sum()
         self._whole = None
+        if all(member.seat in plan.senders for member in self.peers.members()):
+            self._sums.clear()  # nobody is still in the round before
         self._head_start = HeadStart(node, plan, self)
 
     def close_sum(self) -> None:

@@ -54,7 +54,7 @@ class TorchArrays:
             return True
         if not isinstance(other, Tensor) or one.shape != other.shape:
             return False
-        pairs = zip(one.reshape(-1).split(_CHUNK), other.reshape(-1).split(_CHUNK), strict=True)
+        pairs = zip(torch.split(one.reshape(-1), _CHUNK), torch.split(other.reshape(-1), _CHUNK), strict=True)
         edges, at_edges, elsewhere, size = torch.stack([_compared(*pair) for pair in pairs]).sum(0).tolist()
         squares = elsewhere if edges <= 1 + one.numel() // _AT_AN_EDGE else elsewhere + at_edges
         return bool(squares <= _ROUNDING**2 * size)

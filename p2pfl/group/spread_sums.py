@@ -19,7 +19,7 @@ from p2pfl.node.spread.pieces import SpreadNotice
 from p2pfl.node.spread.spreader import Spreader, tell_if_ready
 from p2pfl.sums.masked.messages import Confirm, Confirmation, Mask, Masked, MeasuredShares, Seeds, Share, Shares
 from p2pfl.wire.codec import encode
-from p2pfl.wire.message import Message, Request, task_in
+from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
@@ -59,7 +59,9 @@ class SpreadMask(Request[Masked], tag="spread/mask", reveals=Reveals.RANGES, tas
         check_runs(self.sharers)
 
 
-class ShortConfirm(Request[Confirmation], tag="spread/confirm", reveals=Reveals.NOTHING, task=task_in(Confirm)):
+class ShortConfirm(
+    Request[Confirmation], tag="spread/confirm", reveals=Reveals.NOTHING, task="confirm who is in the sum"
+):
     """`Confirm`, with a list that does not grow with the group."""
 
     session: str

@@ -153,6 +153,7 @@ async def test_what_is_damaged_is_passed_over(nodes: Cluster) -> None:
     content[len(content) // 2] ^= 1
     newest.write_bytes(content)
     (folder / "journal.sqlite").write_bytes(b"rubbish" * 1000)
+    (folder / "journal.sqlite-wal").unlink(missing_ok=True)  # SQLite may find all its pages there
     for kept in nodes.home("a").glob("runs/*/kept-*"):
         kept.write_bytes(kept.read_bytes()[: kept.stat().st_size // 2])
     hub = await nodes.restart(HUB)

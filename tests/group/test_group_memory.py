@@ -51,7 +51,8 @@ async def test_between_two_steps_a_member_keeps_little_more_than_the_last_result
         models = await Hosts(MEMBERS, masked=way != "plain").run(program)
     finally:
         tracemalloc.stop()
-    assert 1 <= max(models) < 1.3  # with its slice of the sum, for which a slow member may still ask
+    own_slice = 1 / MEMBERS if way == "sliced" else 0  # a slow member may still ask for it
+    assert max(models) == pytest.approx(1 + own_slice, abs=0.05)
 
 
 async def test_the_copy_of_a_tree_is_gone_before_the_result_is_made(monkeypatch):

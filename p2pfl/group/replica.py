@@ -203,6 +203,10 @@ class _Doubt(NamedTuple):
     is_told: bool = False
 
 
+def _is_huge(snapshot: Snapshot) -> bool:
+    return bool(sum(tensor.nbytes for tensor in snapshot.tensors.values()) >= _HUGE_BYTES)
+
+
 def _is_close(own: int | float | str, theirs: object) -> bool:
     if isinstance(own, float) and isinstance(theirs, float):
         return math.isclose(own, theirs, rel_tol=1e-4) or (math.isnan(own) and math.isnan(theirs))
@@ -264,15 +268,19 @@ class Replica:
         committed = self._keeper.consensus.committed
         if committed is None or (digest := self._keeper.hash_in(committed)) not in self._held:
             return
-        snapshot = self._held[digest]
-        if sum(tensor.nbytes for tensor in snapshot.tensors.values()) < _HUGE_BYTES:
+        if not _is_huge(self._held[digest]):
             return
         if not is_anyone_behind:
             self._fetched &= {digest}
         if self._settled not in (digest, *self._fetched):
             self._forget(self._settled)
         self._settled = digest
-        if snapshot.step is not None and snapshot.step.recipe is not None:
+        self.free_mean(digest)
+
+    def free_mean(self, digest: str) -> None:
+        """Free the mean of a huge state whose round is over, if its slices give it."""
+        snapshot = self[digest]
+        if _is_huge(snapshot) and snapshot.step is not None and snapshot.step.recipe is not None:
             tensors = {entry: snapshot.tensors[entry] for entry in snapshot.manifest.tensors.values()}
             self._held[digest] = replace(snapshot, tensors=tensors, mean=None)
 

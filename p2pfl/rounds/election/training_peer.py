@@ -343,6 +343,9 @@ class TrainingPeer:
         self.replica.settle()
         if self._client is not None:
             self._client.end_rounds(rounds)
+        self._free_sum(step)
+
+    def _free_sum(self, step: RoundStep | None) -> None:
         if self._slicer is not None and step is not None and step.recipe is not None:
             self._slicer.forget(step.recipe.slices)
 
@@ -411,6 +414,8 @@ class TrainingPeer:
     async def _derived(self, state: str, round: int, peer: Peer | None) -> Tensors:
         """The model that a leader sends from the state with this hash."""
         snapshot = await self.replica.obtain(state, peer)
+        self.replica.free_mean(state)  # a peer with a slow disk trains before it has saved the commit
+        self._free_sum(snapshot.step)
         return (await self._leader(snapshot.state, round).request(round)).params
 
     async def _are_close(self, one: Tensors, other: Tensors) -> bool:

@@ -88,6 +88,25 @@ def test_a_peer_that_saves_more_slowly_than_the_quorum_holds_no_more(monkeypatch
     assert alive_at_each_step(monkeypatch, privacy=MASKED) == {("model", 1), ("v", 1)}
 
 
+def test_a_peer_that_masks_before_it_has_saved_the_commit_holds_no_old_sum_or_mean(monkeypatch):
+    found, enlisted = [], HoldingTrainer.made_update
+
+    async def slowly(self, vote):
+        if self._learner.seat == 3:
+            await asyncio.sleep(0.02)
+
+    async def noted(self, node, round, *arguments):
+        peer = self.elected
+        if peer.rounds < round:
+            found.append((peer._slicer._whole, [each.mean for each in peer.replica._held.values() if each.mean]))
+        return await enlisted(self, node, round, *arguments)
+
+    monkeypatch.setattr(TrainingPeer, "_keep_vote", slowly)
+    monkeypatch.setattr(HoldingTrainer, "made_update", noted)
+    peers("fedavgm", privacy=MASKED).run()
+    assert found and all(each == (None, []) for each in found)
+
+
 def test_a_plain_step_finds_its_own_update_besides(monkeypatch):
     assert alive_at_each_step(monkeypatch) == {("model", 1), ("v", 1), ("update", 0)}
 

@@ -36,7 +36,7 @@ from p2pfl.sim.report import Departed
 from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.sums.protocols.exposure import view
-from p2pfl.sums.sliced.slicer import PlainSlice
+from p2pfl.sums.sliced.messages import PlainSlice
 from p2pfl.sums.thresholds import plan
 
 __all__ = ["CHECKERS", "Evidence", "Violation", "check"]

@@ -34,7 +34,7 @@ from p2pfl.sim.process import Process
 from p2pfl.sim.register import seat_of
 from p2pfl.sim.report import NOBODY
 from p2pfl.sums.masked.messages import Masked, Seeds, Share
-from p2pfl.sums.sliced.slicer import MaskedSlice
+from p2pfl.sums.sliced.messages import MaskedSlice
 from p2pfl.sums.vectors import hash_in, masked_hash
 from p2pfl.wire.codec import Incoming, decode, unpack
 from p2pfl.wire.packet import Packet

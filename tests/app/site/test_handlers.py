@@ -83,8 +83,9 @@ from p2pfl.rounds.vertical.tree_passive import BoostPassiveParty, FetchBins
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sums.masked.messages import MeasureExtents, Share
+from p2pfl.sums.sliced.messages import AwaitSlice, FetchSlice, MaskedSlice, PlainSlice
 from p2pfl.sums.sliced.recipe import Slice, SlicePlace
-from p2pfl.sums.sliced.slicer import AwaitSlice, FetchSlice, MaskedSlice, PlainSlice, Slicer
+from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.wire.codec import decode
 from p2pfl.wire.message import Request, answer_of, handled_by, reveals_of
 from p2pfl.wire.reveals import Reveals

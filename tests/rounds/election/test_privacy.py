@@ -28,7 +28,7 @@ from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.masked.messages import Share
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
-from p2pfl.sums.sliced.slicer import PlainSlice
+from p2pfl.sums.sliced.messages import PlainSlice
 from p2pfl.wire.codec import unpack
 from p2pfl.wire.message import Message, reveals_of
 from p2pfl.wire.reveals import Reveals

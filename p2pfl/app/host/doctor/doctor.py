@@ -24,6 +24,7 @@ from p2pfl.bounds import bounded, check_bounds
 from p2pfl.crypto.identity import Identity, short_id
 from p2pfl.errors import IdentityError, require
 from p2pfl.link.address import parse_address
+from p2pfl.link.base import Link
 from p2pfl.link.trust import Tofu
 from p2pfl.link.web.proxy import proxy_for
 from p2pfl.node.access.invitation import network_secret
@@ -116,8 +117,12 @@ async def check_links(options: DoctorOptions, course: str, display: Display) -> 
         members, settings = Hearsay(Member(transport.peer_id)), NodeSettings(relay=False)
         node = await opened.enter_async_context(Node(transport=transport, members=members, settings=settings))
         port = None
+
+        def hang_up(link: Link) -> None:
+            node.spawn(link.close())
+
         if options.listen:
-            listener = await transport.listen(options.listen, lambda link: node.spawn(link.close()))
+            listener = await transport.listen(options.listen, hang_up)
             opened.push_async_callback(listener.close)
             port = parse_address(listener.addresses[0]).port
         thoroughness = Thoroughness(options.seconds, int(options.megabytes * 1e6), port)

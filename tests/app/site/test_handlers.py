@@ -62,6 +62,7 @@ from p2pfl.node.relay import Relay
 from p2pfl.node.spread import spreader
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import COORDINATED, GOSSIPING
+from p2pfl.rounds.election.exchange import FetchUpdate, UpdateExchange
 from p2pfl.rounds.election.sliced import SLICED_FROM
 from p2pfl.rounds.finish.agreeing import Agreeing, FetchAgreed, FetchLastModel, MeanOfModels
 from p2pfl.rounds.gossip.catch_up import Pull
@@ -127,6 +128,7 @@ ROUNDS = 2
 VARIANTS = {  # settings that bring other roles, beside those of the matrix
     "fedavg, elected": ("fedavg", {"coordinator": "elect", "keep": "last"}),
     "fedavg, by slices": ("fedavg", {"coordinator": "elect", "keep": "last"}),
+    "fedavg, exchanged": ("fedavg", {"coordinator": "elect", "keep": "last"}),
     "fedavg, asking": ("fedavg", {"ask": ["examples"], "sampler": "oort"}),
     "dpsgd, signed": ("dpsgd", {"signed": True}),
     "dpsgd, agreeing": ("dpsgd", {"finish": "agree"}),
@@ -148,7 +150,9 @@ def tables_under(name, sums, noise, evaluate):
     if noise != "plain":
         tables["privacy"] = {"mode": noise, "epsilon": 8.0}
         tables["course"] |= {"weights": "equal"} if hasattr(usual, "weights") else {}
-    if name.endswith("slices"):
+    if name.endswith("exchanged"):
+        tables["compress"] = {"up": {"select": "top-k", "fraction": 0.01}}
+    if name.endswith(("slices", "exchanged")):
         tables["model"] = {"name": "mlp", "hidden": [SLICED_FROM // 64]}
     if line.startswith("dpsgd"):  # sums need enough neighbours, and here all have the same weight
         tables["topology"] = {"open": True, "n": 4} if name.endswith("open") else {"family": "full", "n": 4}
@@ -361,6 +365,12 @@ async def gives_slices_only_within_a_session(setup, seats, _):
         await seats[2].ask(seats[1], AwaitSlice("00", SlicePlace(1, 0, 64, is_sum=False)))
 
 
+async def gives_only_the_update_that_the_leader_has_got(setup, seats, _):
+    await is_charged_before_it_leaves(Reveals.UPDATE)(setup, seats, seats[1])
+    with pytest.raises(RemoteError, match="does not have an update of that round"):
+        await seats[2].ask(seats[1], FetchUpdate(ROUNDS))
+
+
 async def gives_only_a_mean_of_models_that_have_left(setup, seats, seat):
     learner = setup.learner(0, Inline())
     pulled = learner.vector((await seats[seats.index(seat) - 1].ask(seat, Pull(0))).params)
@@ -402,11 +412,11 @@ REFUSALS = {
 CHARGES = {
     Trainer.train: charges_each_update_and_gives_no_further_one,
     PledgedTrainer.measure_extents: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
-    SecretTrainer.share: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SecretTrainer.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     SpreadSumMember.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Slicer.fetch_slice: gives_only_slices_of_charged_updates_and_of_their_sum,
     Slicer.await_slice: gives_slices_only_within_a_session,
+    UpdateExchange.give: gives_only_the_update_that_the_leader_has_got,
     SummingMixer.measure: is_charged_before_it_leaves(Reveals.MASKED_EXTENTS),
     SummingMixer.give: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Gossiping.pull: gives_only_a_mean_of_models_that_have_left,

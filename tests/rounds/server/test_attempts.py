@@ -93,10 +93,10 @@ def test_a_peer_that_spoils_each_sum_is_left_out_of_the_next_attempt(monkeypatch
 def test_a_peer_that_is_lost_before_it_confirms_spends_no_model_and_raises_no_alarm(monkeypatch):
     confirm = MaskedSum._confirm
 
-    async def lose_one(state):
+    async def lose_one(state, early):
         monkeypatch.setattr(MaskedSum, "_confirm", confirm)
         run.world.kill(3, for_good=True)
-        await confirm(state)
+        await confirm(state, early)
 
     monkeypatch.setattr(MaskedSum, "_confirm", lose_one)
     run = peers(n=4, privacy=MASKED, rounds=1)

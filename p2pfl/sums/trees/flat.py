@@ -80,7 +80,7 @@ class FlatTree(Generic[TreeT]):
         leaves = [entries.view(np.uint8) for _, entries in self.layout.views(content)]
         copies = {number: leaf.copy() for number, leaf in enumerate(leaves) if len(leaf) < _SHARING_BYTES}
         for block in _blocks({number: len(leaf) for number, leaf in enumerate(leaves) if number not in copies}):
-            free = allocate(sum(block.values()))
+            free = allocate(sum(block.values()), is_brief=True)
             for number, size in block.items():
                 copies[number] = np.frombuffer(free, np.uint8, len(leaves[number]))
                 copies[number][:] = leaves[number]

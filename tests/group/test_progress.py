@@ -65,16 +65,16 @@ async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_resu
 
 @pytest.mark.parametrize("leads", [True, slow(False)])
 async def test_a_member_that_hangs_within_a_sum_is_left_out(leads, monkeypatch):
-    encoded = CallVector.encoded
+    encoding = CallVector.encoding
     hosts = Hosts(5)
 
     async def hanging(vector, ranges):
         group = next(each for each in hosts.groups.values() if each.node is vector.node)
         if group.step == 3 and is_odd(group, leads):
             await asyncio.sleep(HOURS)
-        return await encoded(vector, ranges)
+        return await encoding(vector, ranges)
 
-    monkeypatch.setattr(CallVector, "encoded", hanging)
+    monkeypatch.setattr(CallVector, "encoding", hanging)
     program = Counting(6)
     assert await hosts.run(program) == [6] * 5
     assert program.totals == [5, 5, 5, 4, 5, 5]

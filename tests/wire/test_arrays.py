@@ -297,7 +297,8 @@ async def test_a_large_state_dict_passes_once_it_is_agreed() -> None:
 
 
 @pytest.mark.sockets
-async def test_over_sockets_only_the_receiver_allocates_the_array() -> None:
+async def test_over_sockets_only_the_receiver_allocates_the_array(monkeypatch) -> None:
+    monkeypatch.setattr("p2pfl.wire.memory.LARGE_BYTES", 1 << 30)  # tracemalloc does not see mapped pages
     mirror, sent = Mirror(), np.ones(24 << 20, np.uint8)
     async with Node(mirror, listen="127.0.0.1:0") as far, Node(peers=far.addresses) as near:
         [peer] = await near.linked()

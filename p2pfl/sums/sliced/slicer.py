@@ -17,7 +17,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -44,6 +44,7 @@ from p2pfl.sums.sliced.packing import empty_vector, packed, schemas_of, unpacked
 from p2pfl.sums.sliced.parts import CheckedSum, SlicePart, is_intact, is_right, signed_part
 from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan
 from p2pfl.sums.vectors import Vector, by_hash, hash_of
+from p2pfl.wire.message import Request
 from p2pfl.wire.tensor import DType, Tensors
 
 __all__ = ["AddSlice", "Addend", "SliceAdded", "Slicer", "SlicesAdded", "SlicingPeers"]
@@ -317,13 +318,13 @@ class Slicer:
             (peer,) = await node.meet([place.seat])
         return peer
 
-    async def _received(self, peer: Peer, request: FetchSlice | AwaitSlice, place: SlicePlace) -> SlicePart | None:
+    async def _received(self, peer: Peer, request: Request[Any], place: SlicePlace) -> SlicePart | None:
         size = self._length(place)
         for schema in schemas_of(self._dtype, size):
             peer.node.expect(*schema)
         clock = asyncio.get_running_loop().time
         began = clock()
-        reply = await peer.ask(request)
+        reply: PlainSlice | MaskedSlice = await peer.ask(request)
         seconds = clock() - began
         if isinstance(reply, MaskedSlice):
             seconds -= min(seconds, max(0.0, reply.waited))

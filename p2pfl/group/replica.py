@@ -400,11 +400,11 @@ class Replica:
         return snapshot, wrong
 
     async def _replayed(self, step: RoundStep, peer: Peer) -> Snapshot:
-        """The part of a state that follows from a step. Empty if the peer has committed it, and freed its mean."""
+        """The part of a state that follows from a step. Empty if the peer no longer gives its mean."""
         try:
             return await self.snapshot(*await self._keeper.replay(self._held[step.base].state, step, peer))
         except RemoteError as error:
-            if error.request != Fetch.tag or not error.reason.startswith(RequestOutdated.__name__):
+            if error.request != Fetch.tag:
                 raise
             return Snapshot.of(self._arrays, {})
 

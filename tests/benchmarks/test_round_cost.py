@@ -11,7 +11,7 @@ import pytest
 from tests.benchmarks import round_cost
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
 def test_every_figure_of_a_group_is_measured() -> None:
     options = round_cost.parser().parse_args(

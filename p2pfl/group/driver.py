@@ -458,9 +458,10 @@ class ConsensusDriver:
 
     def _look(self) -> None:
         node = self._node
-        if self._looked == node.changes:
+        changes = node.changes if self._machine.is_open else node.relations  # fixed voters depend only on the links
+        if self._looked == changes:
             return
-        self._looked = node.changes
+        self._looked = changes
         records = {seat: node.members.at(seat) for seat in self._other_seats()}
         known = [Claim(record.id, seat) for seat, record in records.items() if record is not None]
         leadership = self.leadership

@@ -41,7 +41,7 @@ from p2pfl.node.role_tasks import RoleTasks
 from p2pfl.node.services import Guard
 from p2pfl.node.settings import NodeSettings
 from p2pfl.node.shutdown import close_gracefully
-from p2pfl.node.waiting import Change, Waits, missing_seats
+from p2pfl.node.waiting import Change, Waits, WaitWords, missing_seats
 from p2pfl.wire.arrays import Array, schema_of
 from p2pfl.wire.codec import encode
 from p2pfl.wire.memory import trim_regularly
@@ -496,8 +496,11 @@ class Node:
         """Report an event to all observers, or to the log if there are none. Roles use it for events of their own."""
         self._observers.push(event)
 
-    def waiting(self, what: str) -> AbstractContextManager[Callable[[str], None]]:
-        """Report `what` in Waiting events while the block lasts. Gives a function that changes the text."""
+    def waiting(self, what: WaitWords) -> AbstractContextManager[Callable[[str], None]]:
+        """Report `what` in Waiting events while the block lasts. Gives a function that changes the text.
+
+        `what` may be a function that gives the text, if that changes more often than it is reported.
+        """
         return self._waits.declared(what)
 
     def waits(self) -> list[tuple[str, float]]:

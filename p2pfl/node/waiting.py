@@ -18,9 +18,11 @@ if TYPE_CHECKING:
     from p2pfl.node.peer import Peer
     from p2pfl.node.services import Services
 
-__all__ = ["Change", "OwnWork", "Patience", "Waits", "missing_seats", "waiting_for_others"]
+__all__ = ["Change", "OwnWork", "Patience", "WaitWords", "Waits", "missing_seats", "waiting_for_others"]
 
 _MAX_WAITS = 20  # reasons to wait that are remembered
+WaitWords = str | Callable[[], str]
+"""Says what is waited for. A function is called only when the wait is reported."""
 
 
 class OwnWork:
@@ -101,17 +103,17 @@ class Waits:
     def __init__(self, node: Services, peers: Iterable[Peer]) -> None:
         self._node = node
         self._peers = peers
-        self._declared: dict[object, tuple[str, float]] = {}
+        self._declared: dict[object, tuple[WaitWords, float]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._over = False
 
     @contextmanager
-    def declared(self, what: str) -> Iterator[Callable[[str], None]]:
+    def declared(self, what: WaitWords) -> Iterator[Callable[[str], None]]:
         """See Node.waiting."""
         key = object()
         since = asyncio.get_running_loop().time()
 
-        def reword(words: str) -> None:
+        def reword(words: WaitWords) -> None:
             self._declared[key] = (words, since)
 
         reword(what)
@@ -146,7 +148,8 @@ class Waits:
                     asked[kind] = ([*names, peer.name], min(first, since))
                 held.extend((f"{peer.name} {why}", since) for why, since in connection.held_back())
         answers = [(_answers(*kind, names), since) for kind, (names, since) in asked.items()]
-        return [*self._declared.values(), *held, *answers]
+        declared = [(what if isinstance(what, str) else what(), since) for what, since in self._declared.values()]
+        return [*declared, *held, *answers]
 
     def _report(self, period: float) -> None:
         self._timer = None

@@ -134,6 +134,7 @@ class TrainingWatch:
 
     def __init__(self, layout: ArrayLayout) -> None:
         self.layout = layout
+        self.numel = layout.numel
         self.sound: SoundModel | None = None
         self._variances = [name for name in layout.shapes if name.endswith("running_var")]
         self._first_loss: float | None = None

@@ -109,7 +109,7 @@ class Soundness:
         for job, result in done:
             if not (isinstance(job, FitJob) and isinstance(result, FitResult) and result.steps):
                 continue
-            is_finite = await offload(len(job.params), job.model.is_sound, result.params)
+            is_finite = await offload(job.params.numel(), job.model.is_sound, result.params)
             self.watch.count(seat, job.round, is_finite=is_finite)
             if is_finite:
                 self._offer(seat, job, result.loss)
@@ -122,7 +122,7 @@ class Soundness:
                 self._personal[seat] = self._new_watch(seat)
             watches.append(self._personal[seat])
         for watch in watches:
-            if len(job.params) == watch.layout.numel:  # an algorithm may train other modules, too
+            if job.params.numel() == watch.numel:  # an algorithm may train other modules, too
                 watch.offer(job.round, job.params.numpy(), loss)
 
     def _watch_of(self, owner: int | None) -> TrainingWatch:

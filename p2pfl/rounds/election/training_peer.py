@@ -296,14 +296,20 @@ class TrainingPeer:
             await wait_while(node, lambda: self._is_left_behind(node), _RESTART_SECONDS + self._linger_seconds)
             if self._is_left_behind(node):
                 raise PeersLost("the other nodes left as this one joined; if the course is not over, join again later")
-        first = int(not self._settings.server_trains)
-        there = {node.seat, *(each.seat for each in self.consensus.members())}
-        lacking = _FEWEST_IN_A_SUM - len(there - set(range(first)))
-        away = [seat for seat in self.consensus.voters if seat >= first and seat not in there]
-        is_short = self._parts.secrecy is not None and lacking > 0 and away
-        what = f"enough peers for a sum: {missing_seats(node, away, lacking)}" if is_short else ""
+        what = "" if self._parts.secrecy is None else self._awaited_peers(node)
         with node.waiting(what) if what else nullcontext():
             await node.change(looked)
+
+    def _awaited_peers(self, node: Node) -> str:
+        """Words for the peers that a masked sum lacks; empty if it has enough."""
+        members = self.consensus.members()
+        if len(members) >= _FEWEST_IN_A_SUM:  # with this node, even if one of them does not train
+            return ""
+        first = int(not self._settings.server_trains)
+        there = {node.seat, *(each.seat for each in members)}
+        lacking = _FEWEST_IN_A_SUM - len(there - set(range(first)))
+        away = [seat for seat in self.consensus.voters if seat >= first and seat not in there]
+        return f"enough peers for a sum: {missing_seats(node, away, lacking)}" if lacking > 0 and away else ""
 
     def _is_left_behind(self, node: Node) -> bool:
         """Whether this is a newcomer without a round, and the peers that it has met have all said goodbye."""

@@ -114,7 +114,6 @@ class OpenMixer(Mixer):
             }
             if not self._awaited:
                 return
-            self._name_awaited()
             await node.change(looked)
 
     def _is_missed(self, node: Node, seat: int, round: int) -> bool:

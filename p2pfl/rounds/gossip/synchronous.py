@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from torch import Tensor
@@ -93,7 +93,6 @@ class Mixer(Stepping):
         self._met: dict[int, Connection] = {}
         self._circle: _Circle | None = None  # of the current round
         self._awaited: set[int] = set()  # neighbours whose models the current round still waits for
-        self._reword: Callable[[str], None] | None = None  # the description of this wait, while it lasts
         self._mailbox: defaultdict[int, dict[int, Mail]] = defaultdict(dict)  # round -> seat -> model
         self._checking: list[tuple[int, int]] = []  # (round, seat) of received models that are being checked
 
@@ -149,8 +148,9 @@ class Mixer(Stepping):
     async def _hear_in_time(self, node: Node, graph: Topology, box: dict[int, Mail], ours: Model | RoundsDone) -> None:
         """`_hear`, until the course's deadline or the default one."""
         seconds = self._settings.deadline_seconds or self._clock.deadline
+        self._awaited = set()
         try:
-            with node.waiting(f"the models of round {self._round + 1}") as self._reword:
+            with node.waiting(self._awaited_models):
                 async with asyncio.timeout(seconds and seconds + self._settings.round_seconds):
                     await self._hear(node, graph, box, ours)
         except TimeoutError:
@@ -158,14 +158,11 @@ class Mixer(Stepping):
                 hang_up(map(node.at, sorted(self._awaited)))
         else:
             self._clock.note(asyncio.get_running_loop().time() - self._clock.began)
-        finally:
-            self._reword = None
 
-    def _name_awaited(self) -> None:
-        """Say whose models the round waits for, once they are few."""
-        if self._reword is not None and 0 < len(self._awaited) <= _NAMED:
-            seats = ", ".join(f"seat {seat}" for seat in sorted(self._awaited))
-            self._reword(f"the models of round {self._round + 1} from {seats}")
+    def _awaited_models(self) -> str:
+        """Words for what the round waits for. They name the neighbours, once these are few."""
+        seats = ", ".join(f"seat {seat}" for seat in sorted(self._awaited)) if len(self._awaited) <= _NAMED else ""
+        return f"the models of round {self._round + 1}" + (seats and f" from {seats}")
 
     async def _ours(self, node: Node, round: int, shared: Tensor) -> Model | RoundsDone:
         """The message that we send in this round: our model, unless we must not sign it."""
@@ -200,7 +197,6 @@ class Mixer(Stepping):
             }
             if not self._awaited:
                 return
-            self._name_awaited()
             await node.change(looked)  # neighbours may have come or gone while we were sending
             if not self._awaited and node.changes == looked + 1:
                 return  # the last model arrived, and nothing else has changed
@@ -295,7 +291,6 @@ class Mixer(Stepping):
             self._mailbox[round][seat] = vector
         if seat in self._awaited and self._node is not None:
             self._awaited.discard(seat)
-            self._name_awaited()
             if not self._awaited:  # waking the node for every single model would cost as much as the mixing
                 self._node.notify_change()
         return stored

@@ -96,10 +96,9 @@ def refuse_outdated(peer: Peer, shape: CourseShape) -> None:
 
 
 def _why_outdated(shape: CourseShape, link: Link) -> str:
-    shares_noise = shape.noise_mode == "ddp"  # those sums have not changed
-    has_scaled_sums = shape.settings.privacy in (*PRIVACY[1:], HOOD) and not shares_noise
+    has_secure_sums = shape.settings.privacy in (*PRIVACY[1:], HOOD)
     codes_controls = shape.entry.has_controls and (shape.up_memory == "ef21" or not shape.up_feedback)
-    needed = {"elections": shape.settings.is_elected, "sums": has_scaled_sums, "controls": codes_controls}
+    needed = {"elections": shape.settings.is_elected, "sums": has_secure_sums, "controls": codes_controls}
     lacking = (name for name in REVISIONS if needed[name] and link.remote_caps.get(name) != REVISIONS[name])
     return next((OUTDATED[name] for name in lacking), "")
 

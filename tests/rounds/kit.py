@@ -197,7 +197,8 @@ def _annotates_its_messages(roles: Collection[type]) -> None:
             hints = typing.get_type_hints(method)
             _, message, peer = list(inspect.signature(method).parameters)
             assert hints[message] is kind and hints[peer] is Peer
-            assert hints["return"] is (answer_of(kind).kinds[0] if issubclass(kind, Request) else type(None))
+            answers = answer_of(kind).kinds if issubclass(kind, Request) else (type(None),)
+            assert (typing.get_args(hints["return"]) or (hints["return"],)) == answers
 
 
 def _ends(played: Played) -> None:

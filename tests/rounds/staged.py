@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.messages import Enlist, Keys
-from p2pfl.sums.masked.messages import Confirm, Confirmation, Mask, Masked, Reveal, Seeds, Share, Shares
+from p2pfl.sums.masked.messages import Confirm, Confirmation, Mask, Masked, MeasuredShares, Reveal, Seeds, Share, Shares
 
 __all__ = ["Staged"]
 
@@ -32,7 +32,7 @@ class Staged(SecretTrainer):
         return keys
 
     @Share.handler
-    async def share(self, ask: Share, peer: Peer) -> Shares:
+    async def share(self, ask: Share, peer: Peer) -> Shares | MeasuredShares:
         self.begins("share", self._now)
         shares = await super().share(ask, peer)
         self.answers("share", self._now)

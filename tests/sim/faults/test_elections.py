@@ -96,7 +96,7 @@ def test_invariants_hold_whoever_dies(case: str, seeds: int, request: pytest.Fix
     if "sliced" in case:
         request.getfixturevalue("slices")
     trial = trial_of(**CASES[case])
-    assert ("FetchSlice" in trial.ground.steps) == ("sliced" in case)
+    assert ("AddSlice" in trial.ground.steps) == ("sliced" in case)
     for seed in range(seeds):
         failure = try_seed(trial, trial.bears, seed)
         assert failure is None, "\n".join([f"seed {seed}", *failure.lines()])
@@ -104,7 +104,9 @@ def test_invariants_hold_whoever_dies(case: str, seeds: int, request: pytest.Fix
 
 @pytest.mark.slow
 @pytest.mark.parametrize("down", [None, 0.3])
-@pytest.mark.parametrize("step", ["Seeds", "Enlist", "Keys", "Share", "Shares", "Mask", "Masked", "group/reveal"])
+@pytest.mark.parametrize(
+    "step", ["Seeds", "Enlist", "Keys", "Share", "MeasuredShares", "Mask", "Masked", "group/reveal"]
+)
 @pytest.mark.parametrize("of_sender", [True, False])
 def test_a_death_at_any_step_of_a_session_costs_one_round_at_most(
     step: str, of_sender: bool, down: float | None
@@ -198,7 +200,7 @@ def test_i14_sees_a_state_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("slices")
 def test_i1_sees_an_update_that_counts_twice_in_a_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     add = sliced.mean_of_slices
-    monkeypatch.setattr("p2pfl.sums.sliced.slicer.adds_up", lambda *_: True)
+    monkeypatch.setattr("p2pfl.sums.sliced.parts.adds_up", lambda *_: True)
     monkeypatch.setattr(
         sliced, "mean_of_slices", lambda parts, addends: add([*parts, parts[1]], [*addends, addends[1]])
     )

@@ -105,7 +105,7 @@ FOUND: dict[str, tuple[int, list[Fault]]] = {
     "a request comes from the run that its author has forgotten": (0, [LostFolder(0.158, 0.432, 0)]),
     "a voter needs the signature of one that has lost its seat": (
         126,
-        [Ambush(0.025, 0.025, "MeasureExtents", True), Crash(3.412, 15.148, 2), LostFolder(10.841, 10.894, 4)],
+        [Ambush(0.025, 0.025, "Mask", True), Crash(3.412, 15.148, 2), LostFolder(10.841, 10.894, 4)],
     ),
 }
 

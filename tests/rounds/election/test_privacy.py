@@ -89,7 +89,7 @@ def test_peers_send_only_the_kinds_that_the_terms_list(protection, by_slices, mo
     sent = {reveals_of(kind) for kind in kinds if getattr(kind, "tag", None) in tags}
     assert sent.isdisjoint(barred(Policy(require="secure-sum"), terms_of(setup.config)))
     assert (Reveals.UPDATE in sent) == (setup.config.course.privacy == "plain")
-    assert ("FetchSlice" in tags) == (by_slices and protection != "shares")
+    assert ("AddSlice" in tags) == (by_slices and protection != "shares")
 
 
 def test_without_masks_a_peer_that_never_leads_gets_slices_of_all_updates(monkeypatch):

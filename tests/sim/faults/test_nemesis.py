@@ -233,6 +233,7 @@ STAMPS = {
     ("node", "guard.py", "time"),  # the date until which an invitation is valid; nothing waits for it
     ("node", "membership.py", "time_ns"),  # a version, by which a record outruns that of an earlier life
     ("node", "probe.py", "time"),  # what a doctor compares: it measures how wrong the clock is
+    ("rounds", "client.py", "monotonic"),  # whether to free idle memory before training; nothing waits for it
 }
 
 

@@ -28,6 +28,7 @@ P2pflError
 │   ├── RemoteDiverged        the peer's training has given NaN or infinite numbers
 │   └── MessageMismatch       the two programs define the request, or its reply, differently
 ├── CourseError               the course cannot continue
+│   ├── RequestDeclined       this node has a reason not to answer, and reports that itself
 │   ├── RequestOutdated       a peer asked for something that is past, as after a change of the leader
 │   ├── PeersLost             no other node could be reached for too long
 │   ├── NotAdmitted           this site was removed, or its invitation is refused
@@ -200,6 +201,10 @@ class CourseError(P2pflError):
     """The course cannot continue."""
 
     __str__ = _plain
+
+
+class RequestDeclined(CourseError):
+    """This node has a reason not to answer, and reports that itself. Nothing has failed."""
 
 
 class RequestOutdated(CourseError):

@@ -20,6 +20,7 @@ from p2pfl.errors import (
     RemoteProtocolError,
     RemoteSpent,
     RemoteUnready,
+    RequestDeclined,
     RequestOutdated,
     TrainingDiverged,
     UnknownRequest,
@@ -264,6 +265,8 @@ class Dispatch:
             self._spent = True
         elif isinstance(error, RequestOutdated):
             log.debug("%s came too late: %s", entry.kind.tag, reason)
+        elif isinstance(error, RequestDeclined):
+            log.debug("%s was declined: %s", entry.kind.tag, reason)
         elif (ending := peer.line_ending()) is not None:
             task = task_in(entry.kind)
             what = f"this node failed to {task}" if task else f"handler of {entry.kind.tag} failed"

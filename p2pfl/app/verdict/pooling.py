@@ -26,7 +26,7 @@ from p2pfl.app.course.config import to_mapping
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.verdict.findings import HIDDEN, split_of
 from p2pfl.app.verdict.judge import Judge, Pooled
-from p2pfl.errors import ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError
+from p2pfl.errors import ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError, RequestDeclined
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.columns.small_cells import outlying
 from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, unit_totals
@@ -223,7 +223,7 @@ class MetricsPool:
 
         async def check(sites: tuple[str, ...], masked: bool) -> None:
             if refusal or masked != self._masked or not self._is_whole(sites):
-                raise CourseError("this site does not take part in this sum")
+                raise (RequestDeclined if refusal else CourseError)("this site does not take part in this sum")
             self._summed = self._seats_of(sites)
 
         async def answer(question: bytes) -> Summand:

@@ -141,11 +141,12 @@ async def test_hosts_count_the_persons_of_all_sites_and_show_no_counts_of_them(t
 
 
 @pytest.mark.slow
-async def test_a_site_with_too_few_rows_sends_no_sum(tmp_path):
+async def test_a_site_with_too_few_rows_sends_no_sum(tmp_path, caplog):
     async with hosts(tmp_path, min_rows=(10, 21, 10)) as found:
         results = await ends(found)
     assert [(each.quality, "min_rows" in each.reason) for each in results] == [(None, n == 1) for n in range(3)]
     assert Reveals.MASKED_SUMS not in found[1].sent
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
 @pytest.mark.slow

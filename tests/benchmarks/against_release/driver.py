@@ -61,7 +61,7 @@ def simulation(rounds: int, nodes: int, images: int, tables: dict[str, dict[str,
 
 def masked_peers(rounds: int) -> dict[str, float]:
     """Simulate eight peers that elect their server, and mask their updates."""
-    _need("group/replica.py")
+    _need("rounds/election")
     course = {"name": "fedavgm", "coordinator": "elect", "server_trains": True, "privacy": "secagg+consistency"}
     return simulation(rounds, 8, 0, {"course": course, "topology": {}})
 

@@ -69,7 +69,6 @@ _QUORUM_SECONDS = 1.0  # for a leader's lost quorum to link again
 _RETRY_SECONDS = 1.0  # before a voter that did not endorse is asked again
 _MAX_DOUBLINGS = 10  # of the time for a leader's own work
 _CHAIN_SOURCES = 3  # members that are asked for their chains of voters, since one may have lost its own
-_NO_LINEUP = Lineup({}, {})
 
 _Pause = HoldState | SaveVote | FetchChain
 _Step = Generator[_Pause, Any, object]
@@ -143,7 +142,7 @@ class Consensus:
         """The voters and seats that the last committed round names. Empty in a closed group."""
         committed = self.voter.committed
         if committed is None or not self.is_open:
-            return _NO_LINEUP
+            return Lineup({}, {})
         return Lineup(committed.voters, committed.seats or committed.voters)  # 0.4.0 named only voters
 
     @property
@@ -165,8 +164,9 @@ class Consensus:
     @property
     def members(self) -> list[Claim]:
         """The other members that are linked, unless the committed seats contradict them."""
-        if (lineup := self.lineup) is _NO_LINEUP:
+        if not self.is_open:
             return list(self._linked)
+        lineup = self.lineup
         return [member for member in self._linked if not lineup.contradicts(member)]
 
     @property

@@ -349,6 +349,7 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         session = await self._begin(node, request)
         aggregator = Aggregator(session, self._secrecy.strategy.up.numel, signer_of(node).verifies)
         members = self._members(node, cohort)
+        seats = {peer.id: seat_of(peer) for peer in members}  # a member that restarts claims none for a moment
         state = self.session_type(node, aggregator, members, partial(self._ask, node, request.round))
         state.slicing = self._slicing
         state.check_size = partial(self._check_size, node)
@@ -362,4 +363,4 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):
             self._clients.welcome(node, peer, state.round)
         self.recipe = state.recipe
-        return await self._collected(state, total, aggregator.masked)
+        return await self._collected(state, total, aggregator.masked, seats)

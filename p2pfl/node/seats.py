@@ -12,9 +12,18 @@ __all__ = ["peer_at", "seat_of", "seated", "was_linked"]
 
 
 def seat_of(holder: Node | Peer) -> int:
-    """The seat of a node or a peer; -1 if it has lost its seat."""
+    """The seat of a node or a peer; -1 if it has lost its seat.
+
+    A peer that restarts claims none for a moment. Its seat still counts as its own, until another node takes it.
+    """
     seat = holder.seat
-    return -1 if seat is None else seat
+    if seat is not None:
+        return seat
+    if isinstance(holder, Node):
+        return -1
+    members = holder.node.members
+    former = members.former_seat(holder.id)
+    return former if former is not None and members.at(former) is None else -1
 
 
 def seated(node: Node, parted: Mapping[str, int] | None = None) -> list[int]:

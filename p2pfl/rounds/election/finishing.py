@@ -155,12 +155,13 @@ class PeerMasks(MaskedAggregation):
         seats = self._seats(node)
         members = [Peer(node, node.id) if peer_id == node.id else node.peer(peer_id) for peer_id in seats]
         state = FinishableSum(node, aggregator, members, partial(self._ask, node, round))
+        state.seats = seats
         self._is_model_spent = True
         await state.take_over(holders)
         total = await state.unmasked()
         self.recipe = None
         node.emit(SumTakenOver(round + 1))
-        return await self._collected(state, total, aggregator.masked, seats)
+        return await self._collected(state, total, aggregator.masked)
 
     def _seats(self, node: Node) -> dict[str, int]:
         """The seats of all members by id, also of those that are away."""

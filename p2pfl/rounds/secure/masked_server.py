@@ -309,15 +309,10 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         return len(willing) >= plan(len(needs), self._secrecy.terms.resilience).threshold
 
     async def _collected(
-        self,
-        state: SumSession[AggregatorT],
-        total: WordSource,
-        hashes: Mapping[str, bytes],
-        seats: Mapping[str, int] | None = None,
+        self, state: SumSession[AggregatorT], total: WordSource, hashes: Mapping[str, bytes]
     ) -> Collected:
-        """The result of a session. By peer id: `hashes` of what each client has sent, and `seats` if some are away."""
-        secrecy, members = self._secrecy, len(state.survivors)
-        seats = seats or {peer_id: seat_of(peer) for peer_id, peer in state.peers.items()}
+        """The result of a session. `hashes`: of what each client has sent, by its id."""
+        secrecy, members, seats = self._secrecy, len(state.survivors), state.seats
         session, ranges = state.aggregator.session, state.aggregator.roster.ranges
         mean = await secrecy.mean(total, members, session, ranges, secrecy.strategy.reference(self._received))
         senders = sorted(hashes, key=seats.__getitem__)
@@ -349,7 +344,6 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         session = await self._begin(node, request)
         aggregator = Aggregator(session, self._secrecy.strategy.up.numel, signer_of(node).verifies)
         members = self._members(node, cohort)
-        seats = {peer.id: seat_of(peer) for peer in members}  # a member that restarts claims none for a moment
         state = self.session_type(node, aggregator, members, partial(self._ask, node, request.round))
         state.slicing = self._slicing
         state.check_size = partial(self._check_size, node)
@@ -363,4 +357,4 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):
             self._clients.welcome(node, peer, state.round)
         self.recipe = state.recipe
-        return await self._collected(state, total, aggregator.masked, seats)
+        return await self._collected(state, total, aggregator.masked)

@@ -65,6 +65,8 @@ class SumSession(Generic[AggregatorT]):
         self.nonce = aggregator.session.nonce
         self.round = aggregator.session.round
         self.peers = {peer.id: peer for peer in members}
+        self.seats = {peer_id: seat_of(peer) for peer_id, peer in self.peers.items()}
+        """By id, as the session began. A member may be replaced while its vector is in the sum."""
         self.ask = ask
         self.survivors: list[int] = []
         self.check_size: Callable[[int], None] = lambda count: None
@@ -74,7 +76,7 @@ class SumSession(Generic[AggregatorT]):
 
     def of(self, peer_ids: Iterable[str]) -> list[Peer]:
         """These peers, ordered by seat."""
-        return sorted((self.peers[peer_id] for peer_id in peer_ids), key=seat_of)
+        return [self.peers[peer_id] for peer_id in sorted(peer_ids, key=self.seats.__getitem__)]
 
     async def find_ranges(self, members: Collection[str], adverts: list[tuple[str, bytes, str]]) -> list[Peer]:
         """Put the ranges of the sum into its roster. Returns those of the members whose vectors they cover."""
@@ -176,7 +178,7 @@ class MaskedSum(SumSession[Aggregator]):
     async def _add_by_slices(self, slicing: Slicing) -> dict[str, str]:
         """Returns the confirmations of this sum that have come meanwhile, by id."""
         hashes = self.aggregator.masked
-        senders = {seat_of(peer): peer.id for peer in self.of(hashes)}
+        senders = {self.seats[peer.id]: peer.id for peer in self.of(hashes)}
         addends = [Addend(seat, hashes[sender].hex()) for seat, sender in senders.items()]
         clock = asyncio.get_running_loop().time
         began = clock()

@@ -107,6 +107,14 @@ FOUND: dict[str, tuple[int, list[Fault]]] = {
         126,
         [Ambush(0.025, 0.025, "Mask", True), Crash(3.412, 15.148, 2), LostFolder(10.841, 10.894, 4)],
     ),
+    "a sum begins with a member that has restarted and claims no seat yet": (
+        222,
+        [HostRestart(0.52606, 0.72643, 0), Ambush(2.11627, 2.11627, "Follow", True, 0.0, 0.32184, True)],
+    ),
+    "a member restarts while its sum is unmasked": (
+        321,
+        [Sick(1.374, 4.48, 2, "hang"), Ambush(8.412, 8.412, "Seeds", True, 0.05017, 0.06582)],
+    ),
 }
 
 

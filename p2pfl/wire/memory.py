@@ -20,7 +20,7 @@ from weakref import ref
 
 __all__ = ["LARGE_BYTES", "allocate", "is_allocated", "release_idle", "trim_regularly"]
 
-LARGE_BYTES = 4 * 2**20  # smaller pieces would waste much of their last huge page
+LARGE_BYTES = 4 * 2**20  # smaller pieces would have no huge page
 _HUGE_PAGE = 2 * 2**20
 _KEPT = 24  # the most blocks that are kept for reuse ...
 _KEPT_BYTES = 2**31 - 1  # ... and their total size
@@ -46,7 +46,7 @@ class _Block:
         self._pieces: dict[tuple[int, int], ref[object]] = {}  # by start and stop; changed only under the lock
         self._pages = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         with suppress(OSError):  # some kernels are built without huge pages
-            self._pages.madvise(mmap.MADV_HUGEPAGE)
+            self._pages.madvise(mmap.MADV_HUGEPAGE, 0, size - _HUGE_PAGE)  # the last one is seldom filled
 
     @property
     def is_idle(self) -> bool:

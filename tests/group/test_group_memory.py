@@ -142,3 +142,33 @@ async def test_a_call_that_is_cancelled_while_its_result_is_copied_has_not_got_i
 
     monkeypatch.setattr(group_module, "offload", slowly)
     assert await Hosts(3).run(program) == [(3, 1)] * 3
+
+
+async def test_a_member_asks_for_the_slices_of_a_sum_only_after_it_has_added_its_own(monkeypatch):
+    sums_at_hand = []
+    awaited = Slicer.awaited
+
+    async def watched(slicer, node, session, place):
+        if place.is_sum and place.seat != node.seat:
+            sums_at_hand.append(len(slicer._sums))
+        return await awaited(slicer, node, session, place)
+
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
+    monkeypatch.setattr(Slicer, "awaited", watched)
+    await Hosts(MEMBERS, latency=0.05).run(lambda group, number: group.sum(np.ones(1000, np.float32)))
+    assert sums_at_hand == [1] * MEMBERS * (MEMBERS - 1)
+
+
+async def test_asking_late_for_the_slices_of_a_sum_takes_no_longer(monkeypatch):
+    plan = slicing.Slicing.plan
+
+    async def seconds_of_a_step(group, number):
+        await group.sum(np.ones(1000, np.float32))
+        began = asyncio.get_running_loop().time()
+        await group.sum(np.ones(1000, np.float32))
+        return asyncio.get_running_loop().time() - began
+
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
+    late = await Hosts(MEMBERS, latency=0.2).run(seconds_of_a_step)
+    monkeypatch.setattr(slicing.Slicing, "plan", lambda *given, is_urgent: plan(*given, is_urgent=True))
+    assert late == pytest.approx(await Hosts(MEMBERS, latency=0.2).run(seconds_of_a_step), abs=0.05)

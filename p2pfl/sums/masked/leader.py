@@ -150,7 +150,10 @@ class MaskedSum(SumSession[Aggregator]):
 
         adverts = self.aggregator.close_list()
         members = self.of(advert.peer for advert in adverts)
-        plan = None if self.slicing is None else self.slicing.plan(self.node, self.nonce, [*map(seat_of, members)])
+        plan = None
+        if self.slicing is not None:
+            seats = [self.seats[peer.id] for peer in members]
+            plan = self.slicing.plan(self.node, self.nonce, seats, is_urgent=self._needs_confirmations)
         request = Share(self.nonce, [(each.peer, each.keys, each.signature) for each in adverts], plan)
         await self.ask(dict.fromkeys(members, request), take)
         return summands

@@ -3,6 +3,9 @@
 The leader's plan comes with the list of keys. Each peer then asks for the slices that it will need, and gets each as
 soon as it is made. It adds its own slice when all have come, and then collects the sum. If nobody is lost, the leader's
 requests find all of this done. Otherwise they are served as without a plan.
+
+Unless the plan is urgent, a peer asks for the slices of the sum only after it has added its own. They then take the
+memory of the slices that it has added, and still come as early as the leader's answers do.
 """
 
 from __future__ import annotations
@@ -45,6 +48,10 @@ class HeadStart:
         own = next((place for place in plan.sums if place.seat == node.seat), None)
         addends = [] if own is None else [SlicePlace(seat, own.start, own.stop, is_sum=False) for seat in plan.senders]
         self._parts: dict[SlicePlace, SlicePart] = {}
+        self._own = own
+        self._may_collect = asyncio.Event()
+        if plan.is_urgent or own is None:
+            self._may_collect.set()
         self._coming = {place: self._start(self._fetch(place)) for place in (*addends, *plan.sums)}
         self._request: AddSlice | None = None  # once this peer adds it
         self._adding = self._start(self._add(addends)) if addends else None
@@ -55,6 +62,8 @@ class HeadStart:
         place = wanted.place
         if (coming := self._coming.get(place)) is None:
             return None
+        if place.is_sum:
+            self._may_collect.set()
         try:
             await asyncio.wait([coming])
         finally:
@@ -89,7 +98,12 @@ class HeadStart:
         return task
 
     async def _fetch(self, place: SlicePlace) -> None:
-        if (part := await self._mover.awaited(self._node, self.session, place)) is not None:
+        if place.is_sum and place != self._own:
+            await self._may_collect.wait()
+        part = await self._mover.awaited(self._node, self.session, place)
+        if place == self._own:
+            self._may_collect.set()
+        if part is not None:
             addends = addends_hash(part.addends) if place.is_sum else ""
             self.names[place] = Slice(place.seat, part.hash, place.start, place.stop, addends)
             self._parts[place] = part

@@ -55,6 +55,8 @@ class SlicePlan:
     session: str
     senders: tuple[int, ...]
     sums: tuple[SlicePlace, ...]
+    is_urgent: bool = True
+    """Whether members confirm the sum, and so need it before the leader does."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,10 +45,10 @@ class Slicing:
         self._shares: dict[int, float] = {}  # by seat, the size of its slice as a share of a usual one
         self._rests_until: dict[int, float] = {}  # by seat, on the event loop's clock
 
-    def plan(self, node: Node, session: str, seats: Sequence[int]) -> SlicePlan:
+    def plan(self, node: Node, session: str, seats: Sequence[int], *, is_urgent: bool) -> SlicePlan:
         """The slices that `total` will ask for, if all these seats send their updates. This node begins on them."""
         owners = sorted(self._owners(node, seats) - self._resting() - self._slicer.broken)
-        plan = SlicePlan(session, tuple(seats), self._cut(owners or [seat_of(node)]))
+        plan = SlicePlan(session, tuple(seats), self._cut(owners or [seat_of(node)]), is_urgent)
         self._slicer.follow(node, plan)
         return plan
 

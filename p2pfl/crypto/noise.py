@@ -40,8 +40,8 @@ def hkdf(salt: bytes, key_material: bytes, info: bytes, size: int) -> bytes:
     if size > 255 * HASH_BYTES:
         raise ValueError(f"HKDF-SHA-256 gives at most {255 * HASH_BYTES} bytes, not {size}")
     pseudo_random_key = hmac.digest(salt, key_material, "sha256")
-    out = block = b""
-    for index in range(1, -(-size // HASH_BYTES) + 1):
+    out = block = hmac.digest(pseudo_random_key, info + b"\1", "sha256")
+    for index in range(2, -(-size // HASH_BYTES) + 1):
         block = hmac.digest(pseudo_random_key, block + info + bytes([index]), "sha256")
         out += block
     return out[:size]

@@ -21,6 +21,8 @@ async def change_by(node: Node, looked: int, last: float) -> None:
 
 async def wait_while(node: Node, condition: Callable[[], object], seconds: float | None) -> None:
     """Wait while a condition holds, but at most so long. It is checked after each change at the node."""
+    if not condition():  # as usual, and a timer is not free
+        return
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             while condition():

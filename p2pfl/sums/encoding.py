@@ -249,7 +249,9 @@ class ScaledEncoding:
         for number, span in enumerate(self.spans):
             place = _place(number)
             for chunk in addend.chunks(start, start + span.size):
-                largest[place] = np.max([largest[place], chunk.max(), -chunk.min()])  # keeps a NaN
+                extent = float(max(chunk.max(), -chunk.min()))  # both are NaN if an entry is
+                if extent > largest[place] or math.isnan(extent):
+                    largest[place] = extent
             start += span.size
         return largest * addend.weight
 

@@ -206,8 +206,9 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
 
     def _salt(self, session: AggregationSession) -> str:
         """Lets a second update of a round train on other batches. Otherwise the two would be nearly equal."""
-        of_round = (each for each in self._pledges.given if each.startswith(f"{session.round}/"))
-        is_second = any(not each.startswith(f"{session.round}/{session.model}/") for each in of_round)
+        prefix = f"{session.round}/"
+        of_round = [each for each in self._pledges.given if each.startswith(prefix)]
+        is_second = any(not each.startswith(f"{prefix}{session.model}/") for each in of_round)
         return session.model if is_second else ""
 
     async def _must_keep_back(self, session: AggregationSession, name: str, trained: Tensor, base: Tensor) -> bool:
@@ -220,10 +221,9 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         given = self._pledges.given
         if not isinstance(session.terms.encoding, ScaledEncoding):
             return name in given or f"{session.round}/{digest}" in given  # 0.4.0 did not name the model
-        is_repeated = any(each != name and each.endswith(f"/{digest}") for each in given)
-        return is_repeated and await offload(
-            len(trained), _has_changes, trained, base
-        )  # zeros have hidden nobody before
+        suffix = f"/{digest}"
+        is_repeated = any(each.endswith(suffix) and each != name for each in given)
+        return is_repeated and await offload(len(trained), _has_changes, trained, base)  # zeros have hidden nobody
 
     def _begin(
         self, server: Peer, session: AggregationSession, update: Update, vectors: tuple[Tensor, Tensor], found: str

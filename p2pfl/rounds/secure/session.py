@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain
 from typing import Any
 
@@ -216,6 +216,7 @@ def _noisy_mean(way: Distributed, total: WordSource, clients: int, session: Aggr
     return replace(mean, vector=vector)
 
 
+@lru_cache(maxsize=4)  # the nodes of a simulation all need the same one
 def grid_of(encoding: ScaledEncoding, ranges: bytes) -> SumGrid:
     """The grid for packed ranges. Raises RemoteProtocolError if they do not fit the encoding."""
     return SumGrid(encoding, unpacked_ranges(ranges))

@@ -564,7 +564,8 @@ class Clients:
 
 def unseen_seats(seats: Sequence[int], rules: RoundRules, seed: int) -> frozenset[int]:
     """The clients that never train, among all in the order of their seats."""
-    return frozenset(Random(seed_of(seed, "unseen")).sample(seats, rules.unseen_of(len(seats))))
+    count = rules.unseen_of(len(seats))
+    return frozenset(Random(seed_of(seed, "unseen")).sample(seats, count) if count else ())
 
 
 def _once(score: Score) -> Score:

@@ -132,7 +132,9 @@ class SumWords:
         if len(content) != (self.wide_nbytes if wide else self.nbytes):
             raise ValueError("the words do not fit their layout")
         step = np.subtract if subtract else np.add
-        step(self._counts, _unpacked(content, len(self._counts), _COUNT_BITS if wide else self._bits), out=self._counts)
+        if len(self._counts):
+            counts = _unpacked(content, len(self._counts), _COUNT_BITS if wide else self._bits)
+            step(self._counts, counts, out=self._counts)
         if len(self._limbs):
             limbs = np.frombuffer(content, "<u4", offset=len(content) - _REAL_BYTES * len(self._limbs))
             step(self._limbs, limbs.reshape(-1, _LIMBS), out=self._limbs)

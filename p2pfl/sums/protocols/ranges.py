@@ -39,8 +39,9 @@ def masked_extents(extents: Doubles, me: str, secrets: Mapping[str, bytes], scop
     rounded[0] = extents[0]  # the weight
     words = _words(rounded)
     mask = bytearray(words.nbytes)
+    binding = Binding(scope, "", _NAME)
     for other, secret in secrets.items():
-        draw(secret, Binding(scope, "", _NAME), memoryview(mask))
+        draw(secret, binding, memoryview(mask))
         words.add(mask, subtract=other < me)
     return words.content()
 
@@ -60,4 +61,4 @@ def total_ranges(summands: Iterable[bytes], count: int) -> bytes:
 
 
 def _words(extents: Doubles) -> SumWords:
-    return SumWords.of(Summand(reals={_NAME: extents}), sites=1)
+    return SumWords.of(Summand(reals={_NAME: extents.tolist()}), sites=1)

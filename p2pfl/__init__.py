@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from p2pfl.app.inference.trained_model import load_run
     from p2pfl.app.simulation.api import Diverged, Sweep, simulate, sweep
     from p2pfl.app.simulation.run import Outcome
-    from p2pfl.app.studies.study import Study, study
     from p2pfl.crypto.identity import Identity, NetworkKey
     from p2pfl.errors import (
         ConfigError,
@@ -71,6 +70,7 @@ if TYPE_CHECKING:
     from p2pfl.node.settings import NodeSettings
     from p2pfl.privacy.policy import Policy
     from p2pfl.sim.loop import run_virtual
+    from p2pfl.studies.study import Study, study
     from p2pfl.topology.graph import Topology
     from p2pfl.wire.message import Message, Request, Stream, Vocabulary
     from p2pfl.wire.reveals import Reveals
@@ -99,7 +99,7 @@ _HOMES = {
     "app.inference.trained_model": "load_run",
     "app.simulation.api": "Diverged Sweep simulate sweep",
     "app.simulation.run": "Outcome",
-    "app.studies.study": "Study study",
+    "studies.study": "Study study",
     "crypto.identity": "Identity NetworkKey",
     "errors": (
         "ConfigError CourseError HandshakeFailed IdentityError LinkClosed LinkError MessageError MessageMismatch "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from p2pfl.learn.columns.block_logistic import Floats
-from p2pfl.rounds.vertical.comparison import Integers
+from p2pfl.tables.vertical.comparison import Integers
 
 __all__ = ["BinBounds", "is_right", "learned"]
 

@@ -27,7 +27,7 @@ from p2pfl.topology.schedule import Schedule
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from p2pfl.learn.columns.site_table import SiteTable
+    from p2pfl.data.site_table import SiteTable
     from p2pfl.learn.model import Model
     from p2pfl.privacy.account import Account
     from p2pfl.rounds.learner import Learner

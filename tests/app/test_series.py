@@ -20,7 +20,7 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError, PolicyError
-from p2pfl.learn.columns.tree_model import TreeEnsemble
+from p2pfl.tables.models.tree_model import TreeEnsemble
 from tests.app.host.kit import Sites, course, played
 from tests.app.test_persons import joined
 from tests.data.test_held_out import FIRST, series

@@ -9,13 +9,13 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from p2pfl.algorithms.vertical import logistic
-from p2pfl.algorithms.vertical.boosting import BoostActiveParty
-from p2pfl.algorithms.vertical.logistic import LogisticActiveParty, LogisticPassiveParty, Weighed
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError
+from p2pfl.tables.vertical.methods import logistic
+from p2pfl.tables.vertical.methods.boosting import BoostActiveParty
+from p2pfl.tables.vertical.methods.logistic import LogisticActiveParty, LogisticPassiveParty, Weighed
 
 Array = npt.NDArray[Any]
 OPEN = {"min_rows": 0, "rows_per_column": 0, "columns_per_score": 0}

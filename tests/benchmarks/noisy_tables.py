@@ -23,8 +23,8 @@ import p2pfl
 from p2pfl.app.commands.main import main as command
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config
-from tests.algorithms.tables.noisy.kit import SITES, coverage
-from tests.algorithms.tables.tree_kit import model_of
+from tests.tables.methods.noisy.kit import SITES, coverage
+from tests.tables.methods.tree_kit import model_of
 
 TABLES = {  # the label, the columns to drop, and the targets at epsilon 3 and 1
     "adult": ("income", ["test"], (0.915, 0.910)),

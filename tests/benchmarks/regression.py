@@ -16,7 +16,7 @@ import pandas as pd
 import statsmodels.api as sm
 
 from p2pfl.app.simulation.run import simulate
-from tests.algorithms.tables.regressions import RESULTS, SURVIVAL, column, dealt, gbsg2, heart, matrix_of, setup_of
+from tests.tables.methods.regressions import RESULTS, SURVIVAL, column, dealt, gbsg2, heart, matrix_of, setup_of
 
 SITES = 4
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.app.studies.kit import Processes, usual_frames
+from tests.studies.kit import Processes, usual_frames
 
 
 def costs(times):

@@ -17,7 +17,7 @@ import xgboost
 from sklearn.metrics import roc_auc_score
 
 from p2pfl.app.simulation.run import simulate
-from tests.algorithms.tables.tree_kit import bin_numbers, model_of, setup_of, table_of
+from tests.tables.methods.tree_kit import bin_numbers, model_of, setup_of, table_of
 
 SITES = 5
 ALL_ROWS = {"min_rows": 0, "holdout": 0.0}

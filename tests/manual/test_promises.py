@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.algorithms.vertical.boosting import BoostSettings
-from p2pfl.algorithms.vertical.logistic import LogisticSettings
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.plan import plan_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.sums.thresholds import Resilience, plan
+from p2pfl.tables.vertical.methods.boosting import BoostSettings
+from p2pfl.tables.vertical.methods.logistic import LogisticSettings
 from tests.link.encrypted.test_channel import channels
 
 ROOT = Path(__file__).parents[2]

@@ -30,16 +30,18 @@ LAYERS = (
     ("learn", "aggregators", "compute"),
     ("rounds",),
     ("algorithms",),
+    ("tables",),
     ("attacks",),
     ("sim",),
     ("app",),
+    ("studies",),  # standing sites run courses, so they are built on the app
     ("integrations",),
 )
 STRANGERS = {  # not for each other
     "link": {"data"},
     "node": {"data", "learn", "aggregators", "privacy", "compute", "journal"},
 }
-COMPOSITION_ROOTS = {"__init__", "__main__", "node.__main__"}  # put the layers together
+COMPOSITION_ROOTS = {"__init__", "__main__", "node.__main__", "algorithms"}  # put the layers together
 
 LEARNING = {
     "data",
@@ -48,8 +50,10 @@ LEARNING = {
     "compute",
     "rounds",
     "algorithms",
+    "tables",
     "attacks",
     "app",
+    "studies",
     "sim",
 }
 CONFINED = {  # library -> folders or modules that may import it
@@ -57,7 +61,7 @@ CONFINED = {  # library -> folders or modules that may import it
     "numpy": {"wire.arrays", "topology", "journal", "sums", "privacy", "group", *LEARNING},
     "nacl": {"crypto"},
     "networkx": {"topology"},
-    "aiohttp": {"link.web", "node", "app"},
+    "aiohttp": {"link.web", "node", "app", "studies"},
     "uvloop": {"node.__main__", "app"},
     "rich": {"app"},
     "prometheus_client": {"app"},
@@ -260,7 +264,7 @@ def test_no_two_folders_import_each_other() -> None:
 
 
 APP = (
-    "commands", "studies", "audit", "report", "tuning", "client", "host", "status", "simulation", "inference",
+    "commands", "audit", "report", "tuning", "client", "host", "status", "simulation", "inference",
     "verdict", "runs", "message_flow", "site", "course", "terminal",
 )  # fmt: skip
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from tests.algorithms.tables.regressions import column, fitted
 from tests.published.live_r import r_frame
+from tests.tables.methods.regressions import column, fitted
 
 ROTTERDAM = "with(rotterdam, data.frame(id = pid, time = dtime, status = death, age, size, nodes, grade, hormon))"
 CASES = {

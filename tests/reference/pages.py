@@ -52,7 +52,7 @@ def described(kind: str) -> str:
     lines = ["| name | what it does, and when it helps |", "|---|---|"]
     for name, entry in CATALOGUE.items():
         if entry.kind == kind:
-            declared = _documented((ROOT / "p2pfl" / "algorithms" / kind / f"{entry.module}.py").read_text("utf-8"))
+            declared = _documented((ROOT / f"{entry.path.replace('.', '/')}.py").read_text("utf-8"))
             text = re.sub(r"(https:\S+)", r"[Paper](\1)", declared[name.upper().replace("-", "_")])
             lines.append(f"| `{name}` | {text} |")
     return "\n".join(lines)
@@ -61,9 +61,9 @@ def described(kind: str) -> str:
 def deviations() -> str:
     """Where algorithms differ from their papers, as the docstrings of their modules say."""
     lines = ["| algorithm | deviations |", "|---|---|"]
-    homes = {name: f"{entry.kind}.{entry.module}" for name, entry in CATALOGUE.items()}
+    homes = {name: entry.path for name, entry in CATALOGUE.items()}
     for module in dict.fromkeys(homes.values()):
-        text = import_module(f"p2pfl.algorithms.{module}").__doc__ or ""
+        text = import_module(module).__doc__ or ""
         if found := re.search(r"\bDeviations?:\s(.*?)(\n\n|\Z)", text, re.DOTALL):
             names = ", ".join(f"`{name}`" for name, home in homes.items() if home == module)
             told = re.sub(r"^(a|[a-z]{2,})(?= )", lambda word: word[0].capitalize(), cell(found[1]))

@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from p2pfl.algorithms.vertical.logistic import LogisticActiveParty, LogisticPassiveParty, Scores
 from p2pfl.app.audit.findings import AttackResult
 from p2pfl.app.audit.rows import RowAudit
 from p2pfl.attacks.vertical import BinBounds, is_right, learned
@@ -17,10 +16,11 @@ from p2pfl.compute.inline import Inline
 from p2pfl.errors import require
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.node.node import Node
-from p2pfl.rounds.vertical.comparison import Integers, array_of
-from p2pfl.rounds.vertical.parties import ActiveParty
-from p2pfl.rounds.vertical.tree_active import Sums, TreeActiveParty
-from p2pfl.rounds.vertical.tree_passive import RowBins, Sides, SplitNodes, Tally
+from p2pfl.tables.vertical.comparison import Integers, array_of
+from p2pfl.tables.vertical.methods.logistic import LogisticActiveParty, LogisticPassiveParty, Scores
+from p2pfl.tables.vertical.parties import ActiveParty
+from p2pfl.tables.vertical.tree_active import Sums, TreeActiveParty
+from p2pfl.tables.vertical.tree_passive import RowBins, Sides, SplitNodes, Tally
 from p2pfl.wire.message import Message, Request
 
 __all__ = ["PartyAudit"]

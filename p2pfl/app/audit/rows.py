@@ -14,13 +14,13 @@ from typing import Any, ClassVar
 from p2pfl.app.audit.eavesdropping import OutOfTime
 from p2pfl.app.audit.findings import AttackResult, by_luck
 from p2pfl.app.course.build import Setup
-from p2pfl.attacks.tables.guesses import Guess, checked
-from p2pfl.attacks.tables.totals import HeardTotal, guesses_of, noisy_guesses
 from p2pfl.compute.inline import Inline
 from p2pfl.node.events import Event, RoundEnded
-from p2pfl.rounds.sums.noisy import NoisyMethod
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
+from p2pfl.tables.attacks.guesses import Guess, checked
+from p2pfl.tables.attacks.totals import HeardTotal, guesses_of, noisy_guesses
+from p2pfl.tables.sums.noisy import NoisyMethod
 
 __all__ = ["RowAudit", "TableAudit"]
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime
 from pathlib import Path
 
+from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.app.host.service.access_files import ACCESS, AccessFiles
 from p2pfl.app.host.service.network_access import (
     HUB_IDENTITY,
@@ -80,9 +81,7 @@ def invite_command(arguments: list[str]) -> int:
     given = parse(InviteOptions, arguments, "p2pfl invite")
     if given.list:
         return list_sites(given.identity)
-    from p2pfl.app.studies.control import STATE  # noqa: PLC0415 - loads the types of jobs
-
-    if STATE.exists() and not (given.address or accepted_last()):
+    if SITE_STATE.exists() and not (given.address or accepted_last()):
         has_run = any(card.digest for card in AccessFiles.cards(ACCESS))
         require(has_run, "`p2pfl serve` has no address yet; try again once it has started, or give --address")
     if given.name is None:

@@ -75,23 +75,24 @@ _GROUPS = {
 }
 """A summary of each form of each command, as `p2pfl --help` lists them."""
 _ELSEWHERE = {
-    "host": "commands.host:hub_command",
-    "join": "commands.host:join_command",
-    "remove": "commands.invite:remove_command",
+    "host": "app.commands.host:hub_command",
+    "join": "app.commands.host:join_command",
+    "remove": "app.commands.invite:remove_command",
     **{name: f"studies.commands:{name}_command" for name in ("sites", "submit", "jobs", "publish")},
-    "doctor": "host.doctor.doctor:doctor_command",
-    "node": "commands.node:run_host",
-    "relay": "host.relay_command:relay_command",
-    "key": "commands.keys:key_command",
-    "id": "commands.keys:id_command",
-    "data": "commands.preview:data_command",
-    "check": "commands.preview:check_command",
+    "serve": "studies.serve_command:serve_command",
+    "doctor": "app.host.doctor.doctor:doctor_command",
+    "node": "app.commands.node:run_host",
+    "relay": "app.host.relay_command:relay_command",
+    "key": "app.commands.keys:key_command",
+    "id": "app.commands.keys:id_command",
+    "data": "app.commands.preview:data_command",
+    "check": "app.commands.preview:check_command",
 }
 COMMANDS = {
-    name: _ELSEWHERE.get(name, f"commands.{name}:{name}_command")
+    name: _ELSEWHERE.get(name, f"app.commands.{name}:{name}_command")
     for name in (form.partition(" ")[0] for title in _GROUPS for form in _GROUPS[title])
 }
-"""The function that takes the arguments of a command and returns its exit code, as module:name below p2pfl.app."""
+"""The function that takes the arguments of a command and returns its exit code, as module:name below p2pfl."""
 _PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status", "sample", "topology")
 """The commands that need neither the file locks nor the signals of POSIX."""
 
@@ -166,7 +167,7 @@ def _advice(name: str) -> str:
 
 def _called(command: str, arguments: list[str]) -> int:
     module, _, name = command.partition(":")
-    module = f"p2pfl.app.{module}"
+    module = f"p2pfl.{module}"
     with loading(module):
         function: Callable[[list[str]], int] = getattr(importlib.import_module(module), name)
     try:

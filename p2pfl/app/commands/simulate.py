@@ -48,10 +48,10 @@ from p2pfl.node.events import CourseEnded, Event, UpdateMissing
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.finish.events import ModelAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted
-from p2pfl.rounds.vertical.matching import RowsMatched
 from p2pfl.sim.availability import Availability
 from p2pfl.sim.report import Round, Unbalanced
 from p2pfl.sim.world import Observer
+from p2pfl.tables.vertical.matching import RowsMatched
 
 if TYPE_CHECKING:
     from p2pfl.app.status.simulated import LiveSimulation

@@ -34,7 +34,7 @@ class AlgorithmEntry(NamedTuple):
     """The facts about an algorithm that are needed without importing it. A site's privacy decisions rely on them."""
 
     kind: Family
-    module: str  # in p2pfl/algorithms/<kind>; it has the algorithm as a constant in capitals
+    module: str  # in the package of its kind; it has the algorithm as a constant in capitals
     result: Result = "model"
     receivers: Literal["usual", "edge", "all"] = "usual"
     """The receivers of an update. `usual`: by its kind, the server, the neighbours or the other parties. `edge`: the
@@ -57,6 +57,12 @@ class AlgorithmEntry(NamedTuple):
     """Why it cannot train with a site's own code; empty if it can."""
     revision: int = 1
     """Raise it when its messages or results change. Standing sites refuse a job for another revision."""
+
+    @property
+    def path(self) -> str:
+        """The dotted name of its module."""
+        packages = {"tables": "tables.methods", "vertical": "tables.vertical.methods"}
+        return f"p2pfl.{packages.get(self.kind, f'algorithms.{self.kind}')}.{self.module}"
 
     @property
     def bases(self) -> tuple[str, ...]:
@@ -199,7 +205,7 @@ class _Catalogue(Mapping[str, "Algorithm"]):
             algorithm = load_instance("course.name", name, Algorithm)
             check_declaration(name, algorithm)
             return algorithm
-        module = import_module(f"p2pfl.algorithms.{CATALOGUE[name].kind}.{CATALOGUE[name].module}")
+        module = import_module(CATALOGUE[name].path)
         return cast("Algorithm", getattr(module, name.upper().replace("-", "_")))
 
     def __contains__(self, name: object) -> bool:

@@ -41,7 +41,7 @@ class ModelInputs:
     changes: dict[str, ColumnChange] = field(default_factory=dict)
     """The changes of `data.transform`, by feature. They come before `standardised`."""
     noise: tuple[tuple[float, float], ...] = ()
-    """Of a passive party in a vertical regression: the noise on its columns; see rounds/vertical/column_noise.py."""
+    """Of a passive party in a vertical regression: the noise on its columns; see tables/vertical/column_noise.py."""
 
 
 def read_inputs(folder: Path) -> dict[str, ModelInputs]:

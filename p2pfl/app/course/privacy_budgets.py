@@ -9,9 +9,9 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.data.site_table import SiteTable
 from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import require
-from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.host_ledgers import HostLedgers
@@ -21,7 +21,7 @@ from p2pfl.privacy.plan import Plan, Sampling, example_plan, plan_of, shared_pla
 from p2pfl.privacy.report import PrivacyReport, report_of
 from p2pfl.privacy.views import worst_mu
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.sums.method import TableSettings
+from p2pfl.tables.sums.method import TableSettings
 from p2pfl.topology.schedule import Schedule
 
 if TYPE_CHECKING:

@@ -25,9 +25,10 @@ from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.privacy.policy_reader import read_policy
-from p2pfl.rounds.vertical.column_noise import noisy_columns
-from p2pfl.rounds.vertical.comparison import Integers
-from p2pfl.rounds.vertical.prediction import (
+from p2pfl.sums.masked.member import signer_of
+from p2pfl.tables.vertical.column_noise import noisy_columns
+from p2pfl.tables.vertical.comparison import Integers
+from p2pfl.tables.vertical.prediction import (
     Ask,
     PredictingActiveParty,
     PredictingPassiveParty,
@@ -36,7 +37,6 @@ from p2pfl.rounds.vertical.prediction import (
     summed,
     walked,
 )
-from p2pfl.sums.masked.member import signer_of
 
 __all__ = ["predict_jointly"]
 

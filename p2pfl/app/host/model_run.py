@@ -307,6 +307,6 @@ def _importance(config: Config[Any], role: object) -> dict[str, object]:
     """The entry of the report with the importance of columns, at the party that grows vertical trees."""
     if config.shape.flow != "columns":
         return {}
-    from p2pfl.rounds.vertical.tree_active import TreeActiveParty  # noqa: PLC0415 - other courses need not load it
+    from p2pfl.tables.vertical.tree_active import TreeActiveParty  # noqa: PLC0415 - other courses need not load it
 
     return {"importance": role.importance} if isinstance(role, TreeActiveParty) else {}

@@ -185,8 +185,8 @@ class SiteData:
 
     def _named_values(self, setup: Setup, seat: int) -> list[tuple[str, str]]:
         """The values that a built-in method on tables would name, if all sites had the columns of this one."""
-        from p2pfl.algorithms.tables.totals import named_values  # noqa: PLC0415 - only methods on tables need it
-        from p2pfl.rounds.sums.engine import TableNode  # noqa: PLC0415 - as above
+        from p2pfl.tables.methods.totals import named_values  # noqa: PLC0415 - only methods on tables need it
+        from p2pfl.tables.sums.engine import TableNode  # noqa: PLC0415 - as above
 
         if not setup.config.shape.is_built_in or not setup.config.privacy.plain:
             return []

@@ -22,11 +22,11 @@ from p2pfl.app.inference.table_run import TableRun
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.app.runs.method_results import reading_result
 from p2pfl.data.names import listed
+from p2pfl.data.site_table import Numbers
 from p2pfl.errors import require
-from p2pfl.learn.columns.design import Feature
-from p2pfl.learn.columns.results import TableModel
-from p2pfl.learn.columns.site_table import Numbers
-from p2pfl.learn.columns.tree_model import TreeEnsemble
+from p2pfl.tables.columns.design import Feature
+from p2pfl.tables.models.tree_model import TreeEnsemble
+from p2pfl.tables.results.method_result import TableModel
 
 __all__ = ["network_files", "table_files"]
 

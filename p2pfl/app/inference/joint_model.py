@@ -170,7 +170,7 @@ def own_tests(setup: Setup) -> tuple[dict[int, Tensor], Tensor]:
     rows = first.test_indices.tolist()
     if first.groups is None:
         return {seat: table.x[rows] for seat, table in tables.items()}, first.y[rows]
-    from p2pfl.rounds.vertical.parties import row_names  # noqa: PLC0415 - loads the protocols of vertical courses
+    from p2pfl.tables.vertical.parties import row_names  # noqa: PLC0415 - loads the protocols of vertical courses
 
     places = {seat: {name: row for row, name in enumerate(row_names(table))} for seat, table in tables.items()}
     names = row_names(first)

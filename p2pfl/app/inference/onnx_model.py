@@ -19,12 +19,12 @@ from torch.export import ExportedProgram
 from p2pfl.app.inference.exported import WholeModel
 from p2pfl.app.inference.onnx_graph import INNER, ML, OPSET, OnnxGraph
 from p2pfl.app.inference.table_run import TableRun
-from p2pfl.learn.columns.binned_rows import layout_of
-from p2pfl.learn.columns.clusters import Clusters, term_scales
-from p2pfl.learn.columns.design import Design
-from p2pfl.learn.columns.regression.estimates import CoxResult, GlmResult
-from p2pfl.learn.columns.tree_model import LEAST_SHARE, TreeEnsemble
-from p2pfl.learn.columns.xgboost_file import term_splits
+from p2pfl.tables.columns.design import Design
+from p2pfl.tables.models.binned_rows import layout_of
+from p2pfl.tables.models.clusters import Clusters, term_scales
+from p2pfl.tables.models.tree_model import LEAST_SHARE, TreeEnsemble
+from p2pfl.tables.models.xgboost_file import term_splits
+from p2pfl.tables.regression.estimates import CoxResult, GlmResult
 
 __all__ = ["onnx_of", "table_onnx"]
 

@@ -20,14 +20,14 @@ from p2pfl.app.course.model_inputs import WHOLE, read_inputs
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.runs.method_results import method_of, reading_result, result_of
 from p2pfl.data.limits import within_memory
+from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.data.specs import SiteSpec, is_table
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of
-from p2pfl.learn.columns.design import Feature, is_stratum
-from p2pfl.learn.columns.measuring import concordance_quality, label_predictions, risk_totals
-from p2pfl.learn.columns.results import TableModel
-from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.evaluation.metrics import measure
+from p2pfl.tables.columns.design import Feature, is_stratum
+from p2pfl.tables.columns.measuring import concordance_quality, label_predictions, risk_totals
+from p2pfl.tables.results.method_result import TableModel
 
 if TYPE_CHECKING:
     from p2pfl.app.course.building.new_rows import NewTable

@@ -43,7 +43,7 @@ from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.module_state import computed
 from p2pfl.learn.params import attach
 from p2pfl.learn.start import unsettled
-from p2pfl.rounds.vertical.column_noise import noise_sizes
+from p2pfl.tables.vertical.column_noise import noise_sizes
 
 __all__ = [
     "TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "scales_of", "trains_in_part",

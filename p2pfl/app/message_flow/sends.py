@@ -2,7 +2,7 @@
 
 A message counts as sent if the role builds it and it is no answer, or if it is an argument of a `tell` or an `ask`.
 Functions and classes that the role calls are read too, if they are in its own module, or in p2pfl.node.spread,
-p2pfl.group, p2pfl.sums, p2pfl.rounds or p2pfl.algorithms.
+p2pfl.group, p2pfl.sums, p2pfl.rounds, p2pfl.algorithms or p2pfl.tables.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from p2pfl.wire.message import Message
 __all__ = ["Sends", "Signature", "sends_of", "signature_of"]
 
 _VERBS = {"tell", "tell_all", "ask", "ask_all"}
-_SHARED = ("p2pfl.node.spread.", "p2pfl.group.", "p2pfl.sums.", "p2pfl.rounds.", "p2pfl.algorithms.")
+_SHARED = ("p2pfl.node.spread.", "p2pfl.group.", "p2pfl.sums.", "p2pfl.rounds.", "p2pfl.algorithms.", "p2pfl.tables.")
 Resolve = Callable[[ast.expr | None], Any]
 
 

@@ -25,8 +25,8 @@ from p2pfl.app.status.status import NodeStatus
 from p2pfl.app.status.stored import status_of
 from p2pfl.app.terminal.words import counted, listed, size
 from p2pfl.data.changes import DataChange
-from p2pfl.learn.columns.design import Design
-from p2pfl.learn.columns.shown import ShownResult
+from p2pfl.tables.columns.design import Design
+from p2pfl.tables.results.shown import ShownResult
 
 __all__ = ["report_document"]
 

@@ -13,10 +13,10 @@ from p2pfl.app.runs.method_results import reading_result
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.status.html_page import grid
 from p2pfl.app.status.svg_charts import ChartLine, chart
-from p2pfl.learn.columns.drawings import drawn, markup
-from p2pfl.learn.columns.shown import ShownResult, worded
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.learn.metrics.definitions import title_of
+from p2pfl.tables.results.drawings import drawn, markup
+from p2pfl.tables.results.shown import ShownResult, worded
 
 __all__ = ["curves", "headline", "measurements", "method_parts", "quality_in"]
 

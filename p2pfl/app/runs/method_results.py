@@ -22,11 +22,11 @@ from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.terminal.words import counted, measured, measured_by_group
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.journal.json_lines import object_of
-from p2pfl.learn.columns.shown import Bars, ShownResult, TextTable, worded
+from p2pfl.tables.results.shown import Bars, ShownResult, TextTable, worded
 
 if TYPE_CHECKING:
     from p2pfl.app.terminal.console import Display
-    from p2pfl.learn.columns.results import MethodResult
+    from p2pfl.tables.results.method_result import MethodResult
 
 __all__ = [
     "method_of", "outcome_line", "print_outcome", "print_result", "reading_result", "result_entries", "result_files",
@@ -35,15 +35,15 @@ __all__ = [
 
 _OWN = "result"  # the entry of report.json for a user's own method
 _CLASSES: Mapping[Result, str] = {
-    "trees": "tree_model:TreeEnsemble",
+    "trees": "models.tree_model:TreeEnsemble",
     "coefficients": "regression.estimates:GlmResult",
     "hazards": "regression.estimates:CoxResult",
     "curves": "regression.survival:SurvivalResult",
-    "clusters": "clusters:Clusters",
+    "clusters": "models.clusters:Clusters",
     "summary": "summary.described:DescribedColumns",
-    "relevance": "relevance:Relevance",
+    "relevance": "vertical.relevance:Relevance",
 }
-"""The subclasses of `MethodResult` in p2pfl/learn/columns."""
+"""The subclasses of `MethodResult` in p2pfl/tables."""
 _MAX_ENTRIES, _MAX_CHARACTERS = 200, 100  # of such a result, and of each of its cells
 
 
@@ -78,7 +78,7 @@ def result_of(report: Mapping[str, Any]) -> MethodResult | None:
     module, _, kind = _CLASSES.get(entry_of(name).result, "").partition(":")
     if not module:
         return None
-    declared: type[MethodResult] = getattr(import_module(f"p2pfl.learn.columns.{module}"), kind)
+    declared: type[MethodResult] = getattr(import_module(f"p2pfl.tables.{module}"), kind)
     with reading_result(name):
         return msgspec.convert(report[name], declared)
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from rich.cells import cell_len, set_cell_size
 
-from p2pfl.learn.columns.layout import BarLayout, CurveLayout, ForestLayout
-from p2pfl.learn.columns.shown import Bars, ForestPlot, Picture, StepCurves
+from p2pfl.tables.results.layout import BarLayout, CurveLayout, ForestLayout
+from p2pfl.tables.results.shown import Bars, ForestPlot, Picture, StepCurves
 from p2pfl.text import one_line
 
 __all__ = ["picture_lines"]

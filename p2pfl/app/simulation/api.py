@@ -33,10 +33,10 @@ from p2pfl.app.simulation.notes import NoteLog, failure_lines, round_lines, star
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.simulation.run import simulate as simulate_setup
 from p2pfl.errors import CourseError, require
-from p2pfl.learn.columns.results import data_frame
 from p2pfl.node.events import Event
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
+from p2pfl.tables.results.method_result import data_frame
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -29,15 +29,15 @@ from p2pfl.compute.job import Compute
 from p2pfl.data.draws import Flags, row_keys
 from p2pfl.data.held_out import RowUnits, copies, held_out
 from p2pfl.data.partition import Shards, partition_test
+from p2pfl.data.site_table import SiteTable
 from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import P2pflError, require
-from p2pfl.learn.columns.measuring import concordance_quality, label_predictions, risk_totals
-from p2pfl.learn.columns.regression.tails import critical_value
-from p2pfl.learn.columns.results import TableModel
-from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.learn.evaluation.outputs import predictions_of
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.sim.report import Round
+from p2pfl.tables.columns.measuring import concordance_quality, label_predictions, risk_totals
+from p2pfl.tables.regression.tails import critical_value
+from p2pfl.tables.results.method_result import TableModel
 
 __all__ = ["check_folds", "cross_validation"]
 

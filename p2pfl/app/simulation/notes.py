@@ -19,8 +19,8 @@ from p2pfl.learn.import_path import names_object
 from p2pfl.node.events import Event, UpdateMissing
 from p2pfl.rounds.finish.events import ModelRefused, NotAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted, SumDominated
-from p2pfl.rounds.vertical.matching import ColumnsRefused, ColumnsSelected, IdsDiffer
 from p2pfl.sim.report import Round, Unbalanced
+from p2pfl.tables.vertical.matching import ColumnsRefused, ColumnsSelected, IdsDiffer
 from p2pfl.text import one_line
 
 __all__ = ["SHOWN", "NoteLog", "failure_lines", "round_lines", "start_lines"]

@@ -52,6 +52,7 @@ PURPOSES = {
     "p2pfl.aggregators": Purpose.AGGREGATION,
     "p2pfl.rounds": Purpose.OTHER,
     "p2pfl.algorithms": Purpose.OTHER,
+    "p2pfl.tables": Purpose.OTHER,
     "p2pfl.rounds.gossip.synchronous.Mixer._mix": Purpose.AGGREGATION,
     "p2pfl.algorithms.gossip.adpsgd.AdpsgdNode._average": Purpose.AGGREGATION,
     "p2pfl.algorithms.gossip.adpsgd.AdpsgdNode.swap": Purpose.AGGREGATION,

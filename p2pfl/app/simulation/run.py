@@ -15,13 +15,13 @@ from p2pfl.app.simulation.checkpoint import Checkpoint
 from p2pfl.app.simulation.notebook import plot_rounds, round_rows, rounds_table
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
-from p2pfl.learn.columns.results import MethodResult, data_frame
 from p2pfl.node.events import Event
 from p2pfl.rounds.algorithm import HoldsModel, Resumes
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.report import OpenRecorder, Recorder, Round
 from p2pfl.sim.world import Observer, Seat, World
+from p2pfl.tables.results.method_result import MethodResult, data_frame
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

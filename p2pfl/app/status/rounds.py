@@ -15,7 +15,6 @@ from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews, TurnoverLog
 from p2pfl.app.terminal.words import short
 from p2pfl.group.events import LeaderElected
-from p2pfl.learn.columns.drawings import DrawnResult, drawn
 from p2pfl.node.events import CourseEnded, Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
@@ -23,7 +22,8 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured
-from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
+from p2pfl.tables.results.drawings import DrawnResult, drawn
+from p2pfl.tables.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.wire.packet import Body, Incoming
 
 __all__ = ["MAX_MEMBERS", "RoundTracker", "SeatHistory"]

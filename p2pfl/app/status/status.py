@@ -21,7 +21,7 @@ from msgspec import Struct, field
 
 from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint
 from p2pfl.journal.sent import SentItem
-from p2pfl.learn.columns.drawings import DrawnResult
+from p2pfl.tables.results.drawings import DrawnResult
 
 __all__ = [
     "BudgetStatus", "ChangeKind", "CurvePoint", "MachineStatus", "MemberChange", "MemberState", "MemberStatus",

@@ -21,8 +21,8 @@ from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
 from p2pfl.app.status.status import BudgetStatus, MachineStatus, NodeStatus, Phrase, PrivacyStatus
 from p2pfl.app.terminal.words import clock, counted, size, span
 from p2pfl.journal.json_lines import object_of
-from p2pfl.learn.columns.drawings import drawn
 from p2pfl.rounds.endless import planned_rounds
+from p2pfl.tables.results.drawings import drawn
 
 __all__ = ["SAVE_SECONDS", "saved_status", "status_of", "stored_status"]
 

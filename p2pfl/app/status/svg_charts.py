@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from html import escape
 
-from p2pfl.learn.columns.layout import short_number, ticks
+from p2pfl.tables.results.layout import short_number, ticks
 
 __all__ = ["COLOURS", "ChartLine", "chart", "dash_pattern", "key"]
 

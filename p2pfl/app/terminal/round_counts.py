@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pfl.node.events import Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted
 from p2pfl.rounds.durable import RoundCommitted
-from p2pfl.rounds.sums.events import QuestionAnswered
+from p2pfl.tables.sums.events import QuestionAnswered
 
 __all__ = ["only_counts_round"]
 

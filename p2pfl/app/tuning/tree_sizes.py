@@ -9,15 +9,15 @@ from dataclasses import replace
 import msgspec
 import numpy as np
 
-from p2pfl.algorithms.tables.boost import RowBoostSettings
-from p2pfl.algorithms.tables.forest import RowForestSettings
 from p2pfl.app.course.build import Setup
 from p2pfl.compute.inline import Inline
 from p2pfl.data.held_out import RowUnits, held_out
-from p2pfl.learn.columns.measuring import label_predictions
-from p2pfl.learn.columns.site_table import Numbers, SiteTable
-from p2pfl.learn.columns.tree_model import TreeEnsemble
-from p2pfl.rounds.sums.method import run_alone
+from p2pfl.data.site_table import Numbers, SiteTable
+from p2pfl.tables.columns.measuring import label_predictions
+from p2pfl.tables.methods.boost import RowBoostSettings
+from p2pfl.tables.methods.forest import RowForestSettings
+from p2pfl.tables.models.tree_model import TreeEnsemble
+from p2pfl.tables.sums.method import run_alone
 
 __all__ = ["sizes_of", "smallest_trees"]
 
@@ -60,7 +60,7 @@ def smallest_trees(setup: Setup, trying: Callable[[int, int], None]) -> tuple[in
 
 def _scores(setup: Setup, training: SiteTable, held: SiteTable) -> Numbers:
     """The part of each held-out row in the metric; see `Predictions.by_row`. It is 0 where the metric has no value."""
-    from p2pfl.rounds.sums.engine import TableNode  # noqa: PLC0415 - loads the node
+    from p2pfl.tables.sums.engine import TableNode  # noqa: PLC0415 - loads the node
 
     method = next(role.method for role in setup.roles(min(setup.tables), Inline()) if isinstance(role, TableNode))
     model = msgspec.json.decode(run_alone(method, [training]), type=TreeEnsemble)

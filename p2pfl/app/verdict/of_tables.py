@@ -18,15 +18,15 @@ from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, S
 from p2pfl.compute.inline import Inline
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import places_of
+from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import P2pflError
-from p2pfl.learn.columns.measuring import label_predictions, related_rows
-from p2pfl.learn.columns.results import TableModel
-from p2pfl.learn.columns.shown import ForestPlot
-from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.privacy.spec import PrivacySpec
-from p2pfl.rounds.sums.engine import TableNode
-from p2pfl.rounds.sums.method import run_alone
+from p2pfl.tables.columns.measuring import label_predictions, related_rows
+from p2pfl.tables.results.method_result import TableModel
+from p2pfl.tables.results.shown import ForestPlot
+from p2pfl.tables.sums.engine import TableNode
+from p2pfl.tables.sums.method import run_alone
 
 __all__ = ["table_verdict"]
 

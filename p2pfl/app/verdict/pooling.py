@@ -28,7 +28,6 @@ from p2pfl.app.verdict.findings import HIDDEN, split_of
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.errors import ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError, RequestDeclined
 from p2pfl.journal.journal import Journal
-from p2pfl.learn.columns.small_cells import outlying
 from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, merged_classes, quality_from, totals_of, totals_size
@@ -37,6 +36,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import MIN_MASKED, Summand
+from p2pfl.tables.columns.small_cells import outlying
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

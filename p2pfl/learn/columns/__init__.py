@@ -1,1 +1,1 @@
-"""Arithmetic on the columns of tables: for parties with different columns, and for sums over sites."""
+"""Models whose columns belong to several parties, and the steps by which trees grow."""

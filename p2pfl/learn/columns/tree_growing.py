@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.draws import Flags, lots_of, mixed
-from p2pfl.learn.columns.site_table import Counts, Numbers
+from p2pfl.data.site_table import Counts, Numbers
 from p2pfl.learn.columns.tree_objectives import ONE
 
 __all__ = [

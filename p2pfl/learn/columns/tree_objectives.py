@@ -10,7 +10,7 @@ from typing import Literal
 
 import numpy as np
 
-from p2pfl.learn.columns.site_table import Counts, Numbers
+from p2pfl.data.site_table import Counts, Numbers
 
 __all__ = ["FRACTION_BITS", "LARGEST_CURVATURE", "ONE", "TreeObjective", "fixed"]
 

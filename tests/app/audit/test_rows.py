@@ -14,10 +14,10 @@ from p2pfl.app.audit.rows import TableAudit
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
-from p2pfl.attacks.tables.guesses import checked
-from p2pfl.attacks.tables.totals import noisy_guesses
 from p2pfl.privacy import integer_noise
-from tests.algorithms.tables.noisy.kit import listing, setup_of
+from p2pfl.tables.attacks.guesses import checked
+from p2pfl.tables.attacks.totals import noisy_guesses
+from tests.tables.methods.noisy.kit import listing, setup_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 

@@ -17,7 +17,7 @@ import torch
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.config import course_text, from_mapping
 from p2pfl.app.inference import exported, onnx_graph
-from p2pfl.learn.columns import xgboost_file
+from p2pfl.tables.models import xgboost_file
 
 pytestmark = pytest.mark.slow
 

@@ -213,9 +213,9 @@ _HEAVY = ("torch", "numpy", "aiohttp")
         ("view", ("torch", "rich.console")),
         ("status", ("torch", "prometheus_client", "p2pfl.node.node")),
         ("join", ("torch", "aiohttp", "prometheus_client")),
-        ("predict", ("aiohttp", "p2pfl.rounds.vertical.parties")),
-        ("simulate", ("aiohttp", "p2pfl.rounds.sums.engine", "p2pfl.rounds.streaming.streamer")),
-        ("node", ("p2pfl.app.commands.simulate", "p2pfl.rounds.vertical.tree_active", "p2pfl.rounds.gossip.node")),
+        ("predict", ("aiohttp", "p2pfl.tables.vertical.parties")),
+        ("simulate", ("aiohttp", "p2pfl.tables.sums.engine", "p2pfl.rounds.streaming.streamer")),
+        ("node", ("p2pfl.app.commands.simulate", "p2pfl.tables.vertical.tree_active", "p2pfl.rounds.gossip.node")),
         ("node", ("p2pfl.sums.exact.messages", "p2pfl.group.messages", "p2pfl.node.overlay.messages")),
         ("init", ("polars", "p2pfl.node.node")),
         ("data", ("p2pfl.node.node",)),
@@ -223,7 +223,7 @@ _HEAVY = ("torch", "numpy", "aiohttp")
     ],
 )
 def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: tuple[str, ...]) -> None:
-    module = f"p2pfl.app.{COMMANDS[command].partition(':')[0]}" if command in COMMANDS else "p2pfl"
+    module = f"p2pfl.{COMMANDS[command].partition(':')[0]}" if command in COMMANDS else "p2pfl"
     program = f"import sys, p2pfl.app.commands.main, {module}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, check=True).stdout
     assert set(unneeded).intersection(loaded.split()) == set()

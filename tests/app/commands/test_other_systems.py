@@ -21,7 +21,7 @@ sys.modules["fcntl"] = None
 del signal.SIGUSR2
 from p2pfl.app.commands.main import COMMANDS, main
 for command in COMMANDS.values():
-    importlib.import_module("p2pfl.app." + command.partition(":")[0])
+    importlib.import_module("p2pfl." + command.partition(":")[0])
 print([int(main(line.split())) for line in sys.argv[1:]])
 """
 

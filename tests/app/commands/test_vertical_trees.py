@@ -14,7 +14,7 @@ import torch
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.model_inputs import read_inputs
 from p2pfl.topology.file import toml_value
-from tests.algorithms.vertical.test_tree_kinds import tables_of, written
+from tests.tables.vertical.methods.test_tree_kinds import tables_of, written
 
 
 def course_file(file: Path, tables: dict[str, dict[str, Any]]) -> str:

@@ -9,8 +9,8 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
 from p2pfl.rounds.gossip.settings import DefendedSettings, GossipSettings, MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.sums.method import TableSettings
-from p2pfl.rounds.vertical.settings import VerticalSettings
+from p2pfl.tables.sums.method import TableSettings
+from p2pfl.tables.vertical.settings import VerticalSettings
 from p2pfl.topology.families import build
 
 

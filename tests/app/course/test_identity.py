@@ -11,7 +11,7 @@ from p2pfl.app.course.config import Config, course_hash, from_mapping, to_mappin
 from p2pfl.app.course.identity import ADDED, agreed_hash, portable
 from p2pfl.rounds.gossip.settings import GossipSettings, MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.vertical.settings import VerticalSettings
+from p2pfl.tables.vertical.settings import VerticalSettings
 
 RELEASES = Path(__file__).parents[2] / "releases"
 HASHES = json.loads((RELEASES / "a00d6f5/hashes.json").read_text("utf-8"))

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from p2pfl.app.runs.method_results import result_entries, result_files, shown_result
 from p2pfl.app.runs.text_pictures import picture_lines
 from p2pfl.errors import CourseError
-from p2pfl.learn.columns.drawings import drawn, markup
-from p2pfl.learn.columns.layout import BarLayout, CurveLayout, ForestLayout
-from p2pfl.learn.columns.measuring import concordance_totals
-from p2pfl.learn.columns.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves
+from p2pfl.tables.columns.measuring import concordance_totals
+from p2pfl.tables.results.drawings import drawn, markup
+from p2pfl.tables.results.layout import BarLayout, CurveLayout, ForestLayout
+from p2pfl.tables.results.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves
 
 MARKUP = '<i a="b">[red]\x1b[2J\nUlm'
 ANY = st.floats() | st.floats(0, 2)

@@ -192,7 +192,7 @@ from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.runs.method_results import _CLASSES
 from p2pfl.app.status.stored import stored_status
 for entry in (entry for entry in CATALOGUE.values() if entry.kind == "tables"):
-    __import__("p2pfl.learn.columns." + _CLASSES[entry.result].split(":")[0])
+    __import__("p2pfl.tables." + _CLASSES[entry.result].split(":")[0])
 report_command([sys.argv[1], "--html", sys.argv[2]])
 assert stored_status(pathlib.Path(sys.argv[1])).result.figures and "torch" not in sys.modules
 """

@@ -36,10 +36,6 @@ from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.status.disks import DiskReports
 from p2pfl.app.status.slow_peers import SlowPeers
-from p2pfl.app.studies.exchange import JobExchange
-from p2pfl.app.studies.training.slots import SlotLeases
-from p2pfl.app.studies.training_jobs import TrainingJobs
-from p2pfl.app.studies.training_links import LinkCarrier
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
@@ -69,6 +65,7 @@ from p2pfl.rounds.gossip.catch_up import Pull
 from p2pfl.rounds.gossip.node import Gossiping
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Evaluate, Train
+from p2pfl.rounds.neighbour_sums import NeighbourSite
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
 from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden
 from p2pfl.rounds.secure.neighbourhood import SummingMixer
@@ -76,17 +73,20 @@ from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.numpy_client import ArrayTrainer
-from p2pfl.rounds.sums.engine import TableNode
-from p2pfl.rounds.sums.neighbours import NeighbourSite
-from p2pfl.rounds.vertical.parties import Match
-from p2pfl.rounds.vertical.prediction import PredictingPassiveParty
-from p2pfl.rounds.vertical.tree_passive import BoostPassiveParty, FetchBins
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.studies.exchange import JobExchange
+from p2pfl.studies.training.slots import SlotLeases
+from p2pfl.studies.training_jobs import TrainingJobs
+from p2pfl.studies.training_links import LinkCarrier
 from p2pfl.sums.masked.messages import MeasureExtents, Share
 from p2pfl.sums.sliced.messages import AwaitSlice, FetchSlice, MaskedSlice, PlainSlice
 from p2pfl.sums.sliced.recipe import Slice, SlicePlace
 from p2pfl.sums.sliced.slicer import Slicer
+from p2pfl.tables.sums.engine import TableNode
+from p2pfl.tables.vertical.parties import Match
+from p2pfl.tables.vertical.prediction import PredictingPassiveParty
+from p2pfl.tables.vertical.tree_passive import BoostPassiveParty, FetchBins
 from p2pfl.wire.codec import decode
 from p2pfl.wire.message import Request, answer_of, handled_by, reveals_of
 from p2pfl.wire.reveals import Reveals
@@ -108,7 +108,7 @@ OF_EVERY_HOST = (
     CourseServer,
 )
 OF_A_RELAY = (RelayNode,)
-OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see app/studies
+OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies
 OF_A_GROUP = (Admitter, Commits, GroupCaller, StepLeader)  # no course has them; see group/test_site.py
 OF_A_VOTER = (Readmission, RunArchive)
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)

@@ -24,7 +24,7 @@ from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.errors import UserError
 from p2pfl.link.encrypted.sealed import SealedLink
-from p2pfl.rounds.vertical.parties import PassiveParty
+from p2pfl.tables.vertical.parties import PassiveParty
 
 # -- what is planted ---------------------------------------------------------------------------------------------------
 

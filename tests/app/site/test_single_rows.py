@@ -26,15 +26,15 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.app.site.exposure import DECLARED, exposures
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import CourseError
-from p2pfl.learn.columns.results import TableModel
-from p2pfl.rounds.sums.engine import TableNode
-from p2pfl.rounds.sums.method import Question
-from p2pfl.rounds.vertical.parties import ActiveParty
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import Total
+from p2pfl.tables.results.method_result import TableModel
+from p2pfl.tables.sums.engine import TableNode
+from p2pfl.tables.sums.method import Question
+from p2pfl.tables.vertical.parties import ActiveParty
 from p2pfl.wire.tensor import Tensors
-from tests.algorithms.tables.regressions import decoded
-from tests.rounds.sums.test_engine import played, world_of
+from tests.tables.methods.regressions import decoded
+from tests.tables.sums.test_engine import played, world_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 

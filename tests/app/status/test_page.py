@@ -32,8 +32,8 @@ from p2pfl.app.status.status import (
 )
 from p2pfl.app.status.stored_runs import runs_answer
 from p2pfl.journal.sent import SentItem
-from p2pfl.learn.columns.drawings import drawn
-from p2pfl.learn.columns.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves, TextTable
+from p2pfl.tables.results.drawings import drawn
+from p2pfl.tables.results.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves, TextTable
 from tests.app.status.browser import Browser, serving
 from tests.app.status.run_folders import two_runs
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from p2pfl.app.status import svg_charts
 from p2pfl.app.status.svg_charts import ChartLine, chart, key
-from p2pfl.learn.columns.layout import ticks
+from p2pfl.tables.results.layout import ticks
 
 
 def test_examples() -> None:

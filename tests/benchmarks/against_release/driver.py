@@ -68,17 +68,22 @@ def masked_peers(rounds: int) -> dict[str, float]:
 
 def question(times: int) -> dict[str, float]:
     """Ask three standing sites for a regression."""
-    _need("app/studies")
+    _need("studies", "app/studies")
     sys.path.append(str(Path(__file__).parents[3]))
+    from importlib import import_module
     from statistics import median
 
+    if not Path(os.environ["PYTHONPATH"], "p2pfl/studies").is_dir():  # the tests use the paths of today
+        for module in ("", ".control", ".jobs", ".service", ".site_file"):
+            sys.modules[f"p2pfl.studies{module}"] = import_module(f"p2pfl.app.studies{module}")
     from tests.benchmarks.standing_sites import costs
 
     return {"CPU s": median(cpu for cpu, _ in costs(times))}
 
 
-def _need(part: str) -> None:
-    if not Path(os.environ["PYTHONPATH"], "p2pfl", part).exists():
+def _need(*places: str) -> None:
+    """Exit unless the tree has a part in one of the places that it has had."""
+    if not any(Path(os.environ["PYTHONPATH"], "p2pfl", place).exists() for place in places):
         sys.exit("there is no command for this scenario in this tree")
 
 
@@ -145,8 +150,7 @@ def table_hosts(whole: bool) -> None:
     import re
     import subprocess
 
-    if not Path(os.environ["PYTHONPATH"], "p2pfl/algorithms/tables").is_dir():
-        sys.exit("there is no command for methods on tables")
+    _need("tables/methods", "algorithms/tables")
 
     def start(name: str, *options: str) -> subprocess.Popen:
         Path(name).mkdir()

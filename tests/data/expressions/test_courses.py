@@ -29,7 +29,7 @@ from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.vertical import read_party
 from p2pfl.errors import ConfigError
-from tests.algorithms.tables.noisy import kit
+from tests.tables.methods.noisy import kit
 
 DERIVE = {"bmi": "kg / m^2", "days": "due - '2020-01-01'", "due": "seen + 30", "size": "ifelse(bmi > 25, 'l', 's')"}
 DATA = {"source": "raw.csv", "label": "y", "where": "age >= 30", "derive": DERIVE | {"y": "state == 'ill'"}}

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from p2pfl.data.draws import drawn_rows, row_keys
-from p2pfl.learn.columns.binned_rows import TreeNodes
 from p2pfl.learn.columns.tree_growing import (
     BinLayout,
     ColumnBins,
@@ -15,6 +14,7 @@ from p2pfl.learn.columns.tree_growing import (
     leaf_values,
 )
 from p2pfl.learn.columns.tree_objectives import ONE, TreeObjective, fixed
+from p2pfl.tables.models.binned_rows import TreeNodes
 
 
 @pytest.mark.parametrize("seed", range(12))

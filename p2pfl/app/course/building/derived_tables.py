@@ -10,8 +10,8 @@ from p2pfl.data.changes import outside_subset
 from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.names import listed, matches
+from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.errors import require
-from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
 
 __all__ = ["course_table", "role_columns"]
 

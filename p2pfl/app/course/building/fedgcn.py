@@ -12,7 +12,7 @@ from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
-from p2pfl.rounds.sums.neighbours import ADDER, NeighbourSite, serve_sites
+from p2pfl.rounds.neighbour_sums import ADDER, NeighbourSite, serve_sites
 from p2pfl.sums.minimums import SiteMinimums
 
 __all__ = ["with_neighbour_sums"]

@@ -18,14 +18,14 @@ from p2pfl.app.course.model_inputs import ModelInputs
 from p2pfl.data.changes import outside_subset
 from p2pfl.data.expression_syntax import in_sequence, parse
 from p2pfl.data.names import columns_of, listed, matches
+from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, as_polars, column_names, grid_of, read_grid
 from p2pfl.data.tables.features import Column, read_columns, site_columns
 from p2pfl.data.tables.matching import renamed, with_derived, with_own_columns
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require
-from p2pfl.learn.columns.design import Feature
-from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
+from p2pfl.tables.columns.design import Feature
 from p2pfl.text import name_key
 
 __all__ = ["NewRows", "NewTable", "frame_features", "numbers_of", "read_features", "read_rows"]

@@ -11,10 +11,10 @@ from p2pfl.app.course.building.seats import training_seats
 from p2pfl.app.course.config import Config, with_host_trains
 from p2pfl.compute.inline import Inline
 from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, P2pflError, require
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Laid
-from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.import_path import failure_of
 from p2pfl.learn.specs import Tier, TrainSpec

@@ -17,9 +17,9 @@ from p2pfl.data.dealing import Integers, RowKeys, deal_rows
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.names import matches
+from p2pfl.data.site_table import SiteTable
 from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table, names_function
 from p2pfl.errors import require
-from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.text import name_key
 
 __all__ = ["reading_spec", "site_tables", "whole_table"]

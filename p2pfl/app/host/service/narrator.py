@@ -30,7 +30,7 @@ from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.election.peer_events import MeasuredLocally, SlowPeersChanged
 from p2pfl.rounds.finish.events import FinalModelMeasured
-from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
+from p2pfl.tables.sums.events import QuestionAnswered, ResultKnown
 
 __all__ = ["Narrator"]
 

@@ -11,7 +11,7 @@ from functools import cache
 from hashlib import sha256
 from importlib.resources import files
 
-from p2pfl.learn.columns.drawings import drawing_style
+from p2pfl.tables.results.drawings import drawing_style
 
 __all__ = ["common_style", "page_html", "page_policy", "source_hash"]
 

@@ -1,1 +1,0 @@
-"""Methods on tables with differential privacy; see p2pfl/rounds/sums/noisy.py."""

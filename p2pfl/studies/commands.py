@@ -1,0 +1,170 @@
+"""The commands that talk to the service of this folder: `sites`, `submit`, `jobs` and `publish`."""
+
+from __future__ import annotations
+
+import textwrap
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from p2pfl.app.course.catalogue import entry_of
+from p2pfl.app.course.config import written_tables
+from p2pfl.app.runs.method_results import print_result, result_entries, result_files
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.verdict_lines import print_verdict
+from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.options import Positional
+from p2pfl.app.terminal.parser import parse
+from p2pfl.errors import ConfigError, require
+from p2pfl.studies.control import SiteClient
+from p2pfl.studies.jobs import JobView, local_time
+from p2pfl.text import one_line
+
+__all__ = ["jobs_command", "publish_command", "sites_command", "submit_command"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SitesOptions:
+    """List the members of this site's federation: who is online, with which data and rules."""
+
+    folder: Path = Path()
+    """The folder in which `p2pfl serve` runs."""
+    json: bool = False
+    """One JSON object per line on stdout instead of text."""
+
+    def opened(self) -> tuple[SiteClient, Display]:
+        """The service, and the output."""
+        return SiteClient(self.folder), Display(as_json=self.json, total=0, bar=False)
+
+
+@dataclass(frozen=True, slots=True)
+class SubmitOptions(SitesOptions):
+    """Give a course to all sites that offer these data, wait for it, and fetch its result. Ctrl-C leaves it running."""
+
+    course: Positional[Path] = Path("course.toml")
+    """The course file. The sites replace its data.source and its number of nodes."""
+    data: str = ""
+    """The name of the data, as `p2pfl sites` shows it."""
+    expires_hours: float = 168.0
+    """The job ends after this time, if a site is still away or has not agreed."""
+    wait: bool = True
+    """Wait for the end of the job."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobsOptions(SitesOptions):
+    """List the jobs of this site, or act on one."""
+
+    action: Positional[Literal["list", "show", "approve", "refuse", "cancel", "fetch", "page"]] = "list"
+    """`show` prints a job's terms, `fetch` stores its result, and `page` prints the link of the approval page."""
+    job: Positional[str] = ""
+    """The beginning of the job's id."""
+    runs: Path = Path("runs")
+    """The folder for fetched results."""
+
+
+@dataclass(frozen=True, slots=True)
+class PublishOptions(SitesOptions):
+    """Serve the present content of a data set's file. Until then, jobs read a frozen copy."""
+
+    data: Positional[str]
+    """The name of the data in site.toml."""
+
+
+def sites_command(arguments: list[str]) -> int:
+    """Run `p2pfl sites`. Like the others, it returns the exit code and raises UserError."""
+    service, display = parse(SitesOptions, arguments, "p2pfl sites").opened()
+    for site in service.sites():
+        display.row("site", **msgspec.to_builtins(site))
+        lines = [f"{site.name}: {'this site' if site.is_own else 'online' if site.is_online else 'away'}"]
+        for offer in site.offers:
+            left = [] if offer.epsilon_left is None else [f"epsilon left: {offer.epsilon_left:.3g}"]
+            lines += [f"  {offer.name}, version {offer.version}: {', '.join(offer.columns)}"]
+            lines += [f"    {'; '.join((*offer.rules, *left))}"]
+        _print(display, lines)
+    return 0
+
+
+def submit_command(arguments: list[str]) -> int:
+    """Run `p2pfl submit`."""
+    options = parse(SubmitOptions, arguments, "p2pfl submit")
+    require(bool(options.data), "--data is missing; name the data, as `p2pfl sites` shows them")
+    service, display = options.opened()
+    job = service.job(service.submit(written_tables(options.course), options.data, 3600 * options.expires_hours))
+    _print(display, [f"job {job.id[:8]} at {', '.join(job.sites)}; it goes on without this command"])
+    job = service.follow(job.id, display.line) if options.wait else job
+    display.row("job", **msgspec.to_builtins(job))
+    if options.wait:
+        _fetch(service, display, job, Path("runs"))
+    return 0
+
+
+def jobs_command(arguments: list[str]) -> int:
+    """Run `p2pfl jobs`."""
+    options = parse(JobsOptions, arguments, "p2pfl jobs")
+    (service, display), action = options.opened(), options.action
+    if action == "page":
+        display.line(link := service.page())
+        display.row("page", link=link)
+        return 0
+    if action == "list":
+        jobs = service.jobs()
+        _print(display, [line for each in jobs for line in _summary(each)] or ["there are no jobs yet"])
+    else:
+        require(bool(options.job), f"the job is missing; write p2pfl jobs {action} ID, with an id from `p2pfl jobs`")
+        act = {"approve": service.approve, "refuse": service.refuse, "cancel": service.cancel}.get(action, service.job)
+        jobs = [job := act(options.job)]
+        _print(display, [f"job {job.id[:8]}: {job.standing}", *(_details(job) if action == "show" else ())])
+        if action == "fetch":
+            _fetch(service, display, job, options.runs)
+    for job in jobs:
+        display.row("job", **msgspec.to_builtins(job))
+    return 0
+
+
+def publish_command(arguments: list[str]) -> int:
+    """Run `p2pfl publish`."""
+    options = parse(PublishOptions, arguments, "p2pfl publish")
+    service, display = options.opened()
+    offer = service.publish(options.data)
+    display.line(f"this site now serves version {offer.version} of {offer.name}")
+    display.row("offer", **msgspec.to_builtins(offer))
+    return 0
+
+
+def _summary(job: JobView) -> list[str]:
+    lines = [f"{job.id[:8]}  {local_time(job.created)}  {job.submitter}: {job.method} on {job.data}"]
+    for text in ("; ".join(job.question()), job.standing):
+        lines += (f"    {line}" for line in textwrap.wrap(one_line(text), 96, max_lines=2))
+    return lines
+
+
+def _details(job: JobView) -> list[str]:
+    asked = f"{job.submitter} asks for {job.method} on {job.data} at {', '.join(job.sites)}"
+    objections = (f"objection: {each}" for each in job.objections)
+    return [*objections, asked, *job.question(), *job.terms, f"expires {local_time(job.expires)}; folder {job.folder}"]
+
+
+def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> None:
+    """Store the result of a job. Raises CourseError if it has none."""
+    result, folder = service.result(job.id), runs / job.id[:8]
+    if entry_of(job.method).kind == "tables":
+        print_result(display, report := result_entries(job.method, result) | {"fetched": True})
+        stored = {"report.json": msgspec.json.encode(report), "course.json": msgspec.json.encode(job.course)}
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            for name, content in (result_files(report) | stored | {"metrics.jsonl": b""}).items():
+                (folder / name).write_bytes(content)
+        except OSError as error:
+            raise ConfigError(f"{folder}: {error.strerror}; fetch the job again, with another --runs") from error
+    else:
+        print_verdict(display, Result.read(service.fetch(job.id, folder), may_be_empty=True).report)
+    display.line(f"run folder {folder}")
+    display.row("result", folder=str(folder))
+
+
+def _print(display: Display, lines: list[str]) -> None:
+    for line in lines:  # a peer's text must not begin a line of its own
+        display.line(" ".join(line.splitlines()))

@@ -1,0 +1,155 @@
+"""Holds a job against the rules of a site: it is refused, waits for a person, or is accepted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from p2pfl.app.course.config import Config, from_mapping
+from p2pfl.app.course.identity import as_released
+from p2pfl.app.course.references import refuse_algorithm
+from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.site.rules import Breach, breaches, refuse
+from p2pfl.app.site.terms_page import terms_page
+from p2pfl.errors import ConfigError, PolicyError
+from p2pfl.node.node import Node
+from p2pfl.studies.federation import Federation
+from p2pfl.studies.jobs import StudyJob
+from p2pfl.studies.row_record import RowSets
+from p2pfl.studies.runner import JobRunner, LocalJob
+from p2pfl.studies.served_data import ServedData
+from p2pfl.studies.store import JobRecord
+
+__all__ = ["JobReview", "OpenRefusal", "check_offer", "course_of", "member_objections", "party_terms", "review_course"]
+
+_DAY_SECONDS = 86400
+_APPROVABLE = ("single_rows", "site_statistics")  # the rules that a person may lift for one job
+
+
+class OpenRefusal(PolicyError):
+    """A refusal that does not depend on the rows, so that the submitter may read it."""
+
+
+@dataclass(frozen=True)
+class JobReview:
+    """A job that breaks no rule. `objections` are the reasons to ask a person all the same."""
+
+    local: LocalJob
+    key: str
+    terms: tuple[str, ...]
+    objections: tuple[str, ...]
+    sets: RowSets | None
+    """None if noise protects the rows, within a budget that the site has set."""
+    lifts: frozenset[str]
+    """The objections whose approval the policy in `local` takes for granted."""
+
+
+def _demand(holds: object, sentence: str) -> None:
+    if not holds:
+        raise OpenRefusal(sentence)
+
+
+def check_offer(job: StudyJob, own: str, served: Mapping[str, ServedData]) -> ServedData:
+    """The data for a job. Raises OpenRefusal if this site does not have its version of the data or of the method."""
+    _demand(job.data in served, f"it does not offer the data {job.data!r}")
+    data, version, shape = served[job.data], job.versions[job.sites.index(own)], CourseShape(job.tables)
+    _demand(data.version == version, f"it serves version {data.version} of {job.data}, not {version}; submit again")
+    _demand(
+        shape.entry.revision == job.revision,
+        f"it has revision {shape.entry.revision} of {shape.algorithm}, and the job has revision {job.revision}; "
+        "upgrade p2pfl where it is older, and submit again",
+    )
+    return data
+
+
+def member_objections(
+    record: JobRecord, data: ServedData, federation: Federation, records: Collection[JobRecord]
+) -> Iterator[str]:
+    """The objections to those who take part. Raises OpenRefusal. This reads no data."""
+    job, rules, own, name_of = record.job, data.rules, federation.signer.peer_id, federation.name_of
+    for rule, members in (("submitters", {job.submitter}), ("partners", {*job.sites})):
+        listed = getattr(rules, rule)
+        allowed = federation.invited if listed is None else federation.ids_of(listed)
+        for member in sorted(members - {own, *allowed}):
+            _demand(listed is None, f"{name_of(member)} is not among its {rule}")
+            yield f"{rule}: {name_of(member)} has no personal invitation, so anybody may have made up this member"
+    of_data = [each for each in records if each.job.data == job.data]
+    today = [each for each in of_data[: of_data.index(record)] if each.job.submitter == job.submitter]
+    today = [each for each in today if record.stored.received - each.stored.received < _DAY_SECONDS]
+    _demand(len(today) < rules.jobs_per_day, f"its jobs_per_day is {rules.jobs_per_day}; submit again tomorrow")
+    if job.leader == job.submitter != own and not rules.submitter_may_lead:
+        yield "submitter_may_lead: the submitter would add the sums, and see small counts that the result hides"
+    joined = [each for each in of_data if own in each.keys and (each.is_accepted or each.ending is None)]
+    if joined and {*job.sites} != (last := {*joined[-1].job.sites}):
+        differing = ", ".join(sorted(map(name_of, last ^ {*job.sites})))
+        yield f"sites: the last job had other sites, and the two results can show the share of {differing}"
+
+
+def party_terms(job: StudyJob, name_of: Callable[[str], str]) -> tuple[str, ...]:
+    """The first section of a job's terms, which names those whom the others call by their roles."""
+    shape, leader, submitter = CourseShape(job.tables), name_of(job.leader), name_of(job.submitter)
+    result = "the result" if shape.flow == "tables" else "the common model, if there is one, and its pooled metrics"
+    role = "the hub" if shape.flow == "peers" or shape.settings.is_elected else "the server and the hub"
+    return "The job", f"  - {leader} is {role} of these terms.", f"  - The submitter, {submitter}, gets {result}.", ""
+
+
+def course_of(job: StudyJob, code: Collection[str]) -> Config[Any]:
+    """Read the course of a job, which may import only `code`. Raises OpenRefusal."""
+    try:
+        refuse_algorithm("the job", job.tables, code)
+        course = from_mapping(as_released(job.tables))
+    except ConfigError as error:
+        raise OpenRefusal(str(error)) from error
+    shape = course.shape
+    unfit = {
+        "topology.file": shape.topology_file and not shape.topology_text,
+        "topology.open": shape.is_open,
+        "topology.n": shape.seats != len(job.sites),
+        "partition.scheme": shape.scheme != "own",
+        "data.names": course.data.names,
+        "nodes": shape.has_seat_variants,
+        "attack": shape.attack,
+        "privacy.deterministic_noise": shape.has_known_noise,
+    }
+    for name, is_set in unfit.items():
+        _demand(not is_set, f"{name} is not for standing sites; leave it out")
+    return course
+
+
+def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRunner) -> JobReview:
+    """Read the data for a job, and apply the policy. Raises PolicyError, and errors that may quote the data."""
+    job, policy = record.job, data.rules.policy
+    course = course_of(job, policy.code)
+    if course.privacy.plain and (limits := " and ".join(policy.epsilon_rules)):
+        raise OpenRefusal(f"its {limits} demands noise; give p2pfl.study an epsilon, or the course a table [privacy]")
+    local = LocalJob(
+        node=node, id=record.id, job=job, folder=record.folder, config=data.localised(course, job.sites.index(node.id)),
+        policy=policy, ledgers=data.options.ledgers, ended=record.ended,
+    )  # fmt: skip
+    (facts, key), terms = runner.review(local), terms_of(course)
+    found, objections, excused = breaches(policy, terms, facts), [], []
+    for rule in _APPROVABLE:
+        lifted: dict[str, Any] = {rule: True}
+        left = breaches(milder := replace(policy, **lifted), terms, facts)
+        if cured := [each for each in found if each.binding and each not in left]:
+            objections += [f"{rule}: {each.sentence.rpartition('; ')[0]}" for each in cured]
+            excused += [Breach(each.rule, f"an approval sets {rule} for this job", binding=False) for each in cured]
+            policy, found = milder, left
+    refuse(found)
+    if job.rare_cells and policy.row_rule:
+        objections.append("single_rows: whoever adds the sums can work out single rows that have rare values")
+        excused.append(Breach(policy.row_rule, "an approval sets single_rows for this job", binding=False))
+        policy = replace(policy, single_rows=True)
+    lifts = frozenset(objections)
+    if terms.algorithm not in data.rules.methods:
+        objections.append(f"methods: site.toml does not list {terms.algorithm}")
+    if not terms.sums and not terms.is_noisy and (local.seat or terms.flow != "tables"):
+        objections.append("course.privacy: there are no masks, so another site would see what this site sends")
+    sets = None if policy.epsilon_rules else data.sets_of(local.config)
+    if sets is not None and (objection := data.rows.objection(sets)):
+        objections.append(objection)
+    facts = replace(facts, reads_later=facts.rows is None)
+    lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
+    return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets, lifts)

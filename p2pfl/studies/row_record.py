@@ -1,0 +1,151 @@
+"""Records the rows behind a site's answers, so that no two answers differ by a few persons unnoticed.
+
+This catches mistakes and plain attacks. Three questions, or clever arithmetic, can still show a person.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.app.course.building.derived_tables import course_table
+from p2pfl.app.course.config import Config
+from p2pfl.data.expression_syntax import in_sequence
+from p2pfl.data.expressions.formula import read_formula
+from p2pfl.data.names import matches
+from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
+from p2pfl.errors import JournalError, require
+from p2pfl.studies.store import save
+
+__all__ = ["RowRecord", "RowSets", "row_sets"]
+
+_Mask = NDArray[np.bool_]
+_MAX_SETS = 5000  # of one job
+_NEARLY_ALL = 0.99  # of the squared deviations of a column
+
+
+@dataclass(frozen=True)
+class RowSets:
+    """The sets of rows that one job adds up, as bitmaps, each with a few words for it."""
+
+    sets: dict[int, str]
+    persons: Counts
+    """The number of each row's person."""
+
+
+class RowRecord:
+    """The sets of all accepted jobs on one version of the data, in a folder. Its methods raise JournalError."""
+
+    def __init__(self, path: Path, min_rows: int) -> None:
+        self._path, self._least, self._known = path, min_rows, set[int]()
+        try:
+            for file in path.glob("*.rows"):
+                self._known.update(map(int.from_bytes, msgspec.msgpack.decode(file.read_bytes(), type=list[bytes])))
+        except (OSError, msgspec.DecodeError) as error:
+            raise JournalError(f"the record of rows in {path} cannot be read ({error}); restore it") from error
+
+    def objection(self, job: RowSets) -> str:
+        """All reasons to ask a person, or an empty text. They are for this site's eyes only."""
+        size, few = len(job.persons), f"fewer than {self._least} persons"
+        most_rows = int(np.sort(np.bincount(job.persons))[::-1][: self._least - 1].sum())
+
+        def is_small(rows: int) -> bool:
+            if not 0 < rows.bit_count() <= most_rows:
+                return False
+            bits = np.unpackbits(np.frombuffer(rows.to_bytes((size + 7) // 8), np.uint8), count=size)
+            return len(np.unique(job.persons[bits > 0])) < self._least
+
+        others, reasons = dict.fromkeys(self._known, "those of an earlier job"), list[str]()
+        for rows, name in job.sets.items():
+            if rows not in self._known:
+                if is_small(rows):
+                    reasons.append(f"{name} are those of {few}")
+                elif near := next((each for other, each in others.items() if is_small(rows ^ other)), ""):
+                    reasons.append(f"{name} and {near} differ by {few}")
+            others[rows] = name
+        return f"min_rows: {'; '.join(dict.fromkeys(reasons))}; the answers can show these persons" if reasons else ""
+
+    def add(self, job: RowSets) -> None:
+        """Save the sets of a job that this site accepts."""
+        if new := sorted(job.sets.keys() - self._known):
+            content = msgspec.msgpack.encode([each.to_bytes((each.bit_length() + 7) // 8) for each in new])
+            save(self._path / f"{hashlib.sha256(content).hexdigest()[:32]}.rows", content)
+            self._known.update(new)
+
+
+def row_sets(config: Config[Any], table: SiteTable, min_rows: int) -> RowSets:
+    """The sets of a course. `table`: all rows, read without its subset and derived columns. Raises ConfigError."""
+    used, sets = course_table(config, table, parts := dict[str, SiteColumn]()), dict[int, str]()
+    for name, chosen in _masks(config, table, used, parts, min_rows):
+        rows = np.zeros(len(table), bool)
+        rows[used.origins[chosen]] = True
+        sets.setdefault(int.from_bytes(np.packbits(rows).tobytes()), name)
+        require(len(sets) <= _MAX_SETS, f"the job has more than {_MAX_SETS:,} groups of rows; use fewer categories")
+    persons = np.arange(len(table)) if table.persons is None else np.unique(table.persons, return_inverse=True)[1]
+    return RowSets(sets, persons)
+
+
+def _masks(
+    config: Config[Any], table: SiteTable, used: SiteTable, parts: dict[str, SiteColumn], least: int
+) -> Iterator[tuple[str, _Mask]]:
+    settings, rows = config.shape.settings, np.ones(len(used), bool)
+    if config.shape.result in ("coefficients", "hazards") or config.data.missing == "drop":
+        rows &= ~np.isnan([each.cells for each in used.columns.values()]).any(0)
+    if settings.weight:
+        rows &= used.numbers(settings.weight) > 0
+    yield "the job's rows", rows
+    groups = {name: _groups(column) for name, column in used.columns.items()}
+    for name in groups.keys() & table.columns.keys():  # the methods protect values that are rare in the table itself
+        own = table.columns[name]
+        whole = _groups(own if used.columns[name].values is None else own.as_categories())
+        counts = np.bincount(whole + 1)[whole + 1]
+        groups[name] = np.where(np.minimum(counts, (whole >= 0).sum() - counts) < least, -1, whole)[used.origins]
+    by = [groups[name] for name in matches([settings.by], groups).values()]
+    for name, column in used.columns.items():
+        yield f"the rows that have {name}", (known := rows & ~np.isnan(column.cells))
+        yield from _cells(name, known, [groups[name]])
+        yield from _cells(f"{settings.by} that have {name}", known, by)
+    for names in (*read_formula(settings.formula).interactions, settings.strata):
+        yield from _cells(":".join(names), rows, [groups[name] for name in matches(names, groups).values()])
+    for part in (part for each in in_sequence(config.data.derive).values() for part in each.parts()):
+        if part.arguments and (found := parts.get(part.text)) is not None:
+            name, known = part.text[:80], rows & ~np.isnan(found.cells)
+            yield from _cells(name, known, [_groups(found)])
+            yield f"the rows that decide {name}", _deciding(found.cells, known, least)
+            for given in part.arguments if part.kind in ("abs", "coalesce", "pmax", "pmin") else ():
+                if given.text in parts:
+                    yield f"the rows that {name} changes", known & (found.cells != parts[given.text].cells)
+
+
+def _groups(column: SiteColumn) -> Counts:
+    """The category of each row; for numbers, whether it has the value of most rows, if there is one. -1: missing."""
+    known, cells = ~np.isnan(column.cells), column.cells
+    if column.values is None and known.any():
+        values, counts = np.unique(cells[known], return_counts=True)
+        cells = (cells == values[counts.argmax()]) * (2 * counts.max() >= counts.sum())
+    return np.where(known, cells, -1).astype(np.int64)
+
+
+def _cells(name: str, rows: _Mask, factors: list[Counts]) -> Iterator[tuple[str, _Mask]]:
+    """The rows of each combination of groups."""
+    if factors := [each for each in factors if (each >= 0).any()]:
+        cell = np.ravel_multi_index([each + 1 for each in factors], [each.max() + 2 for each in factors])
+        for each in np.unique(cell[rows & (np.min(factors, 0) >= 0)]):
+            yield f"the rows with one value of {name}", rows & (cell == each)
+
+
+def _deciding(cells: Numbers, known: _Mask, least: int) -> _Mask:
+    """The few rows with nearly all the variation of a column, as in 1 / (age - 43.01); none if there are no such."""
+    chosen = np.zeros(len(cells), bool)
+    if known.any():
+        squares = np.where(known, cells - np.median(cells[known]), 0.0) ** 2
+        largest = np.argsort(-squares, kind="stable")[: least - 1]
+        chosen[largest] = squares[largest].sum() > _NEARLY_ALL * squares.sum()
+    return chosen

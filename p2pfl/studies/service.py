@@ -1,0 +1,306 @@
+"""The service of a standing site: it takes each job from its arrival to its end, and answers the site's user."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl.app.course.run_files import SITE_STATE
+from p2pfl.app.course.shape import CourseShape
+from p2pfl.errors import ConfigError, CourseError, P2pflError, PolicyError, require, unknown
+from p2pfl.node.node import Node
+from p2pfl.studies.exchange import JobExchange
+from p2pfl.studies.federation import Federation
+from p2pfl.studies.jobs import EXPIRES_SECONDS, DataOffer, JobView, SignedText, SiteDecision, SiteView, StudyJob
+from p2pfl.studies.review import (
+    JobReview,
+    OpenRefusal,
+    check_offer,
+    course_of,
+    member_objections,
+    party_terms,
+    review_course,
+)
+from p2pfl.studies.runner import JobRunner
+from p2pfl.studies.served_data import ServedData
+from p2pfl.studies.site_file import read_site_file
+from p2pfl.studies.store import JobRecord, JobStore
+from p2pfl.studies.submission import completed_course, offers_of
+from p2pfl.studies.table_jobs import ASK_AGAIN, NoResult, TableJobs
+from p2pfl.studies.training_jobs import TrainingJobs
+from p2pfl.text import one_line
+
+__all__ = ["SiteService"]
+
+log = logging.getLogger("p2pfl.app")
+_LOOK_SECONDS = 1.0  # expiries and invitations cause no event
+_CATCH_UP_SECONDS = 10.0  # after a start, to hear of results before jobs count as expired
+_MAX_EXPIRY_SECONDS = 366 * 86400
+_MAX_REASON = 1000
+_DETAILS = "`p2pfl jobs show` at that site has the details"
+_USUAL_CAUSES = " (usual causes: too few rows meet data.where, or a column has texts where numbers are needed)"
+_CALLS = ("sites", "submit", "jobs", "job", "wait", "result", "approve", "refuse", "cancel", "publish")
+
+
+class SiteService:
+    """Serves the data of a folder on a node with an AccessGuard. SiteClient describes the methods for its user."""
+
+    def __init__(
+        self,
+        node: Node,
+        folder: Path,
+        ledgers: Path,
+        appoint: Callable[[str, tuple[str, ...]], None],
+        now: Callable[[], float] = time.time,
+    ) -> None:
+        """`appoint`: see Federation. Raises ConfigError and JournalError."""
+        self.node, self.site, self._now = node, read_site_file(folder), now
+        self.store = JobStore(folder / SITE_STATE, node.id)
+        self.data = {name: ServedData(name, rules, folder, ledgers) for name, rules in self.site.data.items()}
+        self.federation = Federation(node, self.site, folder / SITE_STATE / "members.json", appoint)
+        self.exchange = JobExchange(node, self.store, self.federation, self._changed, now)
+        self.tables = TableJobs(self.data, self.store, self.federation.name_of)
+        self.trainings = TrainingJobs(node, self.site.training, self.data, self.store)
+        self.calls: dict[str, Callable[..., Awaitable[Any]]] = {name: getattr(self, name) for name in _CALLS}
+        self.calls["fetch"] = self.trainings.fetch
+        self.report: Callable[[JobView], None] = lambda view: None
+        """Gets each job that has ended, or has begun to wait for a person."""
+        self._open = {each.id: each for each in self.store.records.values() if each.ending is None}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._deciding = asyncio.Lock()  # a yes changes what the next job is compared with
+        self._renew_offers()
+        node.add(self.exchange, self.tables)
+
+    async def run(self) -> None:
+        """Serve until this is cancelled. Raises JournalError if the disk fails."""
+        node, caught_up = self.node, self._now() + _CATCH_UP_SECONDS
+        federation, refreshed = self.federation, None
+        overdue = {each.id for each in self._open.values() if each.job.expires <= self._now()}
+        for member, addresses in self.federation.kept.addresses.items():
+            for address in addresses:
+                node.dialler.want_address(address, heard=True, owner=member)
+        try:
+            while True:
+                seen = node.changes
+                facts = (int(self._now()), node.relations, self._offers, *node.members, *federation.profiles.values())
+                self.exchange.greet(everybody=facts != refreshed and federation.refresh(self._offers))
+                refreshed = facts
+                for job_id in [job_id for job_id, task in self._tasks.items() if task.done()]:
+                    with suppress(asyncio.CancelledError):
+                        self._tasks.pop(job_id).result()
+                for record in list(self._open.values()):
+                    if self._now() < record.job.expires:
+                        self._begin(record)
+                    elif record.id not in overdue or self._now() >= caught_up:
+                        waits = "; ".join(f"{site} {why}" for site, why in self._waits(record).items())
+                        self._say(record, "expired", waits or "it was still running")
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_LOOK_SECONDS):
+                        await node.change(seen)
+        finally:
+            for task in self._tasks.values():
+                task.cancel()
+            if self._tasks:
+                await asyncio.wait(self._tasks.values())
+
+    # -- a job's way -----------------------------------------------------------------------------------------------
+
+    def _begin(self, record: JobRecord) -> None:
+        is_due = self.node.id in record.job.sites and record.id not in self._tasks
+        if is_due and record.parties <= self.federation.members:
+            self._tasks[record.id] = asyncio.create_task(self._take_part(record))
+
+    def _changed(self, record: JobRecord) -> None:
+        if record.ending is None:
+            self._open[record.id] = record
+        elif self._open.pop(record.id, None):
+            if record.id in self._tasks and (record.state != "done" or not record.is_accepted):
+                self._tasks[record.id].cancel()
+            self._renew_offers()
+            self.report(self._view(record))
+        self.node.notify_change()
+
+    def _renew_offers(self) -> None:
+        self._offers = tuple(data.offer() for data in self.data.values())
+
+    def _runner(self, tables: dict[str, Any]) -> JobRunner:
+        return self.tables if CourseShape(tables).flow == "tables" else self.trainings
+
+    async def _take_part(self, record: JobRecord) -> None:
+        try:
+            review = await self._decide(record)
+            while not record.is_accepted:
+                await self.node.change()
+            if record.ending is None:
+                result = await self._runner(record.job.tables).run(replace(review.local, keys=record.keys))
+                if record.job.leader == self.node.id:
+                    self._say(record, "done", result=result)
+            await record.ended.wait()
+        except Exception as error:  # noqa: BLE001 - no job may stop the service
+            self._fail(record, error)
+
+    async def _decide(self, record: JobRecord) -> JobReview:
+        """Say yes, or ask a person. After a restart, the rules that bind are checked again. Raises what refuses."""
+        async with self._deciding:
+            data = check_offer(record.job, self.node.id, self.data)
+            objections = tuple(member_objections(record, data, self.federation, self.store.records.values()))
+            review = await asyncio.to_thread(review_course, self.node, record, data, self._runner(record.job.tables))
+            if self.node.id in record.keys or record.ending is not None:
+                if not review.lifts <= {*record.stored.approved}:
+                    raise OpenRefusal("its policy has become stricter since it agreed; submit again")
+                return review
+            objections += review.objections
+            terms = (*party_terms(record.job, self.federation.name_of), *review.terms)
+            if set(objections) <= set(record.stored.approved):
+                if review.sets is not None:
+                    data.rows.add(review.sets)
+                self._say(record, "yes", key=review.key, terms=terms, objections=objections)
+            else:
+                self._say(record, "asks", terms=terms, objections=objections)
+                self.report(self._view(record))
+            return review
+
+    def _fail(self, record: JobRecord, error: Exception) -> None:
+        """End a job. The text of an error may quote the data, so others get it only if it was written for them."""
+        if isinstance(error, (OpenRefusal, NoResult)):
+            reason = str(error)
+        elif isinstance(error, PolicyError):
+            reason = f"the job breaks these rules of its policy: {', '.join(error.rules)}; {_DETAILS}"
+        else:
+            reason = f"it cannot run the course on its data ({type(error).__name__}); {_DETAILS}"
+            reason += _USUAL_CAUSES * isinstance(error, ConfigError)
+        if not isinstance(error, P2pflError):
+            log.error("job %s has failed", record.id[:8], exc_info=error)
+        answer = "refused" if isinstance(error, PolicyError) else "failed"
+        self._say(record, answer, reason, objections=tuple(str(error).splitlines()))
+
+    def _say(
+        self, record: JobRecord, answer: Any, reason: str = "", key: str = "", result: bytes = b"", **notes: object
+    ) -> None:
+        """Sign, store and spread a decision, unless the job has ended."""
+        if record.ending is None:
+            digest = hashlib.sha256(result).hexdigest() if answer == "done" else ""
+            decision = SiteDecision(record.id, self.node.id, answer, reason[:_MAX_REASON], key, digest)
+            self.exchange.enter(record, [SignedText.of(decision, self.federation.signer)], result, **notes)
+            self.exchange.spread(record)
+
+    def _waits(self, record: JobRecord) -> dict[str, str]:
+        waits, federation = {}, self.federation
+        for member in sorted(record.parties) if record.ending is None else ():
+            if member not in federation.members:
+                waits[member] = "is no member"
+            elif member in record.job.sites and not federation.is_online(member):
+                waits[member] = "is offline"
+            elif member in record.job.sites and member not in record.keys:
+                waits[member] = "needs a person's approval" if record.has_said(member, "asks") else "has not decided"
+        return {federation.name_of(member): why for member, why in waits.items()}
+
+    def _is_held(self, record: JobRecord) -> bool:
+        return record.ending is None and self.node.id not in record.keys and record.has_said(self.node.id, "asks")
+
+    def _view(self, record: JobRecord) -> JobView:
+        job, ending, name_of = record.job, record.ending, self.federation.name_of
+        reason, tables = one_line(ending.reason) if ending else "", job.tables
+        if ending is not None and ending.answer not in ("done", "expired"):
+            reason = f"{name_of(ending.site)}: {reason}"
+        return JobView(
+            id=record.id, state=record.state, method=one_line(CourseShape(tables).algorithm), data=one_line(job.data),
+            submitter=name_of(job.submitter), sites=tuple(map(name_of, job.sites)), created=job.created,
+            expires=job.expires, reason=reason, waits_for=self._waits(record), needs_approval=self._is_held(record),
+            objections=record.stored.objections, terms=record.stored.terms, course=tables, folder=str(record.folder),
+        )  # fmt: skip
+
+    # -- for the site's user ---------------------------------------------------------------------------------------
+
+    async def sites(self) -> list[SiteView]:
+        return self.federation.views()
+
+    async def submit(self, tables: dict[str, Any], data: str, expires_seconds: float = EXPIRES_SECONDS) -> str:
+        is_span = isinstance(expires_seconds, int | float) and 0 < expires_seconds <= _MAX_EXPIRY_SECONDS
+        require(is_span, f"the expiry is {expires_seconds!r} seconds; give a span above 0, and of at most a year")
+        rules, shape, now = self.site.data.get(data), CourseShape(tables), self._now()
+        offers = offers_of(self.federation, data, rules.partners if rules else None)
+        named = {self.federation.name_of(site): offer for site, offer in offers.items()}
+        code = rules.policy.code if rules else ()
+        course = await asyncio.to_thread(completed_course, tables, named, self._runner(tables), code)
+        versions, revision = tuple(each.version for each in offers.values()), shape.entry.revision
+        job = StudyJob(course, data, tuple(offers), versions, self.node.id, revision, now, now + expires_seconds)
+        course_of(job, code)
+        for old in self.store.records.values():
+            renewed = msgspec.structs.replace(old.job, created=now, expires=job.expires, rare_cells=job.rare_cells)
+            if (is_same := renewed == job) and old.ending is not None and old.ending.reason.endswith(ASK_AGAIN):
+                job = msgspec.structs.replace(job, rare_cells=True)
+            if is_same and (old.state == "done" or (old.ending is None and now < old.job.expires)):
+                return old.id
+        while (signed := SignedText.of(job, self.federation.signer)).id in self.store.records:  # the clock stood still
+            job = msgspec.structs.replace(job, created=job.created + 0.001)
+        self._changed(record := self.store.add(signed, now))
+        self.exchange.spread(record)
+        return record.id
+
+    async def jobs(self) -> list[JobView]:
+        return [self._view(record) for record in self.store.records.values()]
+
+    async def job(self, job_id: str) -> JobView:
+        return self._view(self.store.find(job_id))
+
+    async def wait(self, job_id: str, seconds: float | None = None) -> JobView:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.store.find(job_id).ended.wait()
+        return await self.job(job_id)
+
+    async def result(self, job_id: str) -> bytes:
+        if (view := await self.job(job_id)).state != "done":
+            why = view.reason or "; ".join(f"{site} {why}" for site, why in view.waits_for.items())
+            raise CourseError(f"job {view.id[:8]} has no result ({view.state}){why and ': '}{why}")
+        return self.store.records[view.id].result_file.read_bytes()
+
+    async def approve(self, job_id: str) -> JobView:
+        if self.node.id not in (record := self.store.find(job_id)).keys:
+            self._require_held(record)
+            self.store.audit("approved", job=record.id, objections=record.stored.objections)
+            record.change(approved=record.stored.objections)
+            try:
+                await self._decide(record)
+            except P2pflError as error:
+                self._fail(record, error)
+            new = "; ".join(each for each in record.stored.objections if each not in record.stored.approved)
+            require(not self._is_held(record), f"job {record.id[:8]} has a new objection ({new}); decide again")
+        return self._view(record)
+
+    async def refuse(self, job_id: str) -> JobView:
+        if (record := self.store.find(job_id)).state != "refused":
+            self._require_held(record)
+            self._say(record, "refused", "a person has refused the job")
+        return self._view(record)
+
+    def _require_held(self, record: JobRecord) -> None:
+        sentence = f"job {record.id[:8]} ({record.state}) does not wait for a person here; `p2pfl jobs` shows which do"
+        require(self._is_held(record), sentence)
+
+    async def cancel(self, job_id: str) -> JobView:
+        self._say(record := self.store.find(job_id), "cancelled", "a person has cancelled the job")
+        return self._view(record)
+
+    async def publish(self, data: str) -> DataOffer:
+        if data not in self.data:
+            raise unknown("the data set", data, self.data)
+        async with self._deciding:
+            await asyncio.to_thread(self.data[data].publish)
+            self.store.audit("published", data=data, version=self.data[data].version)
+            for record in list(self._open.values()):
+                if record.job.data == data and self.node.id in record.job.sites:
+                    self._say(record, "refused", f"it has published a new version of {data}; submit again")
+        self._renew_offers()
+        self.node.notify_change()
+        return self.data[data].offer()

@@ -1,0 +1,140 @@
+"""Reads site.toml, and adds a table with safe rules for each new data set."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.atomic import whole_file
+from p2pfl.data.specs import OwnExport, is_table
+from p2pfl.errors import ConfigError, require, unknown
+from p2pfl.privacy.host_ledgers import USUAL_DATA
+from p2pfl.privacy.policy import MIN_ROWS, Policy
+from p2pfl.privacy.policy_reader import policy_of, read_policy
+from p2pfl.studies.training.process_group import TrainingLimits
+from p2pfl.text import decode_text
+from p2pfl.topology.file import toml_value
+
+__all__ = ["SITE_FILE", "DataRules", "SiteFile", "add_data", "read_site_file"]
+
+SITE_FILE = "site.toml"
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+_USUAL = ("coefficients", "hazards", "summary", "curves")  # the results of the methods that need no approval
+_HEAD = """\
+# The data that this site offers, and its rules. Restart `p2pfl serve` after a change.
+# managers = ["north", "south"]  # at the founder: the members that may invite, remove, and replace the founder
+# training = { slots = 1, hours = 24, memory_gb = 8 }  # limits for jobs that train a network
+"""
+_TABLE = """
+[data.{name}]
+path = {path}
+methods = {usual.methods}  # any other waits for a person
+jobs_per_day = {usual.jobs_per_day}  # of each submitter
+# submitters = ["anna"]  # by default the founder, and all with a personal invitation
+# partners = ["north", "south"]  # the other sites that may be in a sum; by default the same
+# names = {{ age = "age_years" }}  # the study's name = this table's name
+# computed = {{ kg = "pounds * 0.4536" }}  # for other units and codes
+
+[data.{name}.policy]  # takes every rule of policy.toml
+{rules}
+# person = "patient_id"  # needed if a person can have several rows
+# single_rows = true  # do not ask a person before totals that can show single rows to the adding site
+# example_epsilon_max = 8.0  # answer only with noise, up to this budget
+"""
+TableT = TypeVar("TableT")
+
+
+@dataclass(frozen=True)
+class DataRules:
+    """A table [data.NAME] of site.toml. `export` has its keys that say how the file differs from the study's."""
+
+    path: str
+    methods: list[str] = field(default_factory=lambda: [name for name in CATALOGUE if CATALOGUE[name].result in _USUAL])
+    jobs_per_day: int = 200
+    submitters: tuple[str, ...] | None = None
+    partners: tuple[str, ...] | None = None
+    submitter_may_lead: bool = False
+    ledger: str = USUAL_DATA
+    policy: Policy = field(default_factory=Policy)
+    export: OwnExport = field(default_factory=OwnExport)
+
+    def __post_init__(self) -> None:
+        require(self.jobs_per_day >= 0, f"jobs_per_day is {self.jobs_per_day}; it must not be negative")
+        for name in self.methods:
+            if name not in CATALOGUE and ":" not in name:
+                raise unknown("methods:", name, CATALOGUE)
+
+
+@dataclass(frozen=True)
+class SiteFile:
+    """The content of site.toml."""
+
+    data: dict[str, DataRules] = field(default_factory=dict)
+    managers: tuple[str, ...] | None = None
+    founder: str = ""
+    """A manager's vote for another founder."""
+    training: TrainingLimits = field(default_factory=TrainingLimits)
+
+
+def read_site_file(folder: Path) -> SiteFile:
+    """Read site.toml. Raises ConfigError: a rule that is not understood is never ignored."""
+    place = ""
+    try:
+        given = tomllib.loads(decode_text((folder / SITE_FILE).read_bytes()))
+        tables = msgspec.convert(given.pop("data", {}), dict[str, dict[str, Any]])
+        limits = _table(TrainingLimits, msgspec.convert(given.pop("training", {}), dict[str, Any]))
+        site = replace(_table(SiteFile, given), training=limits)
+        for name, table in tables.items():
+            place = f", [data.{name}]"
+            _check_name(name)
+            export = {each.name: table.pop(each.name) for each in fields(OwnExport) if each.name in table}
+            require(isinstance(rules := table.pop("policy", {}), dict), f"policy must be a table, [data.{name}.policy]")
+            for rule in table.keys() & Policy.__dataclass_fields__:
+                raise ConfigError(f"{rule} is a rule of the policy; move it below [data.{name}.policy]")
+            read = _table(DataRules, table)
+            site.data[name] = replace(read, policy=policy_of(rules), export=_table(OwnExport, export))
+    except ConfigError as error:
+        raise ConfigError(f"{SITE_FILE}{place}: {error}") from error
+    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
+        raise ConfigError(f"{SITE_FILE}{place} cannot be read ({error}); correct it") from error
+    return site
+
+
+def _table(kind: type[TableT], given: Mapping[str, Any]) -> TableT:
+    known = kind.__annotations__.keys() - {"export"}
+    for key in given.keys() - known:
+        raise unknown("the key", key, known)
+    return msgspec.convert(given, kind)
+
+
+def _check_name(name: str) -> None:
+    require(bool(_NAME.fullmatch(name)), f"the name of the data is {name!r}; use up to 64 letters, digits, - and _")
+
+
+def add_data(folder: Path, pairs: Sequence[str]) -> None:
+    """Write site.toml if it is missing, and add these NAME=FILE with the rules of policy.toml. Raises ConfigError."""
+    file, policy = folder / SITE_FILE, folder / "policy.toml"
+    known = {name: each.path for name, each in read_site_file(folder).data.items()} if file.exists() else {}
+    before = decode_text(file.read_bytes()) if file.exists() else ""
+    text, given = before or _HEAD, read_policy(policy) if policy.exists() else {"min_rows": MIN_ROWS}
+    rules = [each.name for each in fields(Policy) if given.get(each.name, each.default) != each.default]
+    lines = "\n".join(f"{rule} = {toml_value(given[rule])}" for rule in rules)
+    for pair in pairs:
+        name, _, path = pair.partition("=") if "=" in pair else (Path(pair).name.partition(".")[0], "", pair)
+        _check_name(name)
+        if name not in known:
+            source = folder / Path(path).expanduser()
+            require(source.is_file() and is_table(source), f"--data: there is no table {path!r}; name a file, as a.csv")
+            text += _TABLE.format(name=name, path=toml_value(path), usual=DataRules(path), rules=lines)
+        is_same = folder / known.setdefault(name, path) == folder / path
+        require(is_same, f"--data: {name} is {known[name]} in {SITE_FILE}; change its path there, and publish it")
+    if text != before:
+        with whole_file(file) as part:
+            part.write_text(text, "utf-8")

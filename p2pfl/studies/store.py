@@ -1,0 +1,160 @@
+"""Keeps the jobs of a site on its disk: a folder for each, and one audit log."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from p2pfl.app.course.run_files import SENT
+from p2pfl.atomic import sync, whole_file
+from p2pfl.errors import JournalError, require
+from p2pfl.journal.sent import SentItem
+from p2pfl.studies.jobs import FINAL, JobState, SignedText, SiteDecision, StudyJob
+
+__all__ = ["FORMAT", "JobRecord", "JobStore", "StoredJob", "load", "save"]
+
+FORMAT = 1
+"""The format of a service's folder. Raise it only for a change that older releases would misread."""
+_JOB, _RESULT, _AUDIT = "job.json", "result.json", "audit.jsonl"
+StoredT = TypeVar("StoredT")
+
+
+def save(path: Path, value: object) -> None:
+    """Write bytes, or a value as JSON, so that it survives a power failure. Raises JournalError."""
+    try:
+        for folder in reversed(path.parents):
+            if not folder.exists():
+                folder.mkdir(0o700, exist_ok=True)
+                sync(folder.parent)
+        with whole_file(path) as part:
+            part.write_bytes(value if isinstance(value, bytes) else msgspec.json.encode(value))
+    except OSError as error:
+        raise JournalError(f"{path} cannot be written ({error.strerror}); check its owner and the disk") from error
+
+
+def load(path: Path, kind: type[StoredT]) -> StoredT | None:
+    """Read what `save` has written; None if there is no such file. Raises JournalError."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.DecodeError) as error:
+        raise JournalError(f"{path} cannot be read ({error}); restore it from a backup") from error
+
+
+def _append(path: Path, value: object) -> None:
+    try:
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "ab") as file:
+            file.write(msgspec.json.encode(value) + b"\n")
+    except OSError as error:
+        raise JournalError(f"{path} cannot be written ({error.strerror}); check its owner and the disk") from error
+
+
+class StoredJob(msgspec.Struct, frozen=True):
+    """The content of job.json. Only the signed texts ever leave the site."""
+
+    signed: SignedText
+    received: float
+    decisions: tuple[SignedText, ...] = ()
+    terms: tuple[str, ...] = ()
+    objections: tuple[str, ...] = ()
+    approved: tuple[str, ...] = ()
+    """The objections that a person has read and overruled."""
+
+
+@dataclass(eq=False)
+class JobRecord:
+    """A job as one member knows it. Its state follows from the decisions, in the order of their arrival."""
+
+    folder: Path
+    stored: StoredJob
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def __post_init__(self) -> None:
+        self.id, self.job = self.stored.signed.id, self.stored.signed.read(StudyJob)
+        self.result_file = self.folder / _RESULT
+        self.parties = {*self.job.sites, self.job.submitter}
+        self._conclude()
+
+    def change(self, **values: Any) -> None:
+        """Replace fields of `stored`, first on the disk. Raises JournalError."""
+        save(self.folder / _JOB, stored := msgspec.structs.replace(self.stored, **values))
+        self.stored = stored
+        self._conclude()
+
+    def _conclude(self) -> None:
+        self.decisions = [each.read(SiteDecision) for each in self.stored.decisions]
+        self.keys: dict[str, str] = {}  # of the sites that have said yes before the end
+        self.ending: SiteDecision | None = None
+        for each in self.decisions:
+            # A result that the leader had in time still counts at a member that was away until after the expiry.
+            if self.ending is None or (self.ending.answer, each.answer) == ("expired", "done"):
+                if each.answer == "yes":
+                    self.keys[each.site] = each.key
+                elif each.answer in FINAL:
+                    self.ending = each
+                    self.ended.set()
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether all sites have said yes. Until then, nothing of the data leaves."""
+        return len(self.keys) == len(self.job.sites)
+
+    @property
+    def state(self) -> JobState:
+        """How the job stands."""
+        if self.ending is None:
+            return "running" if self.is_accepted else "waiting"
+        return cast("JobState", self.ending.answer)
+
+    def has_said(self, site: str, *answers: str) -> bool:
+        """Whether a member has given one of these answers."""
+        return any(each.site == site and each.answer in answers for each in self.decisions)
+
+    def note_sent(self, what: str, to: list[str], size: int) -> None:
+        """Add a line to sent.jsonl before something leaves. Raises JournalError."""
+        _append(self.folder / SENT, SentItem(time=time.time(), round=0, what=what, to=to, bytes=size))
+
+
+class _Mark(msgspec.Struct):
+    format: int
+    node: str = ""
+
+
+class JobStore:
+    """All jobs of a service. Its methods raise JournalError."""
+
+    def __init__(self, folder: Path, node: str) -> None:
+        """Raises ConfigError for the folder of a newer release, or of another node."""
+        self.folder = folder
+        if (mark := load(folder / "format.json", _Mark)) is None:
+            save(folder / "format.json", mark := _Mark(FORMAT, node))
+        require(mark.format <= FORMAT, f"{folder} has format {mark.format}, from a newer p2pfl; install that again")
+        require(mark.node == node, f"{folder} belongs to the node {mark.node[:10]}; use its key, or another folder")
+        folder.chmod(0o700)
+        found = (JobRecord(each, stored) for each in folder.glob("jobs/*/") if (stored := load(each / _JOB, StoredJob)))
+        self.records = {each.id: each for each in sorted(found, key=lambda each: each.stored.received)}
+
+    def add(self, signed: SignedText, now: float) -> JobRecord:
+        """Store a new job."""
+        record = JobRecord(self.folder / "jobs" / signed.id, StoredJob(signed, now))
+        self.audit("submitted", job=record.id, site=signed.author, data=record.job.data)
+        record.change()
+        self.records[record.id] = record
+        return record
+
+    def find(self, start: str) -> JobRecord:
+        """The job whose id begins so. Raises ConfigError."""
+        found = [each for each in self.records.values() if start and each.id.startswith(start)]
+        require(len(found) == 1, f"{len(found) or 'no'} jobs have an id like {start[:40]!r}; `p2pfl jobs` lists all")
+        return found[0]
+
+    def audit(self, event: str, **facts: object) -> None:
+        """Add a line to the audit log."""
+        _append(self.folder / _AUDIT, {"time": time.time(), "event": event, **facts})

@@ -1,0 +1,179 @@
+"""`p2pfl.study`: asks standing sites for statistics, or rehearses the questions on one's own frames."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from p2pfl.app.course.catalogue import entry_of
+from p2pfl.app.course.config import with_settings
+from p2pfl.app.runs.method_results import result_entries, result_of
+from p2pfl.data.expression_syntax import in_sequence, parse, quoted
+from p2pfl.data.expressions.formula import read_formula
+from p2pfl.data.specs import DataSpec
+from p2pfl.errors import require
+from p2pfl.studies.control import SiteClient
+from p2pfl.studies.jobs import DataOffer
+from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.text import name_key
+
+if TYPE_CHECKING:
+    from p2pfl.tables.regression.estimates import CoxResult, GlmResult
+    from p2pfl.tables.regression.survival import SurvivalResult
+    from p2pfl.tables.results.method_result import MethodResult
+    from p2pfl.tables.summary.described import DescribedColumns
+    from p2pfl.tables.summary.table_one import TableOne
+
+__all__ = ["Study", "study"]
+
+log = logging.getLogger("p2pfl.app")
+
+
+def study(
+    name: str = "",
+    *,
+    data: Sequence[Any] | None = None,
+    folder: str | Path = ".",
+    epsilon: float | None = None,
+    settings: Mapping[str, Any] | None = None,
+) -> Study:
+    """Open the data that sites offer under `name`, through the service that runs in `folder`.
+
+    `data`: in place of a name, a data frame for each site, to rehearse here. `epsilon`: each question has noise, and
+    costs so much. `settings`: for all questions, such as {"data.ranges": {"age": [0, 100]}}. Raises ConfigError.
+    """
+    require(bool(name) == (data is None), "study needs either a name or data; write study('heart')")
+    are_frames = isinstance(data, list | tuple) and len(data) > 1 and all(hasattr(each, "columns") for each in data)
+    require(data is None or are_frames, "data must have a data frame for each of two or more sites; give a list")
+    noise = {"privacy.mode": "ddp", "privacy.unit": "example", "privacy.epsilon": epsilon}
+    opened = Study(
+        name, SiteClient(folder), tuple(data or ()), {**({} if epsilon is None else noise), **(settings or {})}
+    )
+    require(bool(opened.columns), f"no site offers the data {name!r}; `p2pfl sites` lists the names")
+    return opened
+
+
+@dataclass(frozen=True, eq=False)
+class Study:
+    """Rows at several sites. `where` and `derive` give a new study, and send nothing.
+
+    A question waits for its answer, and raises CourseError if there is none. Its keywords are settings of [course].
+    """
+
+    name: str
+    _service: SiteClient = field(repr=False)
+    _frames: tuple[Any, ...] = field(repr=False)
+    settings: Mapping[str, Any]
+
+    @property
+    def columns(self) -> list[str]:
+        """The columns that every site has, and the derived ones."""
+        first, *others = [[*map(str, each.columns)] for each in self._frames or self._offers()] or [[]]
+        shared = [name for name in first if all(name_key(name) in map(name_key, each) for each in others)]
+        return [*shared, *self._derived]
+
+    @property
+    def epsilon_left(self) -> float | None:
+        """The smallest budget that a site has left; None if no site has a limit."""
+        return min((each.epsilon_left for each in self._offers() if each.epsilon_left is not None), default=None)
+
+    def where(self, condition: str) -> Study:
+        """Only the rows for which an expression is true, such as "age >= 18"."""
+        DataSpec(where=condition)  # refuses a bad one now
+        before = self.settings.get("data.where")
+        return self._with({"data.where": f"({before}) and ({condition})" if before else condition})
+
+    def derive(self, **expressions: str) -> Study:
+        """The rows with new columns, such as bmi="kg / (m * m)"."""
+        for name, text in expressions.items():
+            require(isinstance(text, str), f"{name} is {text!r}; write an expression as a text")
+            require(self._derived.get(name, text) == text, f"{name} is derived already; choose a new name")
+        return self._with({"data.derive": DataSpec(derive=self._derived | expressions).derive})
+
+    def with_propensity(self, formula: str, weight: str = "weight") -> Study:
+        """Fit a treatment by logistic regression, and derive the inverse probability of each row's own treatment."""
+        fit, read = self.glm(formula, family="binomial"), read_formula(formula)
+        assert fit.design.label is not None and fit.design.label.values, "a logistic regression has classes"
+        treatment = read.derive.get(read.response[-1], quoted(read.response[-1]))
+        no, yes = (quoted(each, "'") for each in fit.design.label.values)
+        sign = f"recode({treatment}, {{{no}: 1, {yes}: -1}})"
+        return self.derive(**{weight: f"1 + exp({sign} * ({fit.linear_predictor()}))"})
+
+    def describe(self, columns: Sequence[str] = (), **course: Any) -> DescribedColumns:
+        """Means, quantiles, counts and correlations of these columns, or of all. "C(smoke)" has categories."""
+        given = [columns] if isinstance(columns, str) else columns
+        coded = {each: each[2:-1].strip(" `") for each in given if re.fullmatch(r"C\(.+\)", each)}
+        categories = dict.fromkeys(coded.values(), ()) | self.settings.get("data.categories", {})
+        chosen = self._with({"data.use": [coded.get(each, each) for each in given], "data.categories": categories})
+        return cast("DescribedColumns", chosen.ask("statistics", **course))
+
+    def table_one(self, by: str, columns: Sequence[str] = (), **course: Any) -> TableOne:
+        """These columns, or all, by group and with tests."""
+        return self.describe(columns, by=by, **course).table_one()
+
+    def glm(self, formula: str, **course: Any) -> GlmResult:
+        """A logistic, linear or Poisson regression, such as "ill ~ arm * sex + log(bmi)"."""
+        return cast("GlmResult", self.ask("glm", formula=formula, **course))
+
+    def cox(self, formula: str, **course: Any) -> CoxResult:
+        """Cox's regression, with a baseline for each site, such as "Surv(days, dead) ~ arm + strata(sex)"."""
+        return cast("CoxResult", self.ask("cox", formula=formula, **course))
+
+    def kaplan_meier(self, formula: str, **course: Any) -> SurvivalResult:
+        """Survival curves with numbers at risk, such as "Surv(days, dead) ~ arm"."""
+        return cast("SurvivalResult", self.ask("kaplan-meier", formula=formula, **course))
+
+    def cumulative_incidence(self, formula: str, censored: object = 0, **course: Any) -> SurvivalResult:
+        """A curve for each competing outcome. `censored`: the outcome that is no event."""
+        return self.kaplan_meier(formula, censored=str(censored), **course)
+
+    def ask(self, method: str, **course: Any) -> MethodResult:
+        """Run any method of p2pfl on tables. After an interruption, the same question finds the same job."""
+        asked = {f"course.{name}": value for name, value in (course | {"name": method}).items()}
+        settings = {**self.settings, **asked, "data.derive": self._needed(course)}
+        require(entry_of(method).kind == "tables", f"{method!r} is no method on tables; use `p2pfl submit` to train")
+        if self._frames:
+            answer = _rehearsed(settings, self._frames)
+        else:
+            job = self._service.follow(self._service.submit(with_settings({}, settings), self.name), log.warning)
+            answer = self._service.result(job.id)
+        return cast("MethodResult", result_of(result_entries(method, answer)))
+
+    @property
+    def _derived(self) -> dict[str, str]:
+        return dict(self.settings.get("data.derive", {}))
+
+    def _needed(self, course: Mapping[str, Any]) -> dict[str, str]:
+        """The derived columns that a formula reads. Sites would have to judge any others, too."""
+        if not (formula := read_formula(course.get("formula", ""))).response:
+            return self._derived
+        texts = (*formula.derive.values(), self.settings.get("data.where") or "true")
+        named = [formula.response, formula.features, *formula.roles.values(), *(parse(each).columns for each in texts)]
+        named.append([course.get("weight") or self.settings.get("course.weight", "")])
+        wanted = {name_key(name) for names in named for name in names}
+        for name, expression in reversed(in_sequence(self._derived).items()):
+            wanted.update(map(name_key, expression.columns) if name_key(name) in wanted else ())
+        return {name: text for name, text in self._derived.items() if name_key(name) in wanted}
+
+    def _with(self, settings: Mapping[str, Any]) -> Study:
+        return replace(self, settings={**self.settings, **settings})
+
+    def _offers(self) -> list[DataOffer]:
+        sites = [] if self._frames else self._service.sites()
+        return [offer for site in sites for offer in site.offers if offer.name == self.name]
+
+
+def _rehearsed(settings: dict[str, Any], frames: Sequence[Any]) -> bytes:
+    """Simulate a question, on a thread because a notebook has an event loop."""
+    from p2pfl.app.simulation.api import simulate  # noqa: PLC0415 - real sites need no simulator
+
+    masks = {"course.privacy": "masked" if len(frames) >= MIN_MASKED else "plain"}
+    sites = {"course.server_trains": True, "topology.n": len(frames), "partition.scheme": "own"}
+    whole = with_settings({}, masks | settings | sites)
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(simulate, whole, data=dict(enumerate(frames))).result().result.encode()

@@ -1,0 +1,122 @@
+"""Runs methods on tables inside a service. Each job is a topic of the node's sums, so jobs interleave."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
+
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import with_settings
+from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.site.rules import SiteFacts
+from p2pfl.compute.inline import Inline
+from p2pfl.errors import AggregationAborted, CourseError, PolicyError, PrivacySpent
+from p2pfl.journal.disk import Folder
+from p2pfl.journal.journal import Journal
+from p2pfl.journal.sent import kind_of
+from p2pfl.node.peer import Peer
+from p2pfl.studies.review import OpenRefusal
+from p2pfl.studies.runner import LocalJob
+from p2pfl.studies.served_data import ServedData
+from p2pfl.studies.store import JobStore
+from p2pfl.sums.exact.adder import SumAdder
+from p2pfl.sums.exact.contributor import SumRouter
+from p2pfl.sums.exact.messages import SumRequest
+from p2pfl.tables.methods.rare_cells import ALLOW
+from p2pfl.tables.sums.engine import TableNode
+from p2pfl.wire.codec import encode
+from p2pfl.wire.message import Message
+
+__all__ = ["ASK_AGAIN", "NoResult", "TableJobs"]
+
+ASK_AGAIN = "or ask again, and the job will wait for a person at each such site"
+_PREPARED = 8  # jobs whose tables stay in memory between their review and their run
+
+
+class NoResult(CourseError):
+    """A job has failed for a reason that is written for other sites: it quotes no cell and no small count."""
+
+
+class TableJobs(SumRouter):
+    """The JobRunner for methods on tables, and the role that answers their questions."""
+
+    def __init__(self, data: Mapping[str, ServedData], store: JobStore, name_of: Callable[[str], str]) -> None:
+        super().__init__()
+        self._data, self._store, self._name_of = data, store, name_of
+        self._setups: dict[str, Setup] = {}
+
+    def complete(self, tables: dict[str, Any]) -> dict[str, Any]:
+        """One site adds, and has rows like all others."""
+        return with_settings(tables, {"course.server_trains": True, "topology": {"n": CourseShape(tables).topology_n}})
+
+    def setup(self, local: LocalJob) -> Setup:
+        """The course with this site's table. Raises ConfigError."""
+        if (setup := self._setups.get(local.id)) is None:
+            table = self._data[local.job.data].table(local.config.data)
+            setup = prepare(local.config, local.seat, data={local.seat: table})
+            self._setups = dict([*self._setups.items(), (local.id, setup)][-_PREPARED:])
+        return setup
+
+    def review(self, local: LocalJob) -> tuple[SiteFacts, str]:
+        """See JobRunner. A question beyond the budget is refused here, before any site is charged for it."""
+        shape = local.config.shape
+        if shape.topology_family not in ("", "star") or shape.topology_text or not shape.settings.server_trains:
+            raise PolicyError("topology: only the leader of a job adds, and it has rows", ("topology",))
+        setup = self.setup(local)
+        if setup.budgets is not None:
+            account = setup.budgets.kept(local.ledgers).account(local.seat, setup.tables[local.seat], local.id)
+            with account.ledger as ledger:
+                limit = local.ledgers.example_limit if shape.noise.per_example else local.ledgers.limit
+                after = account.spent + account.plan.total
+                if limit and not ledger.of(local.id) and after.epsilon(limit.delta) > limit.epsilon * (1 + 1e-9):
+                    rules = " and ".join(local.policy.epsilon_rules)
+                    raise OpenRefusal(f"privacy.epsilon is more than is left of its {rules}; see `p2pfl sites`")
+        return self._data[local.job.data].reader(local.config).facts(setup, local.seat), ""
+
+    async def run(self, local: LocalJob) -> bytes:
+        """See JobRunner. Only a job with noise has a journal, by which it gives the same noise after a restart."""
+        node, job, floors, journal = local.node, local.job, local.policy.floors, None
+        setup, is_masked = await asyncio.to_thread(self.setup, local), local.config.course.privacy == "masked"
+
+        async def check(sites: tuple[str, ...], masked: bool) -> None:
+            if (sites, masked) != (tuple(sorted(job.sites)), is_masked):
+                raise AggregationAborted("this sum has other sites or other masking than its job")
+
+        with ExitStack() as held:
+            if setup.budgets is not None:
+                held.callback((budgets := setup.budgets.kept(local.ledgers)).close)
+                setup, journal = replace(setup, budgets=budgets), Journal(Folder(local.folder), local.id)
+            if is_masked:
+                floors = replace(floors, record=local.ledgers.sums(local.id, node.id))
+            roles = setup.roles(local.seat, Inline(), journal=journal, floors=floors)
+            role = next(each for each in roles if isinstance(each, TableNode))
+            held.callback(self.contributors.pop, local.id, None)
+            contributor = role.serve(node, local.id, lambda peer: peer == job.leader, check)
+            if local.seat:
+                await local.ended.wait()
+                return b""
+            adder = SumAdder(node, contributor.run, local.id, job.sites, masked=is_masked)
+            adder.sending = lambda site, request: self._note(local.id, site, request)
+            try:
+                await role.add(node, adder, {site: self._name_of(site) for site in job.sites})
+            except PrivacySpent as error:
+                raise NoResult("its privacy budget is spent") from error
+            except CourseError as error:
+                raise NoResult(str(error)) from error
+            if role.failure is not None:
+                raise NoResult(str(role.failure).replace(ALLOW, ASK_AGAIN))
+            return role.result
+
+    async def reply(self, ask: SumRequest, peer: Peer | None) -> Any:
+        """See SumRouter."""
+        reply = await super().reply(ask, peer)
+        if peer is not None:
+            self._note(ask.topic, peer.id, reply)
+        return reply
+
+    def _note(self, job_id: str, site: str, message: Message) -> None:
+        if what := kind_of(body := encode(message)):
+            self._store.records[job_id].note_sent(what, [self._name_of(site)], body.bulk + len(body.json))

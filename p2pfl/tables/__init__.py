@@ -1,0 +1,1 @@
+"""Statistics, regression and trees on the tables of several sites."""

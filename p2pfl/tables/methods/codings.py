@@ -1,0 +1,87 @@
+"""Refuses sites that call a column by different names, or write its two values differently.
+
+Either would change a model without an error. Texts are compared by the values that sites name. Numbers, and values
+that are too rare to be named, are compared by a masked count of the sites that use each coding.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from difflib import get_close_matches
+from itertools import combinations
+
+import numpy as np
+
+from p2pfl.data.names import lacking, listed, value_key
+from p2pfl.data.site_table import Counts, SiteColumn, SiteTable
+from p2pfl.errors import CourseError
+from p2pfl.tables.methods.questions import AskedColumn, SiteNames
+from p2pfl.text import name_key
+
+__all__ = ["check_coding", "check_column_names", "check_named_values", "codings_of"]
+
+_OF_CODING = "\2"
+"""The prefix of a column's `_coding` in a sum."""
+_FLAG_WORDS = {"0", "1", "no", "yes", "n", "y", "false", "true", "f", "t", "m", "female", "male"}
+
+
+def check_column_names(sites: Sequence[tuple[str, Sequence[str]]]) -> None:
+    """Raise CourseError if a site seems to have another name for a column. `sites`: their names and their columns."""
+    keyed = [(site, {name_key(name): name for name in names}) for site, names in sites]
+    holders = Counter(key for _, own in keyed for key in own)
+    for (_, one), (site, other) in (pair for each in combinations(keyed, 2) for pair in (each, each[::-1])):
+        unused = [key for key in other if key not in one]
+        lacked = [key for key in one if key not in other] if unused else []
+        if missing := [one[key] for key in lacked if 2 * holders[key] >= len(sites) or get_close_matches(key, unused)]:
+            sentence = lacking(site or "a site", missing, [other[key] for key in unused])
+            raise CourseError(f"{sentence}; if they are different columns, list them in data.drop")
+
+
+def _refusal(column: str, how: str, *, label: bool) -> CourseError:
+    """The refusal of a column, with its cures."""
+    fix = "list all its classes in data.labels" if label else "list them all in data.categories"
+    return CourseError(
+        f"{'data.label' if label else 'column'} {column!r} is coded differently at the sites: {how}; write the same "
+        f"values at all sites or, if they do mean different things, {fix}"
+    )
+
+
+def check_named_values(sites: Sequence[SiteNames], label: str) -> None:
+    """Raise CourseError if the two values of a column have other names at some site, such as yes/no and Y/N."""
+    for versions in zip(*(site.columns for site in sites), strict=True):
+        named = [{*map(value_key, each.values)} for each in versions]
+        for one, other in combinations(named, 2) if max(map(len, named)) == 2 else ():
+            usual = len(one | other) == 4 and max(named.count(one), named.count(other)) > 1
+            if not one & other and (usual or (len(one | other) > 2 and one | other <= _FLAG_WORDS)):
+                how = f"one has {listed(sorted(one))}, and another {listed(sorted(other))}"
+                raise _refusal(versions[0].name, how, label=versions[0].name == label)
+
+
+def codings_of(columns: Sequence[AskedColumn], table: SiteTable) -> dict[str, list[int]]:
+    """The counts that a site adds for `check_coding`."""
+    return {_OF_CODING + each.name: [*map(int, _coding(each, table.columns[each.name]))] for each in columns}
+
+
+def _coding(asked: AskedColumn, column: SiteColumn) -> list[bool]:
+    """Whether a site has the usual two values, two that replace them, any others, or numbers in place of texts."""
+    cells = np.unique(column.cells[~np.isnan(column.cells)])
+    few = SiteColumn(cells[:3], column.values).as_categories()
+    values = {value_key((few.values or ())[int(cell)]) for cell in few.cells}
+    usual = values == ({*map(value_key, column.listed)} or {"0", "1"}) and len(cells) == 2
+    replaced = len(cells) == len(column.listed) == 2 if column.listed else values in ({"1", "2"}, {"-1", "1"})
+    as_numbers = len(cells) > 0 and column.values is None and asked.values is not None
+    return [usual, replaced and not usual, len(cells) > 1 and not (usual or replaced), as_numbers]
+
+
+def check_coding(columns: Sequence[AskedColumn], counts: Mapping[str, Counts], label: str) -> None:
+    """Raise CourseError if the totals of `_coding` show that sites differ."""
+    for name in (each.name for each in columns if _OF_CODING + each.name in counts):
+        usual, replaced, others, as_numbers = counts[_OF_CODING + name].tolist()
+        if as_numbers:
+            raise CourseError(
+                f"column {name!r} has numbers at some sites, and texts at others; write the same values at all sites, "
+                "list texts for unknown values in data.missing_values, or list the column in data.drop"
+            )
+        if usual and replaced and not others:
+            raise _refusal(name, "each has two values, but not the same, as 0/1 and 1/2", label=name == label)

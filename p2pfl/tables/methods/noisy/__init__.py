@@ -1,0 +1,1 @@
+"""Methods on tables with differential privacy; see p2pfl/tables/sums/noisy.py."""

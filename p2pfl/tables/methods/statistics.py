@@ -1,0 +1,205 @@
+"""Statistics of the columns of all sites, before anybody trains. It asks these questions:
+
+    names       each site names its columns; then, in those that all have, the categories that `min_rows` rows share
+    screening   two sums that find extreme values; see screening.py
+    counts      a sum: rows, missing cells, zeros, totals, and counts of categories
+    products    a sum of products of deviations from the mean: variances and correlations
+    cells       a sum of counts in 4,096 cells for each column: quantiles and bins
+    sites       only with course.sites, in the same round: each site tells its own counts and means
+
+questions.py has the answers of a site, totals.py takes them, and publishing.py hides the small cells of the result.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+import msgspec
+
+from p2pfl.data.names import matches
+from p2pfl.data.site_table import SiteTable
+from p2pfl.errors import ConfigError, CourseError, require, unknown
+from p2pfl.sums.protocols.exact import Summand, Total
+from p2pfl.tables.methods.noisy.statistics import NoisyStatistics
+from p2pfl.tables.methods.publishing import (
+    cells_and_shares,
+    column_notes,
+    compare_groups,
+    hide_across_sites,
+    published,
+    site_notes,
+)
+from p2pfl.tables.methods.questions import MAX_CATEGORIES, Enquiry, SiteNames, names_of, own_statistics, summand_of
+from p2pfl.tables.methods.records import other_values, sentences
+from p2pfl.tables.methods.screening import SCREENING, screening_summand, take_screening
+from p2pfl.tables.methods.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
+from p2pfl.tables.summary.description import REST, ColumnStatistics, SiteStatistics, Statistics
+from p2pfl.tables.sums.engine import table_algorithm
+from p2pfl.tables.sums.method import Question, TableSettings, UnmaskedAnswer
+
+__all__ = ["STATISTICS", "Describing", "StatisticsSettings"]
+
+_ROUNDS = 4
+_MAX_PAIRS = 40_000  # of columns, over all groups
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatisticsSettings(TableSettings):
+    """The settings of `statistics` (table [course])."""
+
+    name: str = "statistics"
+    rounds: int = _ROUNDS
+    """It takes 4 rounds, whatever higher number is given."""
+    by: str = ""
+    """A column that divides all statistics into groups, with tests and standardised differences. With two groups, also
+    weights of evidence and information values."""
+    sites: bool = False
+    """Each site also tells its own counts, means, missing cells and zeros, unmasked, after hiding its small cells. A
+    site allows it in its policy, with site_statistics."""
+    cuts: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    """The upper edges of a column's bins, as in {age = [40, 65]}. Other columns get about ten bins of equal size."""
+
+    def __post_init__(self) -> None:
+        TableSettings.__post_init__(self)
+        require(self.rounds >= _ROUNDS, f"course.rounds is {self.rounds}, but statistics takes {_ROUNDS}; leave it out")
+        for name, cuts in self.cuts.items():
+            rising = all(map(math.isfinite, cuts)) and all(low < high for low, high in pairwise(cuts))
+            sentence = f"course.cuts.{name} is {list(cuts)}; give up to {MAX_CATEGORIES} finite numbers in rising order"
+            require(rising and len(cuts) <= MAX_CATEGORIES, sentence)
+
+
+class _State(KnownTotals, kw_only=True):
+    agreed: bool = False  # on the columns
+    result: Statistics | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Describing:
+    """The method `statistics`; see TableMethod."""
+
+    settings: StatisticsSettings
+    result = Statistics
+
+    def check(self, table: SiteTable) -> None:
+        """Raise ConfigError if the table lacks a column that the settings name."""
+        by, cuts = self.settings.by, self.settings.cuts
+        own = matches([by, *cuts], table.columns)
+        for setting, name in [("course.by", by)] * bool(by) + [("course.cuts", name) for name in cuts]:
+            if name not in own:
+                raise unknown(f"{setting}: the column", name, table.columns)
+            if setting == "course.cuts" and table.columns[own[name]].values is not None:
+                raise ConfigError(f"course.cuts has {name!r}, which is a column of categories; leave it out")
+
+    def start(self) -> Question:
+        """Ask for the names of the columns."""
+        return _question(_State(asked=Enquiry(stage="names", min_rows=self.settings.min_rows, named=[])))
+
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
+        """The share of a site in one of the sums."""
+        asked = msgspec.msgpack.decode(question, type=Enquiry)
+        return (screening_summand if asked.stage in SCREENING else summand_of)(asked, table, self.settings.by)
+
+    def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
+        """The names of a site, or its own statistics if the course has them."""
+        asked = msgspec.msgpack.decode(question, type=Enquiry)
+        least = max(min_rows, self.settings.min_rows, asked.min_rows)
+        if asked.stage == "names":
+            return msgspec.msgpack.encode(names_of(table, self.settings.by, least, asked.named))
+        if asked.stage != "sites" or not self.settings.sites:
+            raise CourseError("this site tells its own statistics only in a course with course.sites")
+        return msgspec.msgpack.encode(own_statistics(asked, table, self.settings.by, least))
+
+    def advance(self, state: bytes, total: Total | Sequence[UnmaskedAnswer]) -> Question | bytes:
+        """Take the answers of one stage, and go on to the next."""
+        known = msgspec.msgpack.decode(state, type=_State)
+        asked = known.asked
+        if not isinstance(total, Total):
+            if known.result is not None:
+                return msgspec.json.encode(_with_sites(known.result, total))
+            if known.agreed:
+                take_names(known, total, self.settings.by, self.settings.cuts)
+            else:
+                sites = [[column.name for column in decoded(each, SiteNames).columns] for each in total]
+                asked.named, known.agreed = list(shared_columns(sites, [])[0]), True
+        elif asked.stage in SCREENING:
+            take_screening(known, total)
+        elif asked.stage == "counts":
+            take_counts(known, total, self.settings.by, max_pairs=_MAX_PAIRS)
+        elif asked.stage == "products":
+            take_products(known, total)
+        else:
+            known.result, asked.stage = _result(known, total, self.settings.by), "sites"
+            if not self.settings.sites:
+                return msgspec.json.encode(known.result)
+        return _question(known)
+
+
+def _question(state: _State) -> Question:
+    stage, encode = state.asked.stage, msgspec.msgpack.encode
+    begins = stage in ("counts", "products", "cells")
+    return Question(encode(state), encode(state.asked), stage not in ("names", "sites"), same_round=not begins)
+
+
+def _result(state: _State, total: Total, by: str) -> Statistics:
+    asked, least = state.asked, state.asked.min_rows
+    groups = [*asked.groups, *[REST] * asked.rest] if by else []
+    cells = {column.name: cells_and_shares(total.counts, column.name) for column in asked.measured}
+    columns = [
+        published(column, totals, cells.get(column.name), least, len(asked.groups))
+        for column, totals in zip(asked.columns, state.totals, strict=True)
+    ]
+    for column in columns:
+        compare_groups(column, state.rows[: len(asked.groups)])
+        _trim(column, 1 + len(groups))
+        for count in (part.counts[0] for part in column.parts[1:] if part.kind == "other"):
+            state.changes.append(other_values(column.name, count if isinstance(count, int) else None, least))
+    means = [column.mean for column in columns if column.name in asked.paired]
+    correlations = state.correlations[: 1 + len(groups)]
+    for row, matrix in enumerate(correlations):
+        for place in (place for place, mean in enumerate(means) if mean[row] is None):
+            for other, line in enumerate(matrix):
+                line[place] = matrix[place][other] = None
+    notes = (note for column in columns for note in column_notes(column, least))
+    return Statistics(
+        min_rows=least,
+        by_person=state.persons > 0,
+        site_count=state.site_count,
+        by=by,
+        groups=groups,
+        rows=[sum(state.rows), *state.rows[: len(groups)]],
+        columns=columns,
+        correlated=asked.paired,
+        correlations=correlations,
+        changes=state.changes,
+        notes=[*sentences(state.changes), *state.notes, *notes],
+    )
+
+
+def _trim(column: ColumnStatistics, length: int) -> None:
+    """Without `by`, the only group is all rows once more, and is dropped."""
+    del column.zeros[length:], column.mean[length:], column.deviation[length:], column.quantiles[length:]
+    for part in column.parts:
+        del part.counts[length:]
+
+
+def _with_sites(result: Statistics, told: Sequence[UnmaskedAnswer]) -> Statistics:
+    for each in told:
+        site = decoded(each, SiteStatistics)
+        if len(site.columns) != len(result.columns):
+            raise CourseError(f"{each.site} has told of other columns than it was asked for")
+        site.name = site.name or each.site
+        result.sites.append(site)
+    for place, column in enumerate(result.columns):
+        result.notes += site_notes(column, result.sites, place)
+        hide_across_sites(column, result.sites, place)
+    return result
+
+
+STATISTICS = table_algorithm(
+    "statistics", StatisticsSettings, lambda context: Describing(context.settings), NoisyStatistics
+)
+"""Describes the columns of all sites before anybody trains: counts, missing cells, means, quantiles, bins and
+correlations, also by group and by site. Small cells are hidden."""

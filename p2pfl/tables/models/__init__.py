@@ -1,0 +1,1 @@
+"""Trees and clusters as the results of a course."""

@@ -1,0 +1,1 @@
+"""The results of methods on tables, and their tables and pictures."""

@@ -1,0 +1,89 @@
+"""A site notices answers that differ by a few persons."""
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pfl.app.course.config import from_mapping
+from p2pfl.data.site_table import SiteColumn, SiteTable
+from p2pfl.errors import JournalError
+from p2pfl.studies.row_record import RowRecord, RowSets, row_sets
+
+ROWS = np.arange(603.0)
+COLUMNS = {
+    "n": SiteColumn(ROWS),
+    "age": SiteColumn(20 + ROWS * 7 % 61),
+    "kg": SiteColumn(np.where(ROWS < 3, np.nan, 60 + ROWS % 37)),
+    "m": SiteColumn(np.where(ROWS < 100, np.nan, 1.5 + ROWS % 11 / 20)),
+    "sex": SiteColumn(np.where(ROWS == 7, 2, ROWS % 2), ("f", "m", "x")),
+    "ill": SiteColumn(1.0 * (ROWS % 3 == 0)),
+}
+
+
+def sets(formula="ill ~ age", persons=None, course=None, **data):
+    config = from_mapping({"course": course or {"name": "glm", "formula": formula}, "data": data})
+    return row_sets(config, SiteTable(COLUMNS, persons=persons), 10)
+
+
+def test_ordinary_questions_need_nobody(tmp_path):
+    record = RowRecord(tmp_path, 10)
+    for where in ("", "age >= 40", "sex == 'f'"):
+        for terms in ("age", "sex * age", "log(age) + m", "ns(age, knots=[50], bounds=[20, 80])", "I(age > 60) * sex"):
+            job = sets(f"ill ~ {terms}", where=where)
+            assert not record.objection(job)
+            record.add(job)
+
+
+@pytest.mark.parametrize(
+    ("terms", "where"),
+    [
+        ("age", "n != 5"),
+        ("age", "n < 9"),
+        ("age + kg", ""),
+        ("age + log(n)", ""),
+        ("I(n == 5)", ""),
+        ("I(age + 0.001 * (n == 5))", ""),
+        ("I(n > 301)", ""),
+        ("pmin(n, 601)", ""),
+        ("abs(n - 0.5)", ""),
+        ("I(age + 1 / (n - 5.001))", ""),
+        ("I(n >= 200) * I(n <= 200)", ""),
+        ("sex", "sex == 'f' or n == 5"),
+        ("bs(n, knots=[600], bounds=[0, 602])", ""),
+    ],
+)
+def test_a_question_about_few_persons_needs_one_approval(tmp_path, terms, where):
+    RowRecord(tmp_path, 10).add(sets("ill ~ age + I(n > 300)"))
+    record, job = RowRecord(tmp_path, 10), sets(f"ill ~ {terms}", where=where)
+    assert record.objection(job).startswith("min_rows")
+    record.add(job)
+    assert not record.objection(job)
+
+
+def test_missing_cells_hide_no_difference(tmp_path):
+    first, second = (sets(course={"name": "statistics"}, use=["m"], where=each) for each in ("", "n > 100"))
+    record = RowRecord(tmp_path, 10)
+    assert not record.objection(first) and not record.objection(second)
+    record.add(first)
+    assert record.objection(second)
+
+
+@pytest.mark.parametrize("visits", [1, 10])
+def test_it_counts_persons(tmp_path, visits):
+    persons, record = (ROWS // visits).astype(np.uint64), RowRecord(tmp_path, 10)
+    record.add(sets("age ~ n", persons))
+    assert bool(record.objection(sets("age ~ n", persons, where="n >= 90"))) == (visits == 10)
+
+
+@given(st.lists(st.frozensets(st.integers(0, 15)), min_size=2, max_size=2), st.integers(1, 5))
+def test_bitmaps_agree_with_sets(tmp_path_factory, both, least):
+    job = RowSets({sum(1 << 15 - row for row in each): "rows" for each in both}, np.arange(16) // 2)
+    is_small = any(0 < len({row // 2 for row in each}) < least for each in (*both, both[0] ^ both[1]))
+    assert bool(RowRecord(tmp_path_factory.getbasetemp() / "none", least).objection(job)) == is_small
+
+
+def test_a_damaged_record_is_not_taken_for_an_empty_one(tmp_path):
+    (tmp_path / "a.rows").write_bytes(b"\x92")
+    with pytest.raises(JournalError):
+        RowRecord(tmp_path, 10)

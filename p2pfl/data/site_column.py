@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,6 +28,33 @@ class SiteColumn:
     """The categories that the course lists, which are no secret."""
     date: bool = False
     """Whether the numbers are days since 1970."""
+    codes: tuple[float, ...] | None = field(default=None, kw_only=True)
+    """Of a labelled column: the number behind each of `values`. Arithmetic sees the codes, and texts see the labels."""
+    labels: Mapping[float, str] = field(default_factory=dict, kw_only=True)
+    """All labels that the file declares, by code. A column of numbers has them too, if only some numbers have one."""
+    is_ordered: bool = field(default=False, kw_only=True)
+    """Whether the file or frame declares the order of `values`. Otherwise they are sorted."""
+    is_truth: bool = field(default=False, kw_only=True)
+    """Whether this is a logical column or a condition. Its cells are 0 and 1."""
+    unit: str = field(default="", kw_only=True)
+    """The unit of the numbers; empty if it is unknown."""
+
+    def as_codes(self) -> SiteColumn:
+        """A labelled column as the numbers behind its labels. Any other column is returned as it is."""
+        if self.codes is None:
+            return self
+        places = np.nan_to_num(self.cells, nan=len(self.codes)).astype(np.int64)
+        cells = np.array([*self.codes, np.nan])[places]
+        return replace(self, cells=cells, values=None, listed=(), codes=None, is_ordered=False)
+
+    def as_labels(self) -> SiteColumn:
+        """The column as texts see it: a partly labelled one as categories, named by label or else by number."""
+        if self.values is not None or not self.labels:
+            return self
+        plain = self.as_categories()
+        codes = tuple(np.unique(self.cells[~np.isnan(self.cells)]).tolist())
+        values = tuple(self.labels.get(code, name) for code, name in zip(codes, plain.values or (), strict=True))
+        return replace(self, cells=plain.cells, values=values, codes=codes, is_ordered=True)
 
     def as_categories(self) -> SiteColumn:
         """The same cells as categories, with one for each different number."""

@@ -113,7 +113,7 @@ class Consensus:
         self._linked: tuple[Claim, ...] = ()
         self._rounds_of: dict[Claim, int] = {}  # the committed rounds that each member has last reported
         self._highest_term = 0  # that any member has reported
-        self._campaigns_last = False  # since it has stalled as a leader, or its results have differed from a quorum's
+        self._campaigns_last = False  # since it has failed as a leader, or its results have differed from a quorum's
         self._refused: set[str] = set()  # the states of the next round that this member, or most voters, found wrong
         self._followed: Claim | None = None
         self._search: LeaderSearch | None = None
@@ -346,6 +346,11 @@ class Consensus:
         """Give up the leadership, so that another member can take it."""
         if self.leads:
             self._forget_leader()
+
+    def stand_back(self) -> None:
+        """Resign, and campaign last from now on. A member that cannot save a round may well save its vote, and win."""
+        self._campaigns_last = True
+        self.resign()
 
     def note_stall(self, seconds: float, limit: float) -> None:
         """Say that this member has worked for so long without progress, although it waits for nobody.

@@ -236,9 +236,9 @@ class ConsensusDriver:
             await node.change()
 
     def resign(self) -> None:
-        """Give up the leadership, so that another node can take it."""
+        """Give up the leadership, because this node cannot do its work; see Consensus.stand_back."""
         if self.leads:
-            self._drive(self._machine.resign)
+            self._drive(self._machine.stand_back)
 
     def note_stall(self, seconds: float, limit: float) -> None:
         """See Consensus.note_stall."""

@@ -8,6 +8,7 @@ from random import Random
 
 from p2pfl.errors import JournalError
 from p2pfl.journal.disk import UNFINISHED
+from p2pfl.journal.held import HELD_FILE
 
 __all__ = ["SimulatedDisk"]
 
@@ -22,6 +23,8 @@ class SimulatedDisk:
     def __init__(self, rng: Random, sync_seconds: float = 0.002) -> None:
         self.sync_seconds = sync_seconds
         self.full = False
+        self.is_nearly_full = False
+        """Whether it has room for small files, such as a vote, but not for the state of a round."""
         self.torn = False
         self._rng = rng
         self._crashes = 0
@@ -32,8 +35,7 @@ class SimulatedDisk:
     async def write(self, name: str, *pieces: bytes | memoryview) -> None:
         """See Disk."""
         content = b"".join(pieces)
-        if self.full:
-            raise JournalError(f"{name} cannot be written: the disk is full")
+        self._check_room(name)
         life = self._crashes
         self._writing[name] = content
         if self.sync_seconds:
@@ -47,8 +49,7 @@ class SimulatedDisk:
 
     async def overwrite(self, name: str, *pieces: bytes | memoryview, durable: bool = True) -> None:
         """See Disk."""
-        if self.full:
-            raise JournalError(f"{name} cannot be written: the disk is full")
+        self._check_room(name)
         if durable and name not in self._files:
             await self.write(name, *pieces)
             return
@@ -62,6 +63,10 @@ class SimulatedDisk:
         if life != self._crashes:
             raise JournalError(f"{name} was not written: the node is dead")
         self._unsynced.pop(name, None)
+
+    def _check_room(self, name: str) -> None:
+        if self.full or (self.is_nearly_full and HELD_FILE.fullmatch(name)):
+            raise JournalError(f"{name} cannot be written: the disk is full")
 
     def read(self, name: str) -> bytes | None:
         """See Disk."""

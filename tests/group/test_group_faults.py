@@ -11,11 +11,12 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, InvalidTree, Policy, RemoteError, SumLost
-from p2pfl.errors import AggregationAborted
+from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.group.call import CallVector
 from p2pfl.group.caller import StepsMissed
 from p2pfl.group.commits import Commits
 from p2pfl.group.held_sums import FinishableSum
+from p2pfl.group.replica import Replica
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
@@ -285,6 +286,29 @@ async def test_a_member_that_spoils_each_sum_is_left_out_of_the_next_attempt(mon
     hosts = Hosts(4)
     async with asyncio.timeout(60):
         assert await hosts.run(lambda group, number: group.sum(10**number)) == [111] * 4
+
+
+async def test_a_leader_that_can_save_its_vote_but_no_result_gives_way(monkeypatch, tmp_path):
+    async def nearly_full(replica, *given):
+        if replica is hosts.groups[sick[0]]._commits.replica:
+            raise JournalError("the disk is full")
+        await save(replica, *given)
+
+    async def program(group, number):
+        await group.sum(1)
+        if group.is_leader:
+            sick.append(number)
+            monkeypatch.setattr(Replica, "_save", nearly_full)
+        await asyncio.sleep(1)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(30):
+                return await group.sum(1)
+
+    sick = []
+    save = Replica._save
+    hosts = Hosts(4, tmp_path)
+    outcomes = await hosts.run(program)
+    assert [outcome for number, outcome in enumerate(outcomes) if number != sick[0]] == [4] * 3
 
 
 async def test_a_member_reveals_nothing_to_a_node_that_does_not_lead(monkeypatch):

@@ -15,6 +15,7 @@ from p2pfl.node.events import Event, PeerRefused, PeerUnreached, Trouble, Update
 from p2pfl.node.introductions import OneRelayOnly, only_relay
 from p2pfl.node.naming import with_name
 from p2pfl.rounds.durable import NotDurable
+from p2pfl.rounds.election.peer_events import LeaderCannotSave
 from p2pfl.rounds.secure.cuts import SumDistorted
 
 __all__ = ["TroubleList"]
@@ -64,7 +65,7 @@ class TroubleList:
     def push(self, event: Event) -> None:
         """Follow an event of the node."""
         match event:
-            case NotDurable(_, reason):
+            case NotDurable(_, reason) | LeaderCannotSave(reason):
                 self.disks.failed_here(reason)
             case SumDistorted(setting=setting):
                 self._distortions[setting] = (time.time(), event)

@@ -4,10 +4,20 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pfl.node.events import Event
+from p2pfl.node.events import Event, Trouble
 from p2pfl.text import plain
 
-__all__ = ["MeasuredLocally", "SlowPeersChanged"]
+__all__ = ["LeaderCannotSave", "MeasuredLocally", "SlowPeersChanged"]
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderCannotSave(Trouble):
+    """This node cannot save a round, and so cannot propose it. Another node takes the lead."""
+
+    reason: str
+
+    def __str__(self) -> str:
+        return f"WARNING: this node gives up the lead, because it cannot save the round: {self.reason}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,11 +41,12 @@ from p2pfl.node.spread.spreader import Spreader
 from p2pfl.node.waiting import missing_seats
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
-from p2pfl.rounds.durable import NotDurable, RoundStore
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.course_consensus import CourseConsensus
 from p2pfl.rounds.election.exchange import ExchangedMean, UpdateExchange, is_cheaper_than_slices
 from p2pfl.rounds.election.finishing import PeerMasks
+from p2pfl.rounds.election.peer_events import LeaderCannotSave
 from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.election.term_leader import PeersGivenUp, RoundWaits, TermLeader, digest_of
 from p2pfl.rounds.election.torch_states import TorchArrays
@@ -484,7 +485,7 @@ class TrainingPeer:
         except Deposed:
             return
         except JournalError as error:  # a leader must be able to save what it proposes
-            node.emit(NotDurable("a round that this node coordinates", str(error)))
+            node.emit(LeaderCannotSave(str(error)))
             self.consensus.resign()
 
     async def _await_voters(self, node: Node) -> None:

@@ -205,19 +205,28 @@ class SlowDisk(Fault):
 
 @dataclass(frozen=True, slots=True)
 class FullDisk(Fault):
-    """All writes to a disk fail."""
+    """All writes to a disk fail, or only those of the states that peers hold."""
 
     seat: int
+    is_nearly_full: bool = False
 
-    words = "the disk of seat {seat} is full"
+    @property
+    def what(self) -> str:
+        return f"the disk of seat {self.seat} is {'nearly full' if self.is_nearly_full else 'full'}"
 
     async def begin(self, world: World) -> None:
-        if self.seat in world.disks:
-            world.disks[self.seat].full = True
+        self._set(world, is_on=True)
 
     async def end(self, world: World) -> None:
-        if self.seat in world.disks:
-            world.disks[self.seat].full = False
+        self._set(world, is_on=False)
+
+    def _set(self, world: World, *, is_on: bool) -> None:
+        if (disk := world.disks.get(self.seat)) is None:
+            return
+        if self.is_nearly_full:
+            disk.is_nearly_full = is_on
+        else:
+            disk.full = is_on
 
 
 @dataclass(frozen=True, slots=True)

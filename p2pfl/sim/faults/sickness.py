@@ -148,7 +148,7 @@ def _sick(symptom: Symptom, rng: Random, ground: Ground) -> list[Fault]:
 
 def _full(rng: Random, ground: Ground) -> list[Fault]:
     at = ground.moment(rng)
-    return [FullDisk(at, at + LASTING_SECONDS, _victim(rng, ground))]
+    return [FullDisk(at, at + LASTING_SECONDS, _victim(rng, ground), is_nearly_full=rng.random() < 0.5)]
 
 
 def _restart(rng: Random, ground: Ground) -> list[Fault]:

@@ -19,6 +19,8 @@ from p2pfl.group.events import LeaderElected
 from p2pfl.group.readmission import Readmitted
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
+from p2pfl.rounds.durable import RoundCommitted
+from p2pfl.rounds.election.peer_events import LeaderCannotSave
 from p2pfl.rounds.server.attempts import RoundAttempts
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.server import Leader
@@ -86,6 +88,15 @@ def test_a_crawling_client_holds_a_round_up() -> None:
 def test_a_wrong_adder_is_named(settings: dict[str, object]) -> None:
     history = survived(Sick(0, LASTING_SECONDS, 2, "slice"), **settings)
     assert {event.seat for _, event in history.of(SliceWrong)} == {2}
+
+
+@pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("settings", [{}, SECRET], ids=["plain", "masked"])
+def test_the_others_finish_while_a_disk_has_room_only_for_votes(settings: dict[str, object], seat: int) -> None:
+    history = survived(FullDisk(0.0, LASTING_SECONDS, seat, is_nearly_full=True), **settings)
+    ends = {entry.seat: entry.seconds for entry, event in history.of(RoundCommitted) if event.round == 3}
+    assert all(ends[other] < LASTING_SECONDS / 10 for other in range(5) if other != seat)
+    assert [entry.seat for entry, _ in history.of(LeaderCannotSave)] == [0] * (seat == 0)
 
 
 @pytest.mark.parametrize("settings", [{}, FIXED], ids=["elected", "fixed"])

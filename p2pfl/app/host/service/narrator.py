@@ -137,9 +137,11 @@ class Narrator(events.Observer):
                 self._peers.line(f"{name} joined")
 
     def _is_busy(self, event: events.Event) -> bool:
-        """Whether a client reports its wait for the end of the course, although rounds are going on."""
-        usual = isinstance(event, events.Waiting) and event.what == "the end of the course"
-        return usual and time.monotonic() < self._active + _QUIET_SECONDS
+        """Whether a client reports its wait for the end of the course, while a round or another wait tells more."""
+        if not isinstance(event, events.Waiting) or event.what != "the end of the course":
+            return False
+        has_other_wait = any(what != event.what for what, _ in self._node.waits())
+        return has_other_wait or time.monotonic() < self._active + _QUIET_SECONDS
 
     def _is_upkeep(self, event: events.Event) -> bool:
         """Whether an event is about the links of an overlay, which change all the time. NeighbourNews tells enough."""

@@ -36,6 +36,7 @@ P2pflError
 │   ├── AggregationAborted    a secure aggregation was stopped; names the peers that caused it
 │   │   ├── SessionOutdated   a request belongs to a sum that this node has left
 │   │   └── SessionsExceeded  the site's policy allows no further sum within this hour
+│   ├── MethodFailed      the code of a method on tables has raised an exception; no site is blamed
 │   ├── SumLost               a group's sum failed while its masks came off
 │   └── PrivacySpent          the privacy budget is spent
 ├── JournalError              a journal cannot be written or read
@@ -233,6 +234,10 @@ class AggregationAborted(CourseError):
     def __init__(self, sentence: str, culprits: tuple[str, ...] = ()) -> None:
         super().__init__(f"{', '.join(culprits)} {sentence}" if culprits else sentence)
         self.culprits = culprits
+
+
+class MethodFailed(CourseError):
+    """The code of a method on tables has raised an exception, which is the `__cause__`. No site is blamed."""
 
 
 class SumLost(CourseError):

@@ -175,6 +175,8 @@ class SiteService:
             reason = str(error)
         elif isinstance(error, PolicyError):
             reason = f"the job breaks these rules of its policy: {', '.join(error.rules)}; {_DETAILS}"
+        elif not isinstance(error, P2pflError | OSError | MemoryError):
+            reason = f"the code of p2pfl has failed ({type(error).__name__}); please report this with that site's log"
         else:
             reason = f"it cannot run the course on its data ({type(error).__name__}); {_DETAILS}"
             reason += _USUAL_CAUSES * isinstance(error, ConfigError)

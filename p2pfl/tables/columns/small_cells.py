@@ -42,7 +42,9 @@ def outlying(values: Numbers, persons: Persons, least: int) -> NDArray[np.bool_]
     >>> outlying(np.array([4.0, 900, 5, 7, 6]), None, 10).tolist()
     [False, True, False, False, False]
     """
-    apart = np.abs(values - np.median(values)) if len(values) else values
+    if not len(values):
+        return np.zeros(0, bool)
+    apart = np.abs(values - np.median(values))
     owners = np.arange(len(values)) if persons is None else np.unique(persons, return_inverse=True)[1]
     squares = np.bincount(owners, np.square(apart / (apart.max(initial=0.0) or 1.0)))
     rising = np.sort(squares)

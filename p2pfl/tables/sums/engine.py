@@ -7,6 +7,7 @@ site is awaited, because going on without it would show its share as a differenc
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -19,6 +20,7 @@ from p2pfl.errors import (
     AggregationAborted,
     CourseError,
     LinkError,
+    MethodFailed,
     RemoteProtocolError,
     RemoteUnready,
     require,
@@ -45,6 +47,8 @@ from p2pfl.text import one_line
 from p2pfl.topology.graph import Topology
 
 __all__ = ["TableNode", "table_algorithm"]
+
+log = logging.getLogger("p2pfl.tables")
 
 _TOPIC = "course"
 _PEERS = "full"
@@ -215,11 +219,14 @@ class TableNode(SumRouter):
             return await offload(_WORK * _WORK * len(question.content), self.method.advance, question.state, total)
         except CourseError as error:
             return error
-        except (ArithmeticError, LookupError, ValueError) as error:
-            raise CourseError(
-                f"the total of round {self._round + 1} is impossible ({error!r}), so a site has answered wrongly; "
-                "install the same p2pfl on all hosts"
-            ) from error
+        except Exception as error:  # the answers were checked as they arrived
+            log.exception("%s has failed in round %d", self._settings.name, self._round + 1)
+            failure = MethodFailed(  # all sites get this text, so it lacks that of the error, which may quote totals
+                f"the code of {self._settings.name} has failed on the totals of round {self._round + 1} "
+                f"({type(error).__name__}); please report this with the traceback in the log of the node that adds"
+            )
+            failure.__cause__ = error
+            return failure
 
     # -- the end ---------------------------------------------------------------------------------------------------
 

@@ -69,7 +69,8 @@ class UnmaskedAnswer:
 class TableMethod(Protocol):
     """A method without any state of its own. Equal arguments give equal bytes, so peers can advance by themselves.
 
-    Questions and answers come from other nodes: raise CourseError or msgspec.DecodeError for a bad one.
+    Questions and answers come from other nodes: raise CourseError for a bad one, or msgspec.DecodeError for a bad
+    question. Any other exception in `advance` counts as an error of the method.
     """
 
     def check(self, table: SiteTable) -> None:

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.data.site_table import Numbers, SiteTable
-from p2pfl.errors import AggregationAborted, CourseError
+from p2pfl.errors import AggregationAborted, CourseError, MethodFailed
 from p2pfl.journal.journal import Journal
 from p2pfl.offload import offload
 from p2pfl.privacy.account import Account
@@ -167,8 +167,8 @@ class NoisyAnswers:
             try:
                 terms = self.method.method.terms(history, posed.content, self.table)
             except (LookupError, ValueError) as error:
-                raise CourseError(
-                    "the question does not fit the course; install the same p2pfl on all hosts"
+                raise MethodFailed(
+                    f"the code of the method has failed on this question ({type(error).__name__}); please report this"
                 ) from error
             weights = self._weights * (self._held == posed.held_out)
             return Summand(self.method.noise.encode(terms, weights, posed.share, source))

@@ -17,7 +17,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
-from p2pfl.errors import AggregationAborted, ConfigError, CourseError
+from p2pfl.errors import AggregationAborted, ConfigError, CourseError, MethodFailed
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.settings import NodeSettings
@@ -236,3 +236,16 @@ def test_every_node_ends_with_the_reason_if_the_totals_allow_no_result(family):
 
     run_virtual(play())
     assert len(reasons) == setup.topology.n
+
+
+@pytest.mark.parametrize("kind", [OverflowError, KeyError, TypeError])
+def test_an_exception_in_a_method_is_blamed_on_its_code_and_on_no_site(kind, monkeypatch, caplog):
+    def advance(self, state, total):
+        raise kind(SALARY)
+
+    monkeypatch.setattr(Describing, "advance", advance)
+    with pytest.raises(MethodFailed) as caught:
+        simulate(setup_of())
+    assert isinstance(caught.value.__cause__, kind)
+    assert str(SALARY) not in str(caught.value)
+    assert "Traceback" in caplog.text

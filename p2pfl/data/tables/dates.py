@@ -17,7 +17,7 @@ import polars as pl
 
 from p2pfl.data.tables.numerals import GAPS
 
-__all__ = ["Dates", "as_date", "dates_of", "settle_orders"]
+__all__ = ["NO_DATES", "Dates", "as_date", "dates_of", "fixed_days", "settle_orders"]
 
 Floats = npt.NDArray[np.float64]
 
@@ -51,7 +51,7 @@ _DATE = (
     r"(?:(?:t|:|,?\s+(?:at\s+)?)(?<hour>[0-9]{1,2}):(?<minute>[0-5][0-9])(?::(?<seconds>[0-6][0-9](?:[.,][0-9]+)?))?"
     r"\s*(?:(?<half>[ap])\.?m\.?)?\s*(?:z|utc|gmt)?\s*(?:(?<sign>[+-])(?<east>[01]?[0-9]):?(?<more>[0-5][0-9])?)?)?$"
 )
-_NO_DATES = (*GAPS, "0000-00-00", "0000-00-00 00:00:00")
+NO_DATES = (*GAPS, "0000-00-00", "0000-00-00 00:00:00")
 _PIVOT = 40  # years of two digits lie between 1940 and 2039, whenever and wherever they are read
 _SAMPLE = 200  # cells that are checked first, before all others
 _SECONDS = 86_400
@@ -128,7 +128,7 @@ def dates_of(cells: pl.Series, given: str = "", *, gaps: bool = True) -> Dates |
     if not sample.str.contains("[0-9]{2}").any() and not there.unique().str.contains("[0-9]{2}").any():
         return None
     if gaps:
-        cells = cells.set(cells.str.to_lowercase().is_in(_NO_DATES).fill_null(value=False), None)
+        cells = cells.set(cells.str.to_lowercase().is_in(NO_DATES).fill_null(value=False), None)
     there = cells.drop_nulls()
     if len(there) > _SAMPLE and not _parts(there.sample(_SAMPLE, seed=0))["first"].count():
         return None  # a quick way out for long columns of ids and free text
@@ -141,6 +141,18 @@ def dates_of(cells: pl.Series, given: str = "", *, gaps: bool = True) -> Dates |
     if 2 * most <= len(there):
         return None
     return Dates(cells, {order: days for order, days in readings.items() if counts[order] == most}, short)
+
+
+def fixed_days(cells: pl.Series, order: str) -> Floats:
+    """Each cell as days since 1970, whatever the other cells hold; NaN if it is no date, or needs a missing `order`."""
+    different = cells.unique(maintain_order=True)
+    places = cells.replace_strict(different, pl.int_range(len(different), eager=True), return_dtype=pl.Int64).to_numpy()
+    parts = _parts(different, has_months=True)
+    readings = _readings(parts, order)[0]
+    if order in readings:
+        return readings[order][places]
+    is_fixed = _has_fixed_order(parts)
+    return np.where(is_fixed, next(iter(readings.values())), np.nan)[places]
 
 
 def settle_orders(columns: Mapping[str, Dates], given: str) -> dict[str, Dates]:
@@ -159,14 +171,15 @@ def settle_orders(columns: Mapping[str, Dates], given: str) -> dict[str, Dates]:
     }
 
 
-def _parts(cells: pl.Series) -> pl.DataFrame:
+def _parts(cells: pl.Series, *, has_months: bool = False) -> pl.DataFrame:
     """The groups of `_DATE` for each cell; all are None for a cell that is no date."""
     cells = cells.str.to_lowercase()
     if cells.str.contains(r"\p{L}{3}|[年년]").any():
         cells = cells.str.normalize("NFC")
         for spelling, plain in _SPELLINGS:
             cells = cells.str.replace(spelling, plain)
-    if cells.str.contains(f"{_MONTH_LAST}|{_MONTH_FIRST}").all():  # all, because 2011-12 may be a season like 2012-13
+    # all, because 2011-12 may be a season like 2012-13
+    if has_months or cells.str.contains(f"{_MONTH_LAST}|{_MONTH_FIRST}").all():
         cells = cells.str.replace(_MONTH_LAST, "$1-$2-1").str.replace(_MONTH_FIRST, "$3-$1$2-1")
     return cells.str.extract_groups(_DATE).struct.unnest()
 
@@ -181,7 +194,7 @@ def _readings(parts: pl.DataFrame, given: str) -> tuple[dict[str, Floats], bool]
     second = np.where(named, _numbers(parts["second"].replace_strict(_months(), default=None)), second)
     early, late = (_numbers(parts[name].str.len_bytes()) for name in ("first", "third"))
     as_first, as_third = _year(first, early), _year(third, late)
-    time, fixed = _time(parts), named | (early == 4)
+    time, fixed = _time(parts), _has_fixed_order(parts)
     by_year = _days(as_first, second, third) + time
     short = bool(((early < 4) & (late < 4)).any())
     if fixed.all():
@@ -193,6 +206,11 @@ def _readings(parts: pl.DataFrame, given: str) -> tuple[dict[str, Floats], bool]
     if short and (given == "year-first" or (parts["mark"] == "-").all()):
         readings["year-first"] = by_year
     return readings, short
+
+
+def _has_fixed_order(parts: pl.DataFrame) -> npt.NDArray[np.bool_]:
+    """The cells that name their month, or begin with a whole year."""
+    return np.isnan(_numbers(parts["second"])) | (_numbers(parts["first"].str.len_bytes()) == 4)
 
 
 def _numbers(cells: pl.Series) -> Floats:

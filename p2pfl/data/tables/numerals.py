@@ -15,7 +15,17 @@ import polars as pl
 
 from p2pfl.data.names import is_number
 
-__all__ = ["GAPS", "Numerals", "numerals_of", "plain_numerals", "point_notes", "settle_decimals"]
+__all__ = [
+    "GAPS",
+    "Numerals",
+    "fixed_numbers",
+    "numerals_of",
+    "plain_numerals",
+    "point_notes",
+    "settle_decimals",
+    "shown_decimal",
+    "shown_sign",
+]
 
 GAPS = (
     *("-", "--", "---", "–", "—", ".", "..", "...", "n.a.", "n.a", "k.a.", "missing", "unknown"),
@@ -128,6 +138,33 @@ def numerals_of(cells: pl.Series, *, gaps: bool = True) -> Numerals | None:
     return Numerals(cells, plain, _decimal(cells) if written else "", unit)
 
 
+def fixed_numbers(cells: pl.Series, decimal: str, unit: str, stored: pl.Series | None) -> npt.NDArray[np.float64]:
+    """Each cell as a number, whatever the other cells hold; NaN if it is none. `stored`: see Numerals."""
+    if _floats(cells).null_count() > cells.null_count():
+        cells = _with_minus(cells).str.replace(_BRACKETS, "-$1")
+        if sign := pl.escape_regex(unit):
+            cells = cells.str.replace(rf"^([+-]?)\s*(?i:{sign})\s*([+-]?)", "$1$2").str.replace(rf"\s*(?i:{sign})$", "")
+    numerals = Numerals(cells, _floats(cells), decimal, unit, None if stored is None else stored.fill_null(value=False))
+    numbers = numerals.values()[0]
+    if decimal:
+        return numbers
+    return np.where(numerals.written.str.contains(_EITHER).fill_null(value=False).to_numpy(), np.nan, numbers)
+
+
+def shown_decimal(numerals: Numerals) -> str:
+    """The decimal mark of a settled column; empty if no cell has a mark, or if the table does not decide."""
+    if not numerals.written.str.contains("[.,]").any():
+        return ""
+    return "" if numerals.decimal == "?" else numerals.decimal or "."
+
+
+def shown_sign(cells: pl.Series) -> str:
+    """The currency or the percent sign that stands with the numbers of a column, if it is always the same."""
+    signs = cells.str.extract(f"({_UNIT}|%)").drop_nulls()
+    is_common = signs.n_unique() == 1 and (signs[0] != "%" or 2 * len(signs) > cells.count())
+    return str(signs[0]) if is_common else ""
+
+
 def settle_decimals(columns: Mapping[str, Numerals], given: str) -> Mapping[str, Numerals]:
     """Decide the decimal mark of unclear columns by the clear ones, or by `given` if that is not empty."""
     if given:
@@ -188,12 +225,16 @@ def _measure(cells: pl.Series) -> str:
     return str(units[0])
 
 
+def _with_minus(cells: pl.Series) -> pl.Series:
+    return cells.str.replace("^[−–]", "-").str.replace(r"^(\d[\d.,'’\s]*[.,]\d\d)-$", "-$1")
+
+
 def _without_units(cells: pl.Series) -> pl.Series:
     """Removes a currency if it is always the same, and percent signs if all cells have one.
 
     Also rewrites negative numbers: accountants write -5 as (5), and some programs write 5.00-.
     """
-    cells = cells.str.replace("^[−–]", "-").str.replace(r"^(\d[\d.,'’\s]*[.,]\d\d)-$", "-$1")
+    cells = _with_minus(cells)
     bracketed = cells.str.contains(_BRACKETS)
     if bracketed.any() and not bracketed.all():
         cells = cells.str.replace(_BRACKETS, "-$1")

@@ -40,6 +40,8 @@ class SiteTable:
     """The reader's guesses and warnings, for the user of this host."""
     timeline: RowUnits | None = None
     """The time of each row, if the latest are held out."""
+    patients: RowUnits | None = field(default=None, kw_only=True)
+    """The patient of each row, if data.group names them. They are held out whole, but only `persons` are counted."""
     taken: Counts | None = field(default=None, kw_only=True)
     """The `origins`, unless the table has all rows."""
     stated: int = field(default=0, kw_only=True)
@@ -70,7 +72,8 @@ class SiteTable:
         columns = {name: replace(each, cells=each.cells[rows]) for name, each in self.columns.items()}
         persons = None if self.persons is None else self.persons[rows]
         timeline = self.timeline and self.timeline.take(rows)
-        return replace(self, columns=columns, persons=persons, timeline=timeline, taken=self.origins[rows], stated=0)
+        taken = replace(self, columns=columns, persons=persons, timeline=timeline, taken=self.origins[rows], stated=0)
+        return replace(taken, patients=self.patients and self.patients.take(rows))
 
     def digest(self) -> str:
         """A hash of all cells."""

@@ -28,7 +28,8 @@ from p2pfl.data.expected_schema import with_labels
 from p2pfl.data.files import find_idx, idx_classes, is_idx, read_npz
 from p2pfl.data.generated.bookings import bookings
 from p2pfl.data.graphs.links import as_links, equal_links, is_triples, read_triples, with_negatives
-from p2pfl.data.held_out import held_out
+from p2pfl.data.held_out import RowUnits, held_out
+from p2pfl.data.id_names import FEWEST_PATIENTS
 from p2pfl.data.in_memory import read_given, unused_notes
 from p2pfl.data.limits import within_memory
 from p2pfl.data.published.cifar import is_cifar, read_cifar
@@ -115,6 +116,9 @@ def _with_parts(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
     """Choose the rows for training and for testing."""
     draws = spec.train_per_class or len(dataset.test_indices) == 0
     singly = spec.former_split or spec.is_apart  # under DP-SGD, no row may move another
+    by_group = isinstance(spec, SiteSpec) and spec.whole_groups and len(dataset.group_names) >= FEWEST_PATIENTS
+    if draws and by_group and dataset.groups is not None:
+        dataset = replace(dataset, row_units=RowUnits("persons", dataset.groups.numpy()))
     if draws and dataset.row_units is None and dataset.persons is None and not singly:
         dataset = replace(dataset, row_units=equal_links(dataset) or equal_rows(dataset))
     if spec.train_per_class:

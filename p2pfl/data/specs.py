@@ -16,6 +16,7 @@ from typing import Literal, Self
 
 from p2pfl.bounds import bounded, check_bounds, choose
 from p2pfl.data.expression_syntax import blaming, in_sequence, parse
+from p2pfl.data.id_names import names_patients
 from p2pfl.data.names import listed, matches
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import name_key
@@ -321,6 +322,11 @@ class DataSpec:
         return self.live or bool(self.collate)
 
     @property
+    def groups_patients(self) -> bool:
+        """Whether `group` names patients, by the name of its column, and nothing else decides what is held out."""
+        return names_patients(self.group) and not (self.person or self.holds_latest or self.former_split)
+
+    @property
     def is_apart(self) -> bool:
         """Whether the examples are read for DP-SGD, so that none may be repeated or mixed with others."""
         return isinstance(self, SiteSpec) and self.apart
@@ -388,6 +394,8 @@ class SiteSpec(DataSpec):
     """See `is_apart`."""
     by_place: bool = False
     """Whether the place of a record in the source alone decides if it is for training, as DP-SGD needs at a site."""
+    whole_groups: bool = False
+    """Whether each natural id is held out with all its rows, because it is a patient."""
 
     @classmethod
     def of(cls, spec: DataSpec, own: OwnExport | None = None, features: Sequence[str] = ()) -> SiteSpec:

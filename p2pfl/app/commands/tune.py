@@ -28,6 +28,7 @@ from p2pfl.app.tuning.record import Record
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Point, Space
 from p2pfl.app.tuning.worker import TrialWorker
+from p2pfl.data.described import reading_notes
 from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.sim.availability import Availability
@@ -52,7 +53,7 @@ def tune_command(arguments: list[str]) -> int:
     configs = [variants.config(point) for point in planned.points]
     _check(options, planned, variants.space, configs)
     data_notes = dict.fromkeys(note for config in configs for note in unnamed_data_notes(config, arguments))
-    inputs = _prepare(planned, variants.space, configs)
+    inputs, read_notes = _prepare(planned, variants.space, configs)
     search = {
         "course": to_mapping(options.config),
         "over": {name: str(some) for name, some in variants.space.items()},
@@ -71,6 +72,7 @@ def tune_command(arguments: list[str]) -> int:
         notes = (
             *code_notes(options.config),
             *data_notes,
+            *read_notes,
             *variants.notes(),
             *warnings_of(options.config, options.goal),
         )
@@ -115,15 +117,20 @@ def _check(options: TuneOptions, planned: SearchPlan, space: Space, configs: Seq
         require(not late, f"trials are compared after round {min(late, default=0)}, and {fix}")
 
 
-def _prepare(planned: SearchPlan, space: Space, configs: Sequence[Config[Any]]) -> dict[str, str]:
-    """Raise ConfigError for settings that a simulation would reject. Returns hashes of the trials' code and data."""
+def _prepare(planned: SearchPlan, space: Space, configs: Sequence[Config[Any]]) -> tuple[dict[str, str], list[str]]:
+    """Raise ConfigError for settings that a simulation would reject.
+
+    Returns hashes of the trials' code and data, and notes on how the data were read.
+    """
     inputs: dict[str, str] = {}
+    notes: list[str] = []
     for number in _corners(planned.points, space):
         check_end(configs[number])
         setup = prepare(configs[number])
         Availability(setup.config.availability, setup.config.seed, setup.topology.n)
         inputs |= inputs_of(setup)
-    return inputs
+        notes += reading_notes(setup.dataset.columns, setup.dataset.notes, standardised=True)
+    return inputs, list(dict.fromkeys(notes))
 
 
 def _corners(points: Sequence[Point], space: Space) -> list[int]:

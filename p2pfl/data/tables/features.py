@@ -27,6 +27,7 @@ from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
 from p2pfl.data.tables.cells import Grid, read_grid
 from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
+from p2pfl.data.tables.ids import repeating_id_notes
 from p2pfl.data.tables.matching import fitted, without
 from p2pfl.data.tables.numerals import Numerals, numerals_of, plain_numerals, point_notes, settle_decimals
 from p2pfl.data.tables.seasons import calendar_columns
@@ -34,8 +35,8 @@ from p2pfl.data.tables.warnings import category_notes, number_notes
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "MISSING", "Column", "Table", "is_of_names", "labels_of", "persons_of", "read_columns", "read_csv", "read_recorded",
-    "read_texts", "repeated", "site_columns", "take_timeline", "texts_of",
+    "MISSING", "Column", "Table", "is_of_names", "labels_of", "person_keys", "persons_of", "read_columns", "read_csv",
+    "read_recorded", "read_texts", "repeated", "site_columns", "take_timeline", "texts_of",
 ]  # fmt: skip
 
 MISSING = ("?", "na", "n/a", "nan", "null", "none")
@@ -256,10 +257,15 @@ def persons_of(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.
     if not spec.person:
         return None
     (column := columns[spec.person]).require()
-    ids = column.cells.unique().to_list()
+    return person_keys(column.cells)
+
+
+def person_keys(cells: pl.Series) -> npt.NDArray[np.int64]:
+    """A key for each id, which follows from its text alone."""
+    ids = cells.unique().to_list()
     digests = b"".join(hashlib.sha256(value_key(class_name(each)).encode()).digest()[:8] for each in ids)
     keys = pl.Series(np.frombuffer(digests, ">i8").astype(np.int64))
-    return column.cells.replace_strict(ids, keys).to_numpy(writable=True)
+    return cells.replace_strict(ids, keys).to_numpy(writable=True)
 
 
 def take_timeline(columns: dict[str, Column], spec: DataSpec) -> RowUnits | None:
@@ -345,6 +351,7 @@ def _open(path: Path, spec: DataSpec, grid: Grid | None = None) -> tuple[Grid, D
     spec = replace(spec, label=str(spec.label))  # programs may pass a column's number as an int
     if grid is None:
         grid = read_grid(path, _in_header(spec), spec.names)
+    grid = replace(grid, notes=(*grid.notes, *repeating_id_notes(grid.columns, spec)))
     return fitted(path, *_with_last_label(path, grid, spec), partial(site_columns, path, spec))
 
 

@@ -31,9 +31,10 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
     if spec.smiles:
         return read_molecules(path, spec, grid, train)
     if spec.text:
-        columns, record, _ = read_recorded(path, spec, grid)
+        columns, record, notes = read_recorded(path, spec, grid)
         texts = texts_of(columns, spec)
         dataset = replace(of_arrays(path, texts.members, spec, texts.classes), record=record)
+        dataset = replace(dataset, notes=(*notes, *dataset.notes))
         by_row = spec.person and dataset.persons is None  # a text for a language model may have become several rows
         return replace(dataset, persons=torch.from_numpy(texts.members["persons"])) if by_row else dataset
     table = read_csv(path, spec, grid)

@@ -18,10 +18,11 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, read_grid
 from p2pfl.data.tables.decision import Decision
 from p2pfl.data.tables.features import MISSING, Column, is_of_names, read_columns
+from p2pfl.data.tables.ids import is_id, person_column
 from p2pfl.data.tables.numerals import GAPS
 from p2pfl.data.tables.seasons import with_calendar
 
-__all__ = ["is_id", "person_column", "survey"]
+__all__ = ["survey"]
 
 _LABELS = ("label", "labels", "target", "class", "outcome", "diagnosis", "result", "y")
 """Usual names of the column to predict."""
@@ -41,17 +42,6 @@ _PERSON = (
     "This column seems to name persons with several rows; if it does not, remove the setting.\n"
     "A person's rows are held out together, min_rows counts persons, and the ids never leave."
 )
-_WHO = "(patient|pat|person|u?subj(ect)?|participant|respondent|proband|donor|customer|client|user|employee|student)"
-_KEY = "(ids?|no|nr|nbr|num|number|code|key|index|uuid|identifier|name)"
-_OF_PERSON = re.compile(rf"(.* )?({_WHO} ?{_KEY}|mrn|pid|ptid|ssn)")
-_MAYBE_PERSON = re.compile(rf"{_WHO}|(full |first |last |sur)?name|e ?mail")  # may also be a flag, a score or a topic
-_OF_ID = re.compile(r"(.* )?(ids?|uuid)")
-_OF_GROUP = re.compile(
-    r"hospital|site|clinic|cent(er|re)|ward|unit|department|doctor|physician|provider|school|class|group|team|company|"
-    r"zip|post|region|city|county|country|state|location|station|store|shop|branch|vendor|product|item|article|movie|"
-    r"category|type|status|source|drug|diagnosis|treatment|device|batch|visit|session|event|trial|order"
-)
-_MANY_IDS = 10  # different values
 _Times = npt.NDArray[np.float64]
 
 _OF_BIRTH = re.compile(r"(?i)birth|born|dob|geb|naiss|nac")
@@ -251,36 +241,6 @@ def _missing(columns: Sequence[Column]) -> Decision:
     cells = sum(column.cells.null_count() for column in columns)
     here = f"This table has {cells} empty cells" if cells else "Other sites may have empty cells"
     return Decision("missing", "fill", f'{here}. They get the mean of all sites; "drop" would leave their rows out.')
-
-
-def is_id(name: str, cells: pl.Series) -> bool:
-    """Whether a column says who or which, and so nothing about other rows. `cells`: texts, or None if missing."""
-    words = _words(name)
-    if _OF_PERSON.fullmatch(words) or _OF_ID.fullmatch(words):
-        return True
-    if not _MAYBE_PERSON.fullmatch(words) or cells.str.contains(r"^-?\d*[.,]\d*[1-9]").any():
-        return False
-    return cells.drop_nulls().n_unique() >= (3 if cells.str.contains(r"\d").all() else _MANY_IDS)
-
-
-def person_column(columns: Mapping[str, pl.Series]) -> str:
-    """The column that most likely names persons with several rows; empty if there is none.
-
-    >>> ids = pl.Series([*map(str, range(12))] * 2)
-    >>> person_column({"hospital_id": ids, "case_id": ids, "PatientNo": ids}), person_column({"productID": ids})
-    ('PatientNo', '')
-    """
-    found = []
-    for name, cells in columns.items():
-        words, count = _words(name), cells.drop_nulls().n_unique() if is_id(name, cells) else 0
-        named = bool(_OF_PERSON.fullmatch(words) or _MAYBE_PERSON.fullmatch(words))
-        if 1 < count < cells.count() and (named or (count >= _MANY_IDS and not _OF_GROUP.search(words))):
-            found.append((words.endswith("name"), not named, -count, name))
-    return min(found)[-1] if found else ""
-
-
-def _words(name: str) -> str:
-    return " ".join(re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
 
 
 def time_settings(columns: Mapping[str, Column], spec: DataSpec, *, persons: bool, noisy: bool) -> Iterator[Decision]:

@@ -50,7 +50,8 @@ def keys_of(design: Design, table: SiteTable) -> NDArray[np.uint64]:
 
 def held_rows(design: Design, table: SiteTable, share: float) -> NDArray[np.bool_]:
     """The rows that no tree learns from. They are drawn by their time, their person, or their group of equal rows."""
-    units = table.timeline or RowUnits("equal rows" if table.persons is None else "persons", keys_of(design, table))
+    units = table.timeline or table.patients
+    units = units or RowUnits("equal rows" if table.persons is None else "persons", keys_of(design, table))
     return held_out(units, share, design.seed, by_key=True)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import polars as pl
 import pytest
 
-from p2pfl.data.tables.survey import is_id, person_column
+from p2pfl.data.tables.ids import is_id, person_column
 
 TWELVE = pl.Series([str(7310500 + row % 12) for row in range(60)])
 

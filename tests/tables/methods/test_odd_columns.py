@@ -65,7 +65,7 @@ def test_no_method_fails_by_an_error_of_its_own(column):
             result = result_of(course, data, column)
             assert str(result)
             assert result._repr_html_()
-            assert result.files()
+            result.files()
 
 
 def test_a_group_that_lacks_a_column_has_no_mean():

@@ -151,9 +151,13 @@ def _read(
 def _reading(config: Config[Any], kind: DataSchema | None) -> DataSpec:
     """The table [data] for reading examples that are not scaled yet, and must fit a kind if one is given."""
     spec = replace(config.data, standardise=False)
-    if config.privacy.per_example:
+    makes_clients = config.partition.scheme == "natural" or config.partition.by == "group"  # each needs test rows
+    whole_groups = spec.groups_patients and config.privacy.plain and not makes_clients
+    if config.privacy.per_example or whole_groups:
         site = spec if isinstance(spec, SiteSpec) else replace(SiteSpec.of(spec), first=kind is None)
-        spec = replace(site, apart=True, by_place=config.partition.scheme == "own")
+        spec = replace(site, whole_groups=whole_groups)
+        if config.privacy.per_example:
+            spec = replace(spec, apart=True, by_place=config.partition.scheme == "own")
     return spec if kind is None else SiteSpec.of(spec, features=kind.features)
 
 

@@ -16,6 +16,8 @@ from p2pfl.data.changes import outside_subset
 from p2pfl.data.dealing import Integers, RowKeys, deal_rows
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.expressions.values import Evaluator
+from p2pfl.data.held_out import RowUnits
+from p2pfl.data.id_names import FEWEST_PATIENTS
 from p2pfl.data.names import matches
 from p2pfl.data.site_table import SiteTable
 from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table, names_function
@@ -60,11 +62,19 @@ def site_tables(
     is_person = spec.person and spec.person == spec.group
     has_role = spec.group in (config.shape.settings.by, *config.shape.settings.strata)
     ids = () if has_role and not is_person else (spec.group,)
-    used = {each: _without(course_table(config, table), ids) for each, table in tables.items()}
+    used = {each: _without(course_table(config, _with_patients(config, table)), ids) for each, table in tables.items()}
     if spec.where and len(records := {table.record for table in tables.values()}) == 1:  # seats share one file's record
         record = records.pop().plus([outside_subset(sum(len(tables[each]) - len(used[each]) for each in used))])
         return {each: replace(table, record=record) for each, table in used.items()}
     return used
+
+
+def _with_patients(config: Config[Any], table: SiteTable) -> SiteTable:
+    """Keep the `patients` unless they are too few. Under noise, no row may decide for the others."""
+    if table.patients is None:
+        return table
+    are_few = config.privacy.plain and len(np.unique(table.patients.keys)) < FEWEST_PATIENTS
+    return replace(table, patients=None) if are_few else table
 
 
 def _is_apart(spec: DataSpec) -> bool:
@@ -96,7 +106,7 @@ def reading_spec(spec: DataSpec) -> DataSpec:
 def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
     """All rows of a file or a frame, without the subset and the derived columns of the course."""
     from p2pfl.data.tables.cells import frame_grid  # noqa: PLC0415 - as above
-    from p2pfl.data.tables.features import persons_of, read_recorded, take_timeline  # noqa: PLC0415 - loads polars
+    from p2pfl.data.tables.features import person_keys, persons_of, read_recorded, take_timeline  # noqa: PLC0415 - loads polars
     from p2pfl.data.tables.warnings import category_notes  # noqa: PLC0415 - as above
 
     if isinstance(frame, SiteTable):  # it has been read already
@@ -121,7 +131,10 @@ def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
         elif column.values and name not in listed and name != spec.group:
             notes += (*category_notes(name, column.values), *alike_notes(ColumnRead(name, "categories", column.values)))
     keys = None if persons is None else persons.view(np.uint64)
-    return SiteTable(found, persons=keys, timeline=timeline, record=record, notes=notes)
+    patients = None
+    if spec.groups_patients:
+        patients = RowUnits("persons", person_keys(columns[spec.group].cells.fill_null("")).view(np.uint64))
+    return SiteTable(found, persons=keys, timeline=timeline, patients=patients, record=record, notes=notes)
 
 
 def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]:

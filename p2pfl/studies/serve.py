@@ -19,6 +19,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import access_of
+from p2pfl.data.tables.ids import repeating_id
 from p2pfl.errors import P2pflError, UserError, require
 from p2pfl.studies.approval_page import approval_page
 from p2pfl.studies.control import socket_address
@@ -64,6 +65,11 @@ class ServingSite:
             service.federation.refresh(tuple(data.offer() for data in service.data.values()))
             for name, data in service.data.items():
                 display.line(f"serving version {data.version} of {name} under the rules in site.toml")
+                if not data.rules.policy.person and (column := repeating_id(data.grid.columns)):
+                    display.line(
+                        f"note: column {column!r} of {name} seems to name persons with several rows; if it does, set "
+                        "it as person in site.toml, so that min_rows and epsilon count persons"
+                    )
                 if data.source.is_file() and not filecmp.cmp(data.source, data.file):
                     display.line(f"note: {data.source.name} has changed; jobs read its old copy until you publish it")
             if service.federation.kept.founder == self.node.id:

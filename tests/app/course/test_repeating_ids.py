@@ -76,6 +76,7 @@ def test_tune_notes_a_repeating_id(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("p2pfl.app.commands.tune.TrialSearch.run", lambda self, workers: None)
     visits().write_csv("visits.csv")
-    (tmp_path / "course.toml").write_text('data = {source = "visits.csv", label = "ill", drop = ["patient_id"]}')
-    assert main(["tune", "course.toml", "--over", "train.lr=0.1,0.2"]) == 0, capsys.readouterr()
+    data = 'data = {source = "visits.csv", label = "ill", drop = ["patient_id"]}'
+    (tmp_path / "course.toml").write_text(f'course.name = "fedavg"\n{data}')
+    assert main(["tune", "course.toml", "--over", "train.lr=0.1,0.2"]) == 0
     assert NOTE in " ".join("".join(capsys.readouterr()).split())

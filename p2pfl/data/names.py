@@ -9,17 +9,18 @@ import re
 import shlex
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from p2pfl.text import name_key
 
 __all__ = [
-    "coded_differently", "columns_of", "in_order", "is_number", "lacking", "listed", "matches", "places_of",
-    "value_key",
+    "code_name", "coded_differently", "columns_of", "in_order", "is_number", "lacking", "listed", "matches",
+    "names_codes", "places_of", "told_apart", "value_key",
 ]  # fmt: skip
 
 _SHOWN = 8  # names in a sentence
 _FLAGS = ("0 1", "1 2", "-1 1", "no yes", "n y", "false true", "f t", "f m", "m w", "female male", "negative positive")
+_TRUTHS = ("false", "true", "no", "yes")
 _WHOLE = re.compile(r"([+-]?\d+)[.,]0{0,2}")
 
 
@@ -47,15 +48,47 @@ def matches(wanted: Iterable[str], there: Collection[str]) -> dict[str, str]:
     return {name: own for name, own in found if own is not None}
 
 
-def places_of(values: Iterable[str], names: Sequence[str]) -> list[int]:
-    """The place of each value among the names; -1 if it has none. An equal name wins over a similar one.
+def told_apart(values: Iterable[str]) -> set[str]:
+    """The keys that several of these values share. Each such spelling is a value of its own, unless it says yes or no.
 
-    >>> places_of(["a", "B", "c"], ["A", "a", "b"])
-    [1, 2, -1]
+    >>> told_apart(["AA", "Aa", "b", "Yes", "yes"])
+    {'aa'}
+    """
+    counts = Counter(map(value_key, set(values)))
+    return {key for key, count in counts.items() if count > 1 and key not in _TRUTHS}
+
+
+def places_of(values: Iterable[str], names: Sequence[str], apart: Collection[str] = ()) -> list[int]:
+    """The place of each value among the names; -1 if it has none. An equal name wins; of two similar ones, none does.
+
+    `apart`: the keys of values that match only an equal name.
+
+    >>> places_of(["a", "B", "c", "DD"], ["A", "a", "b", "Dd", "dd"])
+    [1, 2, -1, -1]
     """
     exact = {name: place for place, name in enumerate(names)}
-    similar = {value_key(name): place for name, place in reversed(exact.items())}
+    unclear = {*apart, *told_apart(names)}
+    similar = {key: place for name, place in reversed(exact.items()) if (key := value_key(name)) not in unclear}
     return [exact[value] if value in exact else similar.get(value_key(value), -1) for value in values]
+
+
+def code_name(code: float) -> str:
+    """The name of a number that stands for a category.
+
+    >>> code_name(2.0), code_name(-0.0), code_name(250.1)
+    ('2', '0', '250.1')
+    """
+    return repr(code + 0).removesuffix(".0")
+
+
+def names_codes(names: Collection[str], labels: Mapping[float, str]) -> bool:
+    """Whether some names of categories are the codes of a labelled column, and not its labels.
+
+    >>> [names_codes(names, {1: "No", 2: "Yes"}) for names in (["1", "2"], ["no", "yes"], [])]
+    [True, False, False]
+    """
+    keys = {*map(value_key, labels.values())}
+    return bool(names) and all(map(is_number, names)) and keys.isdisjoint(map(value_key, names))
 
 
 def coded_differently(own: Collection[str], theirs: Collection[str]) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.data.names import places_of
+from p2pfl.data.names import code_name, names_codes, places_of, told_apart
 
 __all__ = ["Counts", "Numbers", "SiteColumn"]
 
@@ -49,15 +49,10 @@ class SiteColumn:
 
     def as_labels(self) -> SiteColumn:
         """The column as texts see it: a partly labelled one as categories, named by label or else by number."""
-        if self.values is not None or not self.labels:
-            return self
-        plain = self.as_categories()
-        codes = tuple(np.unique(self.cells[~np.isnan(self.cells)]).tolist())
-        values = tuple(self.labels.get(code, name) for code, name in zip(codes, plain.values or (), strict=True))
-        return replace(self, cells=plain.cells, values=values, codes=codes, is_ordered=True)
+        return self.as_categories() if self.labels else self
 
     def as_categories(self) -> SiteColumn:
-        """The same cells as categories, with one for each different number."""
+        """The same cells as categories, with one for each different number. It is named by its label, if it has one."""
         if self.values is not None:
             return self
         known = ~np.isnan(self.cells)
@@ -66,11 +61,27 @@ class SiteColumn:
         cells[known] = places
         if self.date:
             return SiteColumn(cells, tuple(str(np.datetime64(int(day // 1), "D")) for day in numbers))
-        return SiteColumn(cells, tuple(repr(number + 0.0).removesuffix(".0") for number in numbers.tolist()))
+        codes = tuple(numbers.tolist())
+        values = tuple(self.labels.get(code) or code_name(code) for code in codes)
+        if not self.labels:
+            return SiteColumn(cells, values)
+        return SiteColumn(cells, values, codes=codes, labels=self.labels, is_ordered=True)
+
+    def named_like(self, names: Sequence[str]) -> SiteColumn:
+        """The cells as categories. Those of a labelled column are named by their codes if these names are codes."""
+        if self.labels and names_codes(names, self.labels):
+            return replace(self.as_codes(), labels={}).as_categories()
+        return self.as_categories()
 
     def places(self, names: Sequence[str]) -> Counts:
-        """The place of each cell among these categories. Other values come after them, and missing cells last."""
-        column = self.as_categories()
-        found = [place if place >= 0 else len(names) for place in places_of(column.values or (), names)]
+        """The place of each cell among these categories. Other values come after them, and missing cells last.
+
+        Spellings that the column tells apart stay apart, unless the course lists the categories. The place of a cell
+        then depends on no other row.
+        """
+        column = self.named_like(names)
+        values = column.values or ()
+        apart = () if self.listed else told_apart(values)
+        found = [place if place >= 0 else len(names) for place in places_of(values, names, apart)]
         codes = np.nan_to_num(column.cells, nan=len(found)).astype(np.int64)
         return np.array([*found, len(names) + 1], np.int64)[codes]

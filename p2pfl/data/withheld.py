@@ -84,7 +84,8 @@ def guesses(theirs: Sequence[str], own: Sequence[str]) -> dict[str, str]:
     named = {value for value in theirs if not is_withheld(value)}
     if len(named) == len(theirs) or named.issuperset(own):
         return {}
-    free = dict(_gaps(in_order({*named, *own}), named))
+    every = own if named.issubset(own) else in_order({*named, *own})  # a file may declare the order of its classes
+    free = dict(_gaps(every, named))
     gaps = ((unknown, free.get(before, [])) for before, unknown in _gaps(theirs, named))
     return {
         a: b for unknown, values in gaps if len(unknown) == len(values) for a, b in zip(unknown, values, strict=True)

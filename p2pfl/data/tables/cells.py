@@ -29,10 +29,12 @@ from p2pfl.data.changes import DataChange
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
 from p2pfl.data.names import is_number, matches
 from p2pfl.data.specs import is_json
+from p2pfl.data.tables.declared import Declared, declared_by
+from p2pfl.data.tables.frame_types import of_pandas, with_levels
 from p2pfl.data.tables.labelled import parser_of, read_labelled
 from p2pfl.data.tables.sheets import unmerged, with_numbers
 from p2pfl.data.tables.trial_read import read_on_trial, unreadable
-from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
+from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet, without_extension
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import decode_text, name_key
 
@@ -75,6 +77,8 @@ class Grid:
     """The columns that are left out already, and the cells that the file itself marks as missing."""
     former_lines: npt.NDArray[np.int64] | None = None
     """The lines before `take`."""
+    declared: Mapping[str, Declared] = field(default_factory=dict)
+    """All that the file or frame says about its columns besides their cells. Text files and Excel say nothing."""
 
     @property
     def all_lines(self) -> npt.NDArray[np.int64]:
@@ -86,6 +90,14 @@ class Grid:
         columns = {name: cells.filter(kept) for name, cells in self.columns.items()}
         stored = {name: cells.filter(kept) for name, cells in self.stored.items()}
         return replace(self, columns=columns, stored=stored, lines=self.lines[kept], former_lines=self.all_lines)
+
+    def as_numbers(self, names: Collection[str]) -> Grid:
+        """The table for a model that takes numbers from these columns; see `Declared.as_numbers`."""
+        columns = dict(self.columns)
+        declared = dict(self.declared)
+        for name in declared.keys() & columns.keys() & set(names):
+            columns[name], declared[name] = declared[name].as_numbers(columns[name])
+        return replace(self, columns=columns, declared=declared)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,16 +123,17 @@ def read_grid(path: Path, wanted: Collection[str] = (), names: Sequence[str] = (
         raise unreadable(path, error) from error
     if parser_of(path):
         read_on_trial(path, "labelled")
-        frame, changes, notes = read_labelled(path, content)
-        return replace(grid_of(frame), changes=changes, notes=notes)
+        found = read_labelled(path, content)
+        return replace(grid_of(found.frame), declared=found.declared, changes=found.changes, notes=found.notes)
     if content.startswith(_EXCEL):
         return _of_excel(path, content, wanted, names)
     if content.startswith(_PARQUET):
         read_on_trial(path, "parquet")
-        return grid_of(read_parquet(content), wanted)
+        return _of_parquet(path, content, wanted)
     if is_json(path):
         read_on_trial(path, "jsonl")
-        return grid_of(read_json_lines(json_lines(path, content)), wanted)
+        grid = grid_of(read_json_lines(json_lines(path, content)), wanted)
+        return replace(grid, declared={})  # programs write numbers and dates into the strings of JSON
     return _of_text(path, content, wanted, names)
 
 
@@ -146,8 +159,19 @@ def grid_of(frame: pl.DataFrame, wanted: Collection[str] = ()) -> Grid:
     """The cells of a data frame. `wanted`: columns that it should have."""
     index = [name for name in frame.columns if re.fullmatch(r"__index_level_\d+__", name) and name not in wanted]
     changes = tuple(DataChange("column_dropped", name, None, "it is the index of pandas") for name in index)
-    columns = {name: plain_types(column) for name, column in frame.drop(index).to_dict().items()}
-    return Grid(columns, np.arange(1, len(frame) + 1), changes=changes)
+    typed = {name: without_extension(column) for name, column in frame.drop(index).to_dict().items()}
+    columns = {name: plain_types(column) for name, column in typed.items()}
+    declared = {name: declared_by(column) for name, column in typed.items()}
+    return Grid(columns, np.arange(1, len(frame) + 1), changes=changes, declared=declared)
+
+
+def _of_parquet(path: Path, content: bytes, wanted: Collection[str]) -> Grid:
+    frame = read_parquet(content)
+    try:
+        frame, notes = with_levels(frame, content)
+    except (ValueError, OSError, NotImplementedError, pl.exceptions.PolarsError) as error:
+        raise unreadable(path, error) from error
+    return replace(grid_of(frame, wanted), notes=notes)
 
 
 def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:
@@ -510,10 +534,8 @@ def as_polars(path: Path, frame: Any) -> pl.DataFrame:
     for name in frame.columns:
         column = frame[name]
         require(getattr(column, "ndim", 1) == 1, f"{path} has two columns {str(name)!r}; rename one of them")
-        column = column.dt.to_timestamp() if str(column.dtype).startswith("period") else column
-        cells = [None if missing else cell for cell, missing in zip(column.tolist(), column.isna(), strict=True)]
         try:
-            columns[str(name)] = pl.Series(str(name), cells)
+            columns[str(name)] = of_pandas(str(name), column)
         except (TypeError, pl.exceptions.PolarsError) as error:
             mend = "give all its cells one type, such as numbers or texts"
             raise ConfigError(f"{path}: column {str(name)!r} cannot be read ({error}); {mend}") from error

@@ -17,7 +17,7 @@ import polars as pl
 
 from p2pfl.data.tables.numerals import GAPS
 
-__all__ = ["NO_DATES", "Dates", "as_date", "dates_of", "fixed_days", "settle_orders"]
+__all__ = ["NO_DATES", "Dates", "as_date", "dates_of", "declared_dates", "fixed_days", "settle_orders"]
 
 Floats = npt.NDArray[np.float64]
 
@@ -153,6 +153,13 @@ def fixed_days(cells: pl.Series, order: str) -> Floats:
         return readings[order][places]
     is_fixed = _has_fixed_order(parts)
     return np.where(is_fixed, next(iter(readings.values())), np.nan)[places]
+
+
+def declared_dates(moments: pl.Series, cells: pl.Series) -> Dates:
+    """The dates of a column that has their type. `cells`: the same as text, with None for those that are missing."""
+    micros = moments.dt.epoch("us").set(cells.is_null(), None)
+    days, rest = (_numbers(each) for each in (micros // (_SECONDS * 10**6), micros % (_SECONDS * 10**6)))
+    return Dates(cells, {"": days + rest / 1e6 / _SECONDS})
 
 
 def settle_orders(columns: Mapping[str, Dates], given: str) -> dict[str, Dates]:

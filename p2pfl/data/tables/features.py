@@ -21,12 +21,13 @@ from p2pfl.data.changes import DataChange, DataRecord, as_other
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.limits import require_features
-from p2pfl.data.names import coded_differently, in_order, listed, places_of, value_key
+from p2pfl.data.names import coded_differently, in_order, listed, value_key
 from p2pfl.data.persons import persons_by_code
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
 from p2pfl.data.tables.cells import Grid, read_grid
-from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
+from p2pfl.data.tables.dates import Dates, as_date, dates_of, declared_dates, settle_orders
+from p2pfl.data.tables.declared import GUESSED, Declared, hides_numbers, places_of_cells
 from p2pfl.data.tables.ids import repeating_id_notes
 from p2pfl.data.tables.matching import fitted, without
 from p2pfl.data.tables.numerals import Numerals, numerals_of, plain_numerals, point_notes, settle_decimals
@@ -93,6 +94,7 @@ class Column:
     numerals: Numerals | None  # set if most cells are numbers
     raw: pl.Series  # as in the file
     dates: Dates | None = None  # set if most cells are dates
+    declared: Declared = GUESSED
 
     def filter(self, kept: pl.Series) -> Column:
         """The column with only some of its rows."""
@@ -145,7 +147,7 @@ class Column:
         Another value raises ConfigError if the `setting` that lists the names is given, and otherwise gets -1, too.
         """
         cells = self.cells.unique().drop_nulls().to_list()
-        known = dict(zip(cells, places_of(map(class_name, cells), list(map(class_name, names))), strict=True))
+        known = dict(zip(cells, places_of_cells(cells, names), strict=True))
         if setting and -1 in known.values():
             row = int(self.cells.is_in([cell for cell, place in known.items() if place < 0]).arg_true()[0])
             problem = f"is {self.cells[row]!r}, which {setting} does not list"
@@ -155,7 +157,7 @@ class Column:
 
     def seen(self) -> tuple[str, ...]:
         """The values that occur, sorted as numbers if all are numbers, otherwise as text."""
-        return tuple(in_order({class_name(cell) for cell in self.cells.unique().drop_nulls().to_list()}))
+        return tuple(in_order(self.declared.names_of(self.cells.unique().drop_nulls().to_list())))
 
     def refuse_total(self) -> None:
         """Raise ConfigError if the last cell marks a row of totals."""
@@ -167,12 +169,13 @@ class Column:
     def site_column(self, listed: Sequence[str] = ()) -> SiteColumn:
         """The cells as numbers, or else as categories. `listed`: those that the course lists."""
         if (numbers := self.numbers()) is not None:
-            return SiteColumn(numbers, date=self.dates is not None)
-        values = self.seen()
+            unit = "" if self.numerals is None else self.numerals.unit
+            return self.declared.applied_to(SiteColumn(numbers, date=self.dates is not None, unit=unit))
+        values = self.declared.in_order(self.seen())
         if not values and not listed:  # an empty column takes the kind of the other sites
             return SiteColumn(np.full(len(self.cells), np.nan))
         codes = self.codes(values)
-        return SiteColumn(np.where(codes < 0, np.nan, codes), values, tuple(listed))
+        return self.declared.applied_to(SiteColumn(np.where(codes < 0, np.nan, codes), values, tuple(listed)))
 
     def missing_texts(self) -> DataChange:
         """The record of the cells that have a text, but count as missing."""
@@ -443,25 +446,56 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
         )
     known = spec.labels if name and name == spec.label else spec.categories.get(name, ())
     is_text = bool(name) and name in (spec.text_column, spec.person)
-    stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
     named = name in spec.categories or _is_categorical(name, spec) is True
-    free = not is_text and not known and not named
-    if free and not _has_digit(spec.missing_values) and (plain := plain_numerals(raw)) is not None:
-        return Column(path, name, plain.cells, grid.lines, plain.with_stored(stored), raw)
-    cells = _cells(raw, spec, known)
+    declared = grid.declared.get(name, GUESSED)
+    if known or named:
+        raw, declared = declared.as_names(raw, known)
+    elif _needs_numbers(name, spec, declared):
+        raw, declared = declared.as_numbers(raw)
+    column = Column(path, name, raw, grid.lines, None, raw, declared=declared)
+    if declared.is_computed:
+        spec = replace(spec, missing_values=("",))
+    elif declared.labels and spec.missing_values:
+        spec = replace(spec, missing_values=declared.with_counterparts(spec.missing_values))
     if is_text or known:
-        return Column(path, name, cells, grid.lines, None, raw)
-    if (numerals := numerals_of(cells, gaps=not spec.missing_values)) is not None:
+        return replace(column, cells=_cells(raw, spec, known))
+    if declared.kind == "categories":
+        return replace(column, cells=_cells(raw, spec, () if spec.missing_values else MISSING))
+    if raw.dtype in (pl.Date, pl.Datetime) and not named and spec.dates != "categories":
+        cells = _cells(raw, spec, ())
+        return replace(column, cells=cells, dates=declared_dates(raw, cells) if cells.count() else None)
+    return _guessed(column, spec, raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name), named=named)
+
+
+def _needs_numbers(name: str, spec: DataSpec, declared: Declared) -> bool:
+    """Whether the course takes numbers from a column. Another site's numbers need not be this site's codes."""
+    if name in spec.label_columns and spec.task == "regression":
+        return True
+    return declared.kind == "text" and (name == spec.timeline or _is_categorical(name, spec) is False)
+
+
+def _guessed(column: Column, spec: DataSpec, stored: pl.Series | None, *, named: bool) -> Column:
+    """The column with the numbers or dates that its cells spell. `named`: whether the course has categories in it."""
+    raw = column.raw
+    is_text = column.declared.kind == "text"
+    is_free = not named and not is_text and not _has_digit(spec.missing_values)
+    if is_free and (plain := plain_numerals(raw)) is not None:
+        return replace(column, cells=plain.cells, numerals=plain.with_stored(stored))
+    cells = _cells(raw, spec, ())
+    numerals = numerals_of(cells, gaps=not spec.missing_values)
+    if numerals is not None:
         numerals = numerals.with_stored(stored)
-    dated = free and numerals is None and spec.dates != "categories"
+    dated = not named and numerals is None and spec.dates != "categories"
     if dated and (dates := dates_of(cells, spec.dates, gaps=not spec.missing_values)) is not None:
-        return Column(path, name, dates.cells, grid.lines, None, raw, dates)
+        return replace(column, cells=dates.cells, dates=dates)
+    if is_text and numerals is not None and cells.count() and not hides_numbers(cells, numerals, raw):
+        numerals = None
     if numerals is not None and numerals.cells.null_count() > cells.null_count():
         cells = cells.set(numerals.cells.is_null(), None)
     elif numerals is None and not spec.missing_values and cells.null_count() > raw.null_count():
         is_flag = cells.str.contains(_FLAG).all()
         cells = cells if is_flag else _cells(raw, spec, ["none"])  # a level, as in None, Mild, Severe
-    return Column(path, name, cells, grid.lines, None if named else numerals, raw)
+    return replace(column, cells=cells, numerals=None if named else numerals)
 
 
 def _is_categorical(name: str, spec: DataSpec) -> bool | None:
@@ -502,7 +536,7 @@ def labels_of(column: Column, spec: DataSpec) -> tuple[npt.NDArray[Any], tuple[s
     if of_classes and spec.labels:
         return column.codes(spec.labels, "data.labels"), spec.labels
     if of_classes:
-        classes = column.seen()
+        classes = column.declared.in_order(column.seen())
         if (row := _fraction(column)) is not None:
             mend = "set data.task to regression, or list the classes in data.labels"
             raise column.error(row, f"is {column.cells[row]}, which does not look like a class", mend)

@@ -16,6 +16,7 @@ from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, as_polars, grid_of
 from p2pfl.data.tables.features import read_csv, read_recorded, texts_of
+from p2pfl.data.tables.frame_types import of_pandas, stacked
 from p2pfl.data.tables.smiles import read_molecules
 from p2pfl.errors import require
 
@@ -62,7 +63,7 @@ def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:
     require(
         not odd, f"{path}: only one of the frames for training and testing has the column {odd[:1]}; give it to both"
     )
-    both = pl.concat([tables[0], tables[1].select(tables[0].columns)], how="vertical_relaxed")
+    both = stacked(tables[0], tables[1])
     dataset = table_of(path, spec, grid_of(both), len(tables[0]))
     if twice := len({*(dataset.train.persons or ())} & {*(dataset.test.persons or ())}):
         note = f"{twice} persons are in both frames, so the test is too easy; return one frame, and p2pfl divides it"
@@ -77,5 +78,8 @@ def with_label(path: Path, x: Any, y: Any, spec: DataSpec) -> pl.DataFrame:
     require(labels.ndim == 1, f"{path}: y has shape {np.shape(y)}; give one label for each row of x")
     sentence = f"{path} has {len(table)} rows of x but {len(labels)} of y; both need one for each example"
     require(len(labels) == len(table), sentence)
+    if getattr(y, "ndim", 1) == 1 and str(getattr(y, "dtype", "")).startswith(("category", "Enum")):
+        levelled = y if isinstance(y, pl.Series) else of_pandas(spec.label, y)
+        return table.with_columns(levelled.alias(spec.label))
     values = pl.Series(spec.label, labels if labels.dtype.kind in "biuf" else labels.tolist(), strict=False)
     return table.with_columns(values)

@@ -6,8 +6,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-import polars as pl
-
 from p2pfl.data.changes import DataChange, outside_subset
 from p2pfl.data.expression_syntax import blaming, parse
 from p2pfl.data.expressions.values import Evaluator
@@ -15,6 +13,7 @@ from p2pfl.data.names import columns_of, lacking, listed, matches
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.cells import Grid
+from p2pfl.data.tables.declared import stored_as
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.data.tables.typed import plain_types
 from p2pfl.errors import ConfigError, require
@@ -35,7 +34,8 @@ def renamed(grid: Grid, wanted: Collection[str], names: Mapping[str, str]) -> Gr
     new |= {mine: theirs for theirs, mine in matches((name for name in wanted if name not in given), others).items()}
     kept = {name: new.get(name, name) for name in grid.columns if name in new or name not in given}
     stored = {kept[name]: cells for name, cells in grid.stored.items() if name in kept}
-    return replace(grid, columns={kept[name]: grid.columns[name] for name in kept}, stored=stored)
+    declared = {kept[name]: each for name, each in grid.declared.items() if name in kept}
+    return replace(grid, columns={kept[name]: grid.columns[name] for name in kept}, stored=stored, declared=declared)
 
 
 def without(grid: Grid, names: Collection[str], reason: str, setting: str = "") -> Grid:
@@ -124,13 +124,11 @@ def _evaluator(grid: Grid, names: Iterable[str], read: ReadColumns) -> Evaluator
 
 
 def _with(grid: Grid, columns: Mapping[str, SiteColumn]) -> Grid:
-    added = {}
+    """The table with computed columns, which keep their types."""
+    cells = dict(grid.columns)
+    declared = dict(grid.declared)
     for name, column in columns.items():
-        cells = pl.Series(name, column.cells, nan_to_null=True)
-        if column.values is not None:
-            cells = pl.Series(name, [*column.values, None], pl.String).gather(cells.cast(pl.Int64))
-        elif column.date:
-            cells = plain_types((cells * 86_400e3).round().cast(pl.Int64, strict=False).cast(pl.Datetime("ms")))
-        added[name] = cells
-    stored = {name: cells for name, cells in grid.stored.items() if name not in added}
-    return replace(grid, columns={**grid.columns, **added}, stored=stored)
+        typed, declared[name] = stored_as(name, column)
+        cells[name] = plain_types(typed)
+    stored = {name: mask for name, mask in grid.stored.items() if name not in columns}
+    return replace(grid, columns=cells, stored=stored, declared=declared)

@@ -17,6 +17,7 @@ from p2pfl.data.names import listed, matches
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, read_grid
 from p2pfl.data.tables.decision import Decision
+from p2pfl.data.tables.declared import GUESSED
 from p2pfl.data.tables.features import MISSING, Column, is_of_names, read_columns
 from p2pfl.data.tables.ids import is_id, person_column
 from p2pfl.data.tables.numerals import GAPS
@@ -119,8 +120,10 @@ def survey(
 
 def _labelled_classes(grid: Grid, label: str, *, lists: bool) -> Iterator[Decision]:
     """The two classes of a file with value labels in the order of their codes, and the later one as the event."""
-    kind = grid.columns[matches([label], grid.columns).get(label, label)].dtype
-    if isinstance(kind, pl.Enum) and len(classes := kind.categories.to_list()) == 2 and classes != sorted(classes):
+    name = matches([label], grid.columns).get(label, label)
+    levels = grid.declared.get(name, GUESSED).levels
+    classes = [level for level in levels if (grid.columns[name].cast(pl.String) == level).any()]
+    if len(classes) == 2 and classes != sorted(classes):
         yield from [Decision("labels", classes, "The classes in the order of their codes in the file.")] * lists
         yield Decision("course.event", classes[1], "The class with the higher code in the file.")
 

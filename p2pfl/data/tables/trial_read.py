@@ -109,7 +109,7 @@ def _try(kind: Format, limit: SizeLimit) -> list[str]:
     if kind == "jsonl":
         _require_shallow(limit.path, content)
     if kind == "labelled":
-        frame = read_labelled(limit.path, content)[0]
+        frame = read_labelled(limit.path, content).frame
     else:
         frame = read_parquet(content) if kind == "parquet" else read_json_lines(content)
     frame = pl.DataFrame([plain_types(column) for column in frame.iter_columns()])

@@ -16,7 +16,7 @@ import polars as pl
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import decode_text
 
-__all__ = ["json_lines", "plain_types", "read_json_lines", "read_parquet"]
+__all__ = ["json_lines", "plain_types", "read_json_lines", "read_parquet", "without_extension"]
 
 _ANY_ZONE = "POLARS_IGNORE_TIMEZONE_PARSE_ERROR"
 _ENVIRONMENT = threading.Lock()
@@ -108,24 +108,28 @@ def read_json_lines(lines: bytes) -> pl.DataFrame:
 
 def plain_types(column: pl.Series) -> pl.Series:
     """The column in a type that can be written as text, unless its cells are lists, objects or bytes."""
-    if isinstance(added := column.dtype, pl.BaseExtension):
-        column = _without_extension(column, added.ext_name(), added.ext_metadata() or "")
+    column = without_extension(column)
     kind = column.dtype
     if kind == pl.Boolean:
         return column.cast(pl.String).str.to_titlecase()  # as pandas writes them to CSV
     if kind == pl.Duration:
         return column.dt.total_microseconds() / 1e6
+    if kind == pl.Time:
+        return column.to_physical() / 1e9
     if kind in (pl.Date, pl.Datetime):
         return _within_calendar(column)
     return column
 
 
-def _without_extension(column: pl.Series, name: str, metadata: str) -> pl.Series:
+def without_extension(column: pl.Series) -> pl.Series:
     """The values behind a type that a program has added to Arrow. A period of pandas becomes its first moment."""
+    if not isinstance(added := column.dtype, pl.BaseExtension):
+        return column
+    name = added.ext_name()
     values = column.ext.storage()
     if name == "arrow.bool8":
         return values.cast(pl.Boolean)
-    found = re.search(r'"freq": ?"([^"]*)"', metadata)
+    found = re.search(r'"freq": ?"([^"]*)"', added.ext_metadata() or "")
     if name != "pandas.period" or found is None or values.dtype != pl.Int64:
         return values
     if found[1] in _MONTHS:

@@ -17,7 +17,7 @@ from torch import Tensor
 from p2pfl.app.course.model_inputs import ModelInputs
 from p2pfl.data.changes import outside_subset
 from p2pfl.data.expression_syntax import in_sequence, parse
-from p2pfl.data.names import columns_of, listed, matches
+from p2pfl.data.names import columns_of, is_number, listed, matches
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, as_polars, column_names, grid_of, read_grid
@@ -217,7 +217,20 @@ def _read(
         categories=categories,
         missing="refuse",
     )
-    return read_columns(path, own, grid=replace(grid, nameless=False))
+    numbers = [name for name, values in needed.items() if not values]
+    numbers += label if spec.task == "regression" else ()
+    columns = read_columns(path, own, grid=replace(grid.as_numbers(numbers), nameless=False))
+    for name, values in needed.items():
+        _check_labels(columns[name], values)
+    return columns
+
+
+def _check_labels(column: Column, values: Sequence[str]) -> None:
+    """Refuse codes where the model has learnt from their labels. Each would count as another value."""
+    if values and not any(map(is_number, values)) and (seen := column.seen()) and all(map(is_number, seen)):
+        row = int(column.cells.is_not_null().arg_max() or 0)
+        problem = f"is {column.cells[row]!r}, but the model has learnt from {listed(values)}"
+        raise column.error(row, problem, "write these names in place of codes")
 
 
 def _encoded(

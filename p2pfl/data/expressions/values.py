@@ -1,5 +1,6 @@
 """Computes expressions. Each result depends on its own row alone, and a result that is not finite is missing.
 
+Within an expression, infinities remain as in R, so that `log(0) < 1` is true.
 Errors depend only on whole columns of the file, never on the rows that a condition picks, and they quote no cell.
 """
 
@@ -8,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import reduce
 from itertools import pairwise
 from typing import Any
@@ -16,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.expression_syntax import Expression, blaming, in_sequence, parse
+from p2pfl.data.expressions.r_functions import band_places, crossed, labelled, rounded
 from p2pfl.data.expressions.splines import b_spline, natural_spline
 from p2pfl.data.names import in_order, matches, value_key
 from p2pfl.data.site_column import Numbers, SiteColumn
@@ -26,9 +29,16 @@ __all__ = ["Evaluator"]
 _OF_NUMBERS: Mapping[str, Callable[..., Any]] = {
     "Add": np.add, "Sub": np.subtract, "Mult": np.multiply, "Div": np.divide, "Pow": np.power, "USub": np.negative,
     "Eq": np.equal, "NotEq": np.not_equal, "Lt": np.less, "LtE": np.less_equal, "Gt": np.greater,
-    "GtE": np.greater_equal, "Not": np.logical_not, "abs": np.abs, "ceil": np.ceil, "exp": np.exp, "floor": np.floor,
-    "log": np.log, "log2": np.log2, "log10": np.log10, "sqrt": np.sqrt, "pmax": np.maximum, "pmin": np.minimum,
+    "GtE": np.greater_equal, "Not": np.logical_not, "abs": np.abs, "ceiling": np.ceil, "exp": np.exp,
+    "log2": np.log2, "log10": np.log10, "log1p": np.log1p, "sqrt": np.sqrt, "pmax": np.maximum, "pmin": np.minimum,
+    "Mod": np.mod, "FloorDiv": np.floor_divide, "floor": np.floor, "trunc": np.trunc, "round": rounded,
+    "as.numeric": np.positive, "as.Date": np.floor,
+    "log": lambda x, base=None: np.log(x) if base is None else np.log(x) / np.log(base),
     "year": lambda days: (days // 1).astype("datetime64[D]").astype("datetime64[Y]").astype(float) + 1970,
+}  # fmt: skip
+_OF_FINITE = ("is_missing", "coalesce", "recode", "cut", "ns", "bs", "year")  # to these, an infinity is missing
+_NAMES_OF_R = {
+    "T": "write TRUE", "F": "write FALSE", "NA": "write is.na(x) to find missing cells", "pi": "write 3.14159265359",
 }  # fmt: skip
 _TRUTHS = {"true": 1.0, "yes": 1.0, "false": 0.0, "no": 0.0}
 _DATE = re.compile(r"\d{4}-\d\d-\d\d")
@@ -55,22 +65,31 @@ class Evaluator:
     def chosen(self, where: str) -> NDArray[np.bool_]:
         """The rows for which data.where is true, and not false or missing. Raises ConfigError."""
         with blaming("data.where"):
-            return np.abs(_as_numbers(self.value(parse(where or "true"))).cells) > 0
+            return np.abs(_as_numbers(self.value(parse(where or "true", subset=True))).cells) > 0
 
     def value(self, expression: Expression) -> SiteColumn:
         """The values of an expression. Raises ConfigError with a sentence for `blaming`."""
+        found = self._unbounded(expression)
+        return found if expression.kind == "column" else _finite(found)
+
+    def _is_truth(self, name: str) -> bool:
+        return self.columns[matches([name], self.columns)[name]].is_truth
+
+    def _unbounded(self, expression: Expression) -> SiteColumn:
         if expression.kind == "constant":
             return self._constant(expression.value)
         if expression.kind == "column":
             own = matches([name := expression.value], self.columns)
-            require(name in own, f"reads {name!r}, but the table has no such column; correct it, or quote a 'text'")
+            fix = _NAMES_OF_R.get(name, "correct it, or quote a 'text'")
+            require(name in own, f"reads {name!r}, but the table has no such column; {fix}")
             found = self.columns[own[name]]
         else:
-            given = [self.value(each) for each in expression.arguments if each.kind != "list"]
+            compute = self.value if expression.kind in _OF_FINITE else self._unbounded
+            given = [compute(each) for each in expression.arguments if each.kind != "list"]
             with np.errstate(all="ignore"), blaming(f"has {expression.text[:60]!r}, which"):
-                found = self._apply(expression, given)
+                found = replace(self._apply(expression, given), is_truth=expression.is_condition(self._is_truth))
         if self._watch is not None:
-            self._watch(expression.text, found)
+            self._watch(expression.text, _finite(found))
         return found
 
     def _constant(self, value: float | str | None) -> SiteColumn:
@@ -84,28 +103,58 @@ class Evaluator:
         match kind:
             case "I":
                 found = x
-            case "is_missing":
+            case "is_missing" | "is.na":
                 found = SiteColumn(np.isnan(x.cells).astype(float))
             case "coalesce":
                 found = _either(SiteColumn(np.isnan(x.cells).astype(float)), given[1], x)
             case "ifelse":
                 found = _either(*given)
             case "recode":
-                found = given[1]
-                for old, new in zip(fixed[0][::2], fixed[0][1::2], strict=True):
-                    found = _either(_computed("Eq", [x, self._constant(old)]), self._constant(new), found)
+                found = self._recoded(x, fixed[0], given[1])
             case "In" | "NotIn":
-                equal = (_computed("Eq", [x, self._constant(each)]) for each in fixed[0])
-                found = reduce(lambda *both: _joined("Or", both), equal, self._constant(0.0))
+                found = self._among(x, *fixed)
                 found = found if kind == "In" else _computed("Not", [found])
+            case "factor" | "relevel" | "interaction" | "bands":
+                found = self._factor(kind, given, fixed)
             case "And" | "Or":
                 found = _joined(kind, given)
             case "cut" | "ns" | "bs":
                 found = _piecewise(kind, _as_numbers(x).cells, fixed)
             case _:
                 found = _computed(kind, given)
-        within = np.abs(found.cells) <= (_LAST_DAY if found.date else _GREATEST)
-        return SiteColumn(np.where(within, found.cells, np.nan), found.values, date=found.date)
+        return _finite(found) if found.date else found
+
+    def _recoded(self, x: SiteColumn, pairs: Sequence[Any], default: SiteColumn) -> SiteColumn:
+        found = default
+        for old, new in zip(pairs[::2], pairs[1::2], strict=True):
+            found = _either(_computed("Eq", [x, self._constant(old)]), self._constant(new), found)
+        return found
+
+    def _among(self, x: SiteColumn, values: Sequence[Any], of_missing: float | None) -> SiteColumn:
+        equal = (_computed("Eq", [x, self._constant(each)]) for each in values)
+        found = reduce(lambda *both: _joined("Or", both), equal, self._constant(0.0))
+        return found if of_missing is None else SiteColumn(np.where(np.isnan(x.cells), of_missing, found.cells))
+
+    def _factor(self, kind: str, given: Sequence[SiteColumn], fixed: Sequence[Any]) -> SiteColumn:
+        """Categories. The order of their levels is settled among the sites; see levels.py."""
+        x = given[0]
+        if kind == "interaction":
+            return crossed(*map(_finite, given))
+        if kind == "bands":
+            breaks, labels, right, closed = fixed
+            return labelled(band_places(_as_numbers(x).cells, breaks, right=right, closed=closed), labels)
+        if kind == "relevel" or not fixed:
+            return _finite(x).as_categories()
+        levels, labels = fixed
+        places = np.full(self._rows, np.nan)
+        for place, level in enumerate(levels):
+            places[_computed("Eq", [x, self._constant(level)]).cells == 1] = place
+        return labelled(places, labels)
+
+
+def _finite(column: SiteColumn) -> SiteColumn:
+    within = np.abs(column.cells) <= (_LAST_DAY if column.date else _GREATEST)
+    return replace(column, cells=np.where(within, column.cells, np.nan))
 
 
 def _number(text: str) -> float:
@@ -139,10 +188,11 @@ def _alike(columns: Sequence[SiteColumn]) -> list[SiteColumn]:
 def _computed(kind: str, given: Sequence[SiteColumn]) -> SiteColumn:
     given = _alike(given) if kind in ("Eq", "NotEq") else [*map(_as_numbers, given)]
     cells, dates = [each.cells for each in given], [each.date for each in given]
-    if kind in ("year", "Eq", "NotEq", "Lt", "LtE", "Gt", "GtE"):
-        fits = all(dates) or (kind != "year" and not any(dates))
+    if kind in ("year", "as.Date", "Eq", "NotEq", "Lt", "LtE", "Gt", "GtE"):
+        fits = all(dates) or (kind not in ("year", "as.Date") and not any(dates))
         require(fits, "has numbers where it needs dates; write a date in quotes, like '2024-01-31'")
-    date = any(dates) if kind in ("Add", "pmin", "pmax", "floor") else kind == "Sub" and dates == [True, False]
+    keeps_dates = kind in ("Add", "pmin", "pmax", "floor", "as.Date")
+    date = any(dates) if keeps_dates else kind == "Sub" and dates == [True, False]
     return SiteColumn(np.where(np.isnan(cells).any(0), np.nan, _OF_NUMBERS[kind](*cells)), date=date)
 
 

@@ -68,7 +68,7 @@ def test_a_mix_of_kinds_is_an_error_even_without_rows(text):
     [
         "__import__('os')", "a.__class__()", "read_csv('/a.csv')", "../a.csv", "mean(a)", "a[0]", "(lambda: 1)()",
         "a in (select 1)", "(" * 500 + "a" + ")" * 500, "-" * 2000 + "a", "a+" * 1200 + "a", "a^" * 1200 + "a", "1e999",
-        "a" * 10**6, "log(*a)", "log(**a)", "log(a, x=a)", "f'{a}'", "a = 1", "a; b", "ID > 3", "`i d` > 3", "C(a)",
+        "a" * 10**6, "log(*a)", "log(**a)", "abs(a, x=a)", "f'{a}'", "a = 1", "a; b", "ID > 3", "`i d` > 3", "C(a)",
     ],
     ids=lambda text: text[:20],
 )  # fmt: skip

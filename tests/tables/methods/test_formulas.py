@@ -112,9 +112,9 @@ def test_a_stored_course_reads_back_as_it_was():
     [
         "y ~ __import__('os')", "y ~ ./mine.py:f", "y ~ /etc/passwd", "y ~ " + "(" * 5000 + "a" + ")" * 5000,
         "y ~ " + "*".join(f"x{at}" for at in range(30)), "y ~ (" + "+".join(f"x{at}" for at in range(90)) + ")^3",
-        "y ~ (a + b)^999999999", "y ~ a - 1", "y ~ 0 + a", "y ~ .", "y ~ 1", "y ~ y", "y ~ a + C(a)", "y ~ a^2", "y",
+        "y ~ (a + b)^999999999", "y ~ 0", "y ~ a:0", "y ~ . - a", "y ~ y", "y ~ a + C(a)", "y ~ a^2", "y",
         "Surv(t, y) ~ a", "y ~ a + strata(b)", "y ~ a:offset(b)", "y ~ id", "y ~ a + cluster(b)", "y ~ a | b", " ",
-        "y ~ w", "y ~ ns(a, df=3)", "y ~ ns(a, [5], [0, 1])", "y ~ Surv(a, b)", "y ~ __import__",
+        "y ~ w", "y ~ ns(a, df=30)", "y ~ ns(a, [5], [0, 1])", "y ~ Surv(a, b)", "y ~ __import__",
     ],
     ids=lambda formula: formula[:30],
 )  # fmt: skip

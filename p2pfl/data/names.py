@@ -15,7 +15,7 @@ from p2pfl.text import name_key
 
 __all__ = [
     "code_name", "coded_differently", "columns_of", "in_order", "is_number", "lacking", "listed", "matches",
-    "names_codes", "places_of", "told_apart", "value_key",
+    "names_codes", "one_spelling", "places_of", "told_apart", "value_key",
 ]  # fmt: skip
 
 _SHOWN = 8  # names in a sentence
@@ -58,6 +58,16 @@ def told_apart(values: Iterable[str]) -> set[str]:
     return {key for key, count in counts.items() if count > 1 and key not in _TRUTHS}
 
 
+def one_spelling(values: Iterable[str], apart: Collection[str]) -> list[str]:
+    """One spelling for each value: the first in sorted order. Those whose key is in `apart` keep all of theirs.
+
+    >>> one_spelling(["male", "Male", "AA", "Aa"], {"aa"})
+    ['Male', 'Aa', 'AA']
+    """
+    spellings = sorted(values, reverse=True)
+    return list({(key := value_key(value), value * (key in apart)): value for value in spellings}.values())
+
+
 def places_of(values: Iterable[str], names: Sequence[str], apart: Collection[str] = ()) -> list[int]:
     """The place of each value among the names; -1 if it has none. An equal name wins; of two similar ones, none does.
 
@@ -87,7 +97,7 @@ def names_codes(names: Collection[str], labels: Mapping[float, str]) -> bool:
     >>> [names_codes(names, {1: "No", 2: "Yes"}) for names in (["1", "2"], ["no", "yes"], [])]
     [True, False, False]
     """
-    keys = {*map(value_key, labels.values())}
+    keys = {value_key(label) for code, label in labels.items() if label != code_name(code)}
     return bool(names) and all(map(is_number, names)) and keys.isdisjoint(map(value_key, names))
 
 

@@ -14,6 +14,7 @@ __all__ = ["Counts", "Numbers", "SiteColumn"]
 
 Numbers = NDArray[np.float64]
 Counts = NDArray[np.int64]
+_TRUTHS = {"0": "false", "1": "true"}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -38,6 +39,11 @@ class SiteColumn:
     """Whether this is a logical column or a condition. Its cells are 0 and 1."""
     unit: str = field(default="", kw_only=True)
     """The unit of the numbers; empty if it is unknown."""
+
+    @property
+    def apart(self) -> set[str]:
+        """The keys of the values that it tells apart by their spelling alone; none if the course lists its values."""
+        return set() if self.listed else told_apart(self.values or ())
 
     def as_codes(self) -> SiteColumn:
         """A labelled column as the numbers behind its labels. Any other column is returned as it is."""
@@ -81,7 +87,8 @@ class SiteColumn:
         """
         column = self.named_like(names)
         values = column.values or ()
-        apart = () if self.listed else told_apart(values)
-        found = [place if place >= 0 else len(names) for place in places_of(values, names, apart)]
+        if sorted(name.lower() for name in names) == [*_TRUTHS.values()]:  # Stata and SPSS store them as numbers
+            values = tuple(_TRUTHS.get(value, value) for value in values)
+        found = [place if place >= 0 else len(names) for place in places_of(values, names, self.apart)]
         codes = np.nan_to_num(column.cells, nan=len(found)).astype(np.int64)
         return np.array([*found, len(names) + 1], np.int64)[codes]

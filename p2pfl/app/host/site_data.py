@@ -197,7 +197,8 @@ class SiteData:
         """Whether a peer's course has made this host take another row for the header than its table suggests."""
         if (path := _table_of(config.data, seat)) is None or self.own_course or self.options.columns:
             return False
-        return len(matches(read, {*config.data.names, *_column_names(path)})) < len(read)
+        header = {*config.data.names, *_column_names(path)}
+        return not all(matches([name], header) for name in read)  # the course and the table may each spell a name
 
     def description(self, setup: Setup, seat: int) -> DataSchema:
         """The description of this host's own data that may leave it. Prints which columns have withheld values."""

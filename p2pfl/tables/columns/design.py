@@ -49,6 +49,7 @@ class Feature(Struct, kw_only=True, omit_defaults=True):
         if self.values is not None:
             places = column.places(self.values)
             return np.where(places > len(self.values), np.nan, places)
+        column = column.as_codes()
         if column.values is not None:
             raise ConfigError(f"column {self.name!r} has texts here, but numbers in the course; correct its cells")
         low, high = self.bounds or (-np.inf, np.inf)

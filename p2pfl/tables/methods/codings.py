@@ -16,6 +16,7 @@ import numpy as np
 from p2pfl.data.names import lacking, listed, value_key
 from p2pfl.data.site_table import Counts, SiteColumn, SiteTable
 from p2pfl.errors import CourseError
+from p2pfl.tables.methods.levels import is_truth_coded
 from p2pfl.tables.methods.questions import AskedColumn, SiteNames
 from p2pfl.text import name_key
 
@@ -50,6 +51,8 @@ def _refusal(column: str, how: str, *, label: bool) -> CourseError:
 def check_named_values(sites: Sequence[SiteNames], label: str) -> None:
     """Raise CourseError if the two values of a column have other names at some site, such as yes/no and Y/N."""
     for versions in zip(*(site.columns for site in sites), strict=True):
+        if is_truth_coded(versions):
+            continue
         named = [{*map(value_key, each.values)} for each in versions]
         for one, other in combinations(named, 2) if max(map(len, named)) == 2 else ():
             usual = len(one | other) == 4 and max(named.count(one), named.count(other)) > 1
@@ -71,7 +74,14 @@ def _coding(asked: AskedColumn, column: SiteColumn) -> list[bool]:
     usual = values == ({*map(value_key, column.listed)} or {"0", "1"}) and len(cells) == 2
     replaced = len(cells) == len(column.listed) == 2 if column.listed else values in ({"1", "2"}, {"-1", "1"})
     as_numbers = len(cells) > 0 and column.values is None and asked.values is not None
+    as_numbers = as_numbers and not _are_truths(asked, column)
     return [usual, replaced and not usual, len(cells) > 1 and not (usual or replaced), as_numbers]
+
+
+def _are_truths(asked: AskedColumn, column: SiteColumn) -> bool:
+    """Whether the 0 and 1 of a site stand for the False and True of others."""
+    is_flag = sorted(value.lower() for value in asked.values or ()) == ["false", "true"]
+    return is_flag and bool(np.isin(column.cells[~np.isnan(column.cells)], (0, 1)).all())
 
 
 def check_coding(columns: Sequence[AskedColumn], counts: Mapping[str, Counts], label: str) -> None:

@@ -86,7 +86,7 @@ class GlmLearner(RegressionLearner):
         family, name = self.settings.family, columns["label"]
         label = table.columns[name]
         if family == "binomial" or label.values is not None:
-            fix = ", or set course.family to 'gaussian'" * (label.values is None)
+            fix = ", or set course.family to 'gaussian'" * (label.as_codes().values is None)
             check_two_values(table, name, "logistic regression", fix or ", or use boost for more classes")
         require(
             family != "poisson" or not ((label.cells < 0) | (label.cells % 1 > 0)).any(),

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from p2pfl.data.expressions.formula import Formula, read_formula
-from p2pfl.data.names import listed, places_of, value_key
+from p2pfl.data.names import listed, one_spelling, places_of
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError, require
 from p2pfl.tables.columns.design import Design
@@ -25,8 +25,9 @@ class OutcomeSettings(TableSettings):
     """The settings of a method whose label says whether something happened (table [course])."""
 
     event: str = ""
-    """The one of the label's two values that counts as the event, or as 1. By default the later one in sorted order,
-    such as 1, yes or true."""
+    """The one of the label's two values that counts as the event, or as 1. By default the one with the higher code
+    if the file has value labels, the later of ordered categories, and else the later in sorted order, such as 1, yes or
+    true."""
     formula: str = ""
     """The model as in R, such as "Surv(days, dead) ~ arm * sex + log(bmi)"; see docs/how-to/data.md. It sets
     data.label, data.time and data.use."""
@@ -35,7 +36,8 @@ class OutcomeSettings(TableSettings):
 def check_two_values(table: SiteTable, label: str, needs: str, fix: str = "") -> None:
     """Raise ConfigError if a site's label has more than two values."""
     column = table.columns[label].as_categories()
-    values = {value_key((column.values or ())[int(cell)]) for cell in set(column.cells[column.cells >= 0].tolist())}
+    seen = [(column.values or ())[int(cell)] for cell in set(column.cells[column.cells >= 0].tolist())]
+    values = one_spelling(seen, column.apart)
     require(
         len(values) <= 2,
         f"data.label is {label!r}, which has {len(values)} values, but {needs} needs two; name a column with two{fix}",
@@ -60,6 +62,11 @@ class OutcomeLearner(TableLearner):
     def formula(self) -> Formula:
         """That of the settings."""
         return read_formula(self.settings.formula)
+
+    @property
+    def infers_event(self) -> bool:
+        """True unless the course names the event, or the censored value among competing events."""
+        return not self.settings.event and self.wanted.label != "outcomes"
 
     def with_event(self, design: Design) -> Design:
         """The design with the event as the second of two classes, unless the label has numbers. Raises CourseError."""

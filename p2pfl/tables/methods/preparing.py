@@ -35,6 +35,7 @@ from p2pfl.tables.columns.design import Design, Feature, is_stratum
 from p2pfl.tables.columns.distribution import even_cuts
 from p2pfl.tables.columns.persons import PERSON, persons_in
 from p2pfl.tables.methods.codings import check_coding, check_column_names, check_named_values, codings_of
+from p2pfl.tables.methods.levels import check_event
 from p2pfl.tables.methods.publishing import ColumnTotals, cells_and_shares
 from p2pfl.tables.methods.questions import AskedColumn, Enquiry, SiteNames, names_of, summand_of
 from p2pfl.tables.methods.rare_cells import COUNTING, cell_summand, check_own_cells, check_pairs, take_singles
@@ -98,6 +99,11 @@ class TableLearner(ABC):
     def formula(self) -> Formula:
         """The meaning of course.formula; empty for a method without one."""
         return read_formula("")
+
+    @property
+    def infers_event(self) -> bool:
+        """Whether the order of the label's two values decides which one is the event."""
+        return False
 
     def most_bins(self, rows: int, least: int) -> int:
         """The bins of a feature once the rows or persons of all sites and the highest `min_rows` are known."""
@@ -179,6 +185,8 @@ class PreparedMethod:
         """Raise ConfigError if the table lacks a column that the settings name, or has the wrong kind of cells."""
         roles = self._roles
         own = matches(roles.values(), table.columns)
+        amounts = matches(self._amounts(classes=not self._wants_number), table.columns).values()
+        table = replace(table, columns={**table.columns, **{name: table.columns[name].as_codes() for name in amounts}})
         for role, name in roles.items():
             setting = f"{'data' if role in ('label', 'time') else 'course'}.{role.split()[0]}"
             require(bool(name), f"{setting} is empty, but {self.settings.name} needs it; name a column")
@@ -192,6 +200,11 @@ class PreparedMethod:
             if texts is not None and role != "by" and (role != "label" or self._wants_number):
                 raise ConfigError(f"{setting} is {name!r}, which has texts such as {listed(texts[:2])}; name numbers")
         self.learner.check(table, {role: own[name] for role, name in roles.items()})
+
+    def _amounts(self, *, classes: bool) -> list[str]:
+        """The columns whose role needs numbers. A labelled one gives its codes."""
+        named = ("by", "label") if classes else ("by",)
+        return [name for role, name in self._roles.items() if role not in named and not is_stratum(role)]
 
     @property
     def _wants_number(self) -> bool:
@@ -255,6 +268,7 @@ class PreparedMethod:
         named = {roles.get("by"), roles.get("label") if asked.classes else None}
         columns = {name: table.columns[mine] for name, mine in own.items()}
         columns = {name: each.as_categories() if name in named else each for name, each in columns.items()}
+        columns |= {name: columns[name].as_codes() for name in self._amounts(classes=asked.classes)}
         for role in filter(is_stratum, roles):  # only tell which cells are missing
             columns[roles[role]] = SiteColumn(np.where(np.isnan(columns[roles[role]].cells), np.nan, 0.0))
         kept = np.ones(len(table), bool)
@@ -299,8 +313,11 @@ class PreparedMethod:
         take_names(known, told)
         asked, features = known.asked, set(prepared.features)
         check_width(sum(len(each.values or [each.name]) for each in asked.columns if each.name in features))
+        sites = [decoded(each, SiteNames) for each in told]
         if not self.is_dealt:
-            check_named_values([decoded(each, SiteNames) for each in told], self.data.label)
+            check_named_values(sites, self.data.label)
+        if self.learner.infers_event:
+            check_event([each for site in sites for each in site.columns if each.name == self.data.label])
         for column in asked.columns:
             column.values = column.values and self.learner.formula.ordered(column.name, column.values, CourseError)
         asked.octaves &= self.learner.wanted.bins > 0
@@ -310,7 +327,9 @@ class PreparedMethod:
         if prepared.classes and not self.data.labels:
             label = next(each for each in asked.columns if each.name == self.data.label)
             prepared.guessed = _unnamed_numbers(label.values or [])
-            label.values = in_order([*(label.values or ()), *prepared.guessed])
+            named = label.values or []
+            is_sorted = named == in_order(named)
+            label.values = in_order([*named, *prepared.guessed]) if is_sorted else [*named, *prepared.guessed]
 
     def _take(self, prepared: _Prepared, known: KnownTotals, total: Total) -> None:
         asked = known.asked

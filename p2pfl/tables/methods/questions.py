@@ -11,7 +11,7 @@ import numpy as np
 from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
-from p2pfl.data.names import matches, places_of, value_key
+from p2pfl.data.names import matches, one_spelling, places_of, value_key
 from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, exact_sum
@@ -109,6 +109,14 @@ class NamedColumn(Struct, kw_only=True):
     kind: Literal["number", "date", "categories"]
     values: _Names = []
     usual: _Numbers = []
+    order: _Names = []
+    """The named values in the order that the site's file declares, if it does."""
+    codes: Annotated[dict[str, float], Meta(max_length=MAX_CATEGORIES)] = {}
+    """The code of each label that enough persons share, also in a column of numbers."""
+    apart: _Names = []
+    """The keys of the named values that the site also has in another spelling."""
+    has_numbers: bool = False
+    """Of a column of numbers: whether enough persons have one without a label."""
 
 
 class SiteNames(Struct, kw_only=True):
@@ -135,11 +143,44 @@ def names_of(
         if column.values is None and name != divider:
             numbers = usual_values(column.cells, table.persons, least) if usual else []
             numbers = [each for each in numbers if each not in (0, 1)]  # these are counted anyway
-            columns.append(NamedColumn(name=name, kind="date" if column.date else "number", usual=numbers))
+            found = NamedColumn(name=name, kind="date" if column.date else "number", usual=numbers)
+            if name in agreed:
+                _add_labels(found, column, table.persons, least)
         else:
-            values = _frequent(column.as_categories(), table.persons, least) if name in agreed else []
-            columns.append(NamedColumn(name=name, kind="categories", values=values))
+            found = NamedColumn(name=name, kind="categories")
+            if name in agreed:
+                _add_values(found, column.as_categories(), table.persons, least)
+        columns.append(found)
     return SiteNames(min_rows=least, columns=columns, screens=True, graded=True)
+
+
+def _add_labels(named: NamedColumn, column: SiteColumn, persons: Persons, least: int) -> None:
+    """Tell the labels of a column of numbers."""
+    is_labelled = np.isin(column.cells, list(column.labels))
+    named.has_numbers = persons_in(persons, ~is_labelled & ~np.isnan(column.cells)) >= max(1, least)
+    if column.labels:
+        labels = replace(column, cells=np.where(is_labelled, column.cells, np.nan)).as_categories()
+        named.codes = _codes(labels, _frequent(labels, persons, least))
+
+
+def _add_values(named: NamedColumn, column: SiteColumn, persons: Persons, least: int) -> None:
+    """Tell the categories of a column, and what its file declares about these."""
+    named.values = _frequent(column, persons, least)
+    named.codes = _codes(column, named.values)
+    named.apart = sorted(column.apart.intersection(map(value_key, named.values)))
+    if named.codes:
+        named.order = list(named.codes)
+    elif column.is_ordered:
+        places = places_of(column.values or (), named.values, column.apart)
+        named.order = [named.values[place] for place in dict.fromkeys(places) if place >= 0]
+
+
+def _codes(column: SiteColumn, names: list[str]) -> dict[str, float]:
+    """The codes of those names that are labels, from the lowest. A listed name need not occur."""
+    labels = {**column.labels, **dict(zip(column.codes or (), column.values or (), strict=False))}
+    codes = sorted(labels)
+    places = places_of((labels[code] for code in codes), names, column.apart)
+    return {names[place]: float(code) for code, place in zip(codes, places, strict=True) if place >= 0}
 
 
 def usual_values(cells: Numbers, persons: Persons, least: int) -> list[float]:
@@ -149,7 +190,7 @@ def usual_values(cells: Numbers, persons: Persons, least: int) -> list[float]:
 
 
 def _frequent(column: SiteColumn, persons: Persons, least: int) -> list[str]:
-    names = list({value_key(name): name for name in sorted(column.values or (), reverse=True)}.values())
+    names = one_spelling(column.values or (), column.apart)
     counts = persons_at(persons, column.places(names), len(names) + 2)[: len(names)]
     most = [names[place] for place in np.argsort(-counts, kind="stable") if counts[place] >= max(1, least)]
     unlisted = [name for name, place in zip(most, places_of(most, column.listed), strict=True) if place < 0]

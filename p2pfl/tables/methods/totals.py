@@ -14,12 +14,13 @@ import numpy as np
 from msgspec import Struct
 
 from p2pfl.data.changes import DataChange
-from p2pfl.data.names import in_order, matches, value_key
+from p2pfl.data.names import matches
 from p2pfl.data.site_table import Counts, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Total
 from p2pfl.tables.columns.distribution import knots_of
 from p2pfl.tables.columns.persons import PERSON
+from p2pfl.tables.methods.levels import check_codes, united_values
 from p2pfl.tables.methods.publishing import ColumnTotals
 from p2pfl.tables.methods.questions import (
     MAX_CATEGORIES,
@@ -74,7 +75,7 @@ def named_values(method: TableMethod, table: SiteTable, min_rows: int) -> list[t
         return []
     assert isinstance(second, Question), "no method ends with the names of columns"
     columns = decoded(UnmaskedAnswer("", method.tell(second.content, table, min_rows)), SiteNames).columns
-    return [(each.name, str(value)) for each in columns for value in (*each.values, *each.usual)]
+    return [(each.name, str(value)) for each in columns for value in (*(each.values or each.codes), *each.usual)]
 
 
 def check_width(terms: int) -> None:
@@ -115,8 +116,9 @@ def take_names(
     given = {own: (cuts or {})[name] for name, own in matches(cuts or {}, common).items()}
     for name in common:
         versions = [table[own[name]] for table, own in zip(tables, found, strict=True)]
+        check_codes(name, versions)
         if name == divider:
-            asked.groups = _united(versions)
+            asked.groups = united_values(versions)
         else:
             _add_column(state, name, versions, given.get(name, ()))
     if by and not 0 < len(asked.groups) <= MAX_GROUPS:
@@ -128,13 +130,8 @@ def take_names(
         raise CourseError("the sites have no column to describe in common; give their columns the same names")
 
 
-def _united(versions: Sequence[NamedColumn]) -> list[str]:
-    spellings = sorted((value for column in versions for value in column.values), reverse=True)
-    return in_order({value_key(value): value for value in spellings}.values())
-
-
 def _add_column(state: KnownTotals, name: str, versions: Sequence[NamedColumn], cuts: Sequence[float]) -> None:
-    kinds, values = {column.kind for column in versions}, _united(versions)
+    kinds, values = {column.kind for column in versions}, united_values(versions)
     if len(kinds) > 1:
         kind = "categories" if "categories" in kinds else "dates"
         state.notes.append(f"column {name!r} counts as {kind}, but is empty or has other values at some sites")

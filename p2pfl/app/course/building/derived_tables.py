@@ -50,7 +50,7 @@ def course_table(config: Config[Any], table: SiteTable, parts: dict[str, SiteCol
     )
     for name, values in levels.items():
         for mine in matches([name], columns).values():
-            columns[mine] = replace(columns[mine].as_categories(), listed=values)
+            columns[mine] = replace(columns[mine].named_like(values), listed=values)
     found = replace(table, columns=columns)
     if not spec.where:
         return found

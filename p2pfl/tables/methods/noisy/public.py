@@ -19,6 +19,7 @@ from p2pfl.errors import require, unknown
 from p2pfl.privacy.noisy_sums import RowTerms
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.tables.columns.design import Design, Feature
+from p2pfl.tables.methods.outcomes import OutcomeSettings
 from p2pfl.tables.models.binned_rows import held_rows
 from p2pfl.text import name_key
 
@@ -127,6 +128,18 @@ def _as_listed(feature: Feature, column: SiteColumn) -> SiteColumn:
     return SiteColumn(feature.cells(column), None if feature.values is None else (*feature.values, ""))
 
 
+def _check_event(label: Feature | None, table: SiteTable) -> None:
+    """Raise ConfigError if the file's value labels make another class the event than data.labels. It reads no cell."""
+    if label is not None and label.values is not None:
+        labels = table.columns[matches([label.name], table.columns)[label.name]].labels
+        places = places_of((labels[code] for code in sorted(labels)), label.values)
+        require(
+            len(label.values) != 2 or [place for place in places if place >= 0] != [1, 0],
+            f"the last of data.labels counts as the event, but {label.values[0]!r} has the higher code in "
+            f"{label.name!r}; name the event in course.event",
+        )
+
+
 class RowQuestion(msgspec.Struct, tag=True):
     """A question that says itself what each row adds."""
 
@@ -154,9 +167,11 @@ class ListedMethod:
             if feature.name not in own:
                 raise unknown("the course uses a column that the table lacks:", feature.name, table.columns)
             require(
-                feature.values is not None or table.columns[own[feature.name]].values is None,
+                feature.values is not None or table.columns[own[feature.name]].as_codes().values is None,
                 f"data.ranges has {feature.name!r}, which has texts here; correct them, or list it in data.categories",
             )
+        if isinstance(self.settings, OutcomeSettings) and not self.settings.event:
+            _check_event(self.columns.design.label, table)
 
     def held_out(self, table: SiteTable) -> NDArray[np.bool_]:
         """The rows that no model learns from."""

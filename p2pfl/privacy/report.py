@@ -77,11 +77,11 @@ class PrivacyReport:
 
 
 def report_of(
-    accounts: Collection[Account], person: str = "", public: tuple[str, ...] = (), *, of_tables: bool = False
+    accounts: Collection[Account], person: str = "", public: tuple[str, ...] = (), *, in_sums: bool = False
 ) -> PrivacyReport:
     """The report for these accounts, at least one, all of one course.
 
-    `person`: the column of data.person; `of_tables`: whether the noise is in the sums of a method on tables.
+    `person`: the column of data.person; `in_sums`: whether the noise is in the sums of a method on tables.
     """
     parts = [each.ledger.by_unit(each.run) for each in accounts]
     totals = [found.pop(each.person, Spent()) for each, found in zip(accounts, parts, strict=True)]
@@ -92,7 +92,7 @@ def report_of(
     unit, adjacency, sampling = _NODE, f"{spec.adjacency}: {_CHANGES[spec.adjacency]}", "no amplification by sampling"
     if spec.per_example:
         unit = "a person with all their rows" if person else "an example"
-        adjacency = _ROWS if of_tables else "zero-out: its gradients, or zeros; the number of examples counts as public"
+        adjacency = _ROWS if in_sums else "zero-out: its gradients, or zeros; the number of examples counts as public"
         if plan.sampling is not None and plan.sampling.rate < 1:
             sampling = f"{plan.sampling.steps} steps in a round, on Poisson samples at rate {plan.sampling.rate:.4g}"
     charges = [each for each in account.ledger.of(account.run) if each.person == account.person]
@@ -102,7 +102,7 @@ def report_of(
         adjacency=adjacency,
         delta=plan.delta,
         sampling=sampling,
-        view=(_OF_SUMS if of_tables and spec.mode == "ddp" else _VIEWS[spec.mode]).format(
+        view=(_OF_SUMS if in_sums and spec.mode == "ddp" else _VIEWS[spec.mode]).format(
             colluders=spec.coalition, coalition=spec.coalition + 1
         ),
         accountant=totals[worst].accountant,

@@ -9,7 +9,7 @@ import pytest
 
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.notes import data_notes, data_record
+from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.config import from_mapping, load_config
 from p2pfl.data.changes import DataChange, DataRecord
 from p2pfl.errors import ConfigError
@@ -45,7 +45,7 @@ def with_gaps(seed: int) -> pd.DataFrame:
 
 
 def test_the_record_of_a_simulation_adds_up_those_of_the_sites() -> None:
-    record = data_record(of_sites([with_gaps(seed) for seed in range(3)], missing="fill", drop=["code"]))
+    record = of_sites([with_gaps(seed) for seed in range(3)], missing="fill", drop=["code"]).record
     assert counts(record) == {
         ("column_dropped", ""): None,
         ("column_dropped", "code"): None,
@@ -71,7 +71,7 @@ def test_a_dropped_row_counts_once_and_a_shared_file_too(capsys: pytest.CaptureF
 
 def test_a_subsample_and_a_column_without_a_common_value_are_recorded() -> None:
     tables = [patients(seed, ward=[f"w{row % 20}" for row in range(120)]) for seed in range(3)]
-    found = counts(data_record(of_sites(tables, subsample=0.5)))
+    found = counts(of_sites(tables, subsample=0.5).record)
     assert ("column_dropped", "ward") in found and found["rows_dropped", None] == 180
 
 
@@ -79,14 +79,14 @@ def test_table_methods_share_the_record_and_the_warnings() -> None:
     tables = [patients(seed) for seed in range(3)]
     tables[1].loc[:3, "age"], tables[2].loc[:1, "age"] = 999, np.nan
     setup = of_sites(tables, "glm")
-    assert counts(data_record(setup)) == {("column_dropped", ""): None, ("read_as_missing", "age"): 2}
+    assert counts(setup.record) == {("column_dropped", ""): None, ("read_as_missing", "age"): 2}
     assert any("'age' has 999 in 4 cells" in note for note in data_notes(setup))
     assert setup.tables[0].columns["pain"].values == ("Mild", "None", "Severe")
 
 
 def test_none_is_missing_among_numbers_and_flags() -> None:
     table = patients(dose=["None", 1, 2] * 40, flag=["None", "TRUE", "FALSE"] * 40)
-    found = counts(data_record(of_sites([table] * 3, "glm")))
+    found = counts(of_sites([table] * 3, "glm").record)
     assert found["read_as_missing", "dose"] == found["read_as_missing", "flag"] == 120
 
 

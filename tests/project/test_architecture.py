@@ -95,7 +95,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "bounded", "fields", "including", "other_than", "one_of", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "learning_algorithm", "table_algorithm", "vertical_algorithm",
-    "Wanted",  # a frozen declaration of columns
+    "Wanted", "CourseKind",  # frozen declarations
     "_Catalogue",  # of names
     "sys.meta_path.insert",  # the one exception: the finder of moved modules
 }  # fmt: skip
@@ -264,7 +264,7 @@ def test_no_two_folders_import_each_other() -> None:
 
 
 APP = (
-    "commands", "audit", "report", "tuning", "client", "host", "status", "simulation", "inference",
+    "tables", "commands", "audit", "report", "tuning", "client", "host", "status", "simulation", "inference",
     "verdict", "runs", "message_flow", "site", "course", "terminal",
 )  # fmt: skip
 

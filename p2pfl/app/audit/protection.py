@@ -35,7 +35,7 @@ def audited_protection(node: Eavesdropper | RowAudit) -> AuditedProtection:
         return AuditedProtection(name, f"{_UNPROVEN} Only an epsilon limits all of them, and this course has none.")
     plan = budgets.plan(node.seat)
     epsilon = spec.epsilon or plan.total.epsilon(plan.delta)
-    trains = not node.setup.algorithm.of_tables
+    trains = node.setup.kind.trains
     unit = ("person" if config.data.person else "example") if spec.per_example else "site"
     noise = (
         f"{'DP-SGD' if spec.per_example and trains else 'noise'} ({spec.mode}, epsilon {epsilon:.3g} for each {unit})"

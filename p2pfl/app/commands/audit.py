@@ -67,7 +67,7 @@ def audit_command(arguments: list[str]) -> int:
     check_end(options.config)
     setup = prepare(options.config)
     audit: Audit | RowAudit
-    if options.config.shape.is_built_in and options.config.shape.flow in ("tables", "columns"):
+    if options.config.shape.is_built_in and setup.kind.has_row_audit:
         require(not options.property, f"--property has no effect on {options.config.course.name}; leave it out")
         audit = (PartyAudit if setup.parts else TableAudit)(
             setup, options.seat, options.rounds or math.inf, options.seconds
@@ -90,7 +90,7 @@ def audit_command(arguments: list[str]) -> int:
             )
         display.step(1 + len(results), "done")
         dataset = setup.shards[options.seat].dataset if options.seat in setup.shards else setup.dataset
-        source = Path(options.config.data.source).name if setup.algorithm.of_tables else setup.dataset.name
+        source = setup.dataset.name if setup.kind.trains else Path(options.config.data.source).name
         title = f"Audit of {options.config.course.name} on {source}"
         page = audit_page(title, audit.about, results, dataset, protection)
         with writing("--to", options.to), whole_file(options.to, durable=False) as file:

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.app.commands.main import loading
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, is_course_file, load_config
+from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.message_flow.modules import load_module
 from p2pfl.app.terminal.console import Display
@@ -159,7 +160,8 @@ def _subject(options: FuzzOptions) -> Subject:
     # Failing handlers are a part of the test, and not worth a log line.
     logging.getLogger("p2pfl").addHandler(logging.NullHandler())
     course, config, own = _course(options.course, options.code)
-    require(not course.of_tables, f"{course.name} has no model, whose safety fuzz checks; name another algorithm")
+    trains = kind_of_algorithm(course).trains
+    require(trains, f"{course.name} has no model, whose safety fuzz checks; name another algorithm")
     opening = config.topology if config.topology.open else None
     asked = _asked_faults(options.faults, course, config)
     require(opening is None or not options.topologies, "--topologies is given, but an open course has no fixed graph")

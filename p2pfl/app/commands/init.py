@@ -20,6 +20,7 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, entry_of
 from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
+from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.exposure import method_exposure
 from p2pfl.app.site.policy_file import policy_template
@@ -231,11 +232,11 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
         entry_of(options.algorithm).kind != "vertical", f"{vertical}; start from the file in docs/how-to/vertical.md"
     )
     algorithm = from_mapping({"course": {"name": options.algorithm}}, check=False).course
-    of_tables = ALGORITHMS[options.algorithm].of_tables
+    trains = kind_of_algorithm(ALGORITHMS[options.algorithm]).trains
     if options.epsilon is not None:
         require(0 < options.epsilon < math.inf, f"--epsilon is {options.epsilon:g}; give a number above 0, such as 3")
         others = f"--epsilon does not work with {options.algorithm}; choose a network, or {', '.join(_WITH_NOISE)}"
-        require(not of_tables or options.algorithm in _WITH_NOISE, others)
+        require(trains or options.algorithm in _WITH_NOISE, others)
     chosen = {"course.name": options.algorithm} | {f"data.{name}": value for name, value in given.items()}
     settings = {name: Decision(name, value, "") for name, value in chosen.items()}
     proposed = [Decision("partition.scheme", "dirichlet", "Clients get different mixes of the classes.")]
@@ -244,7 +245,7 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
         proposed = [*_OF_SITES, *_of_table(Path(files[0]), given, options)]
     known = {f"course.{each.name}" for each in fields(algorithm)}
     are_few = (options.nodes or (len(files) if len(files) > 1 else _SITES)) < MIN_MASKED
-    if of_tables:
+    if not trains:
         require(bool(files), f"--algorithm is {options.algorithm}, which works on tables; name yours with --data")
         proposed += [_PLAIN] * are_few
         proposed = [_PEERS if options.peers and each.field == "course.server_trains" else each for each in proposed]
@@ -274,20 +275,21 @@ def _with_noise(settings: _Settings, options: InitOptions, given: Mapping[str, A
     """The settings of a course with DP-SGD, or with noise in the sums of a method on tables."""
     epsilon, name, is_of_table = options.epsilon, options.algorithm, "train.steps" in settings
     kept = {field: each for field, each in settings.items() if not (field in _POOLING and each.reason)}
-    spec, of_tables = CourseShape(_tables(kept)).data, ALGORITHMS[name].of_tables
-    if of_tables:
+    spec = CourseShape(_tables(kept)).data
+    in_sums = kind_of_algorithm(ALGORITHMS[name]).answers_questions
+    if in_sums:
         proposed = [_LOCAL if _PLAIN.field in kept else _SHARED]
     else:
         proposed = [Decision("course.name", name, ""), _LOCAL, *_OF_NOISE]
         proposed += [_LINEAR] * (is_of_table or "data.source" not in kept)
     proposed.append(_OF_PERSONS if spec.person else _OF_ROWS)
     proposed.append(Decision("privacy.epsilon", epsilon, "For the whole run. Further runs on these rows add to it."))
-    if is_of_table or of_tables:
+    if is_of_table or in_sums:
         from p2pfl.data.tables.public_values import public_values  # noqa: PLC0415 - loads polars
 
         reading = spec if entry_of(name).has_label else replace(spec, label="")
         for each in public_values(
-            Path(spec.source), reading, MIN_ROWS, clips=of_tables, counts_flags=entry_of(name).result == "summary"
+            Path(spec.source), reading, MIN_ROWS, clips=in_sums, counts_flags=entry_of(name).result == "summary"
         ):
             before = kept["data.drop"].reason if each.field == "drop" and "data.drop" in kept else ""
             proposed.append(Decision(f"data.{each.field}", each.value, f"{before}\n{each.reason}"))
@@ -400,26 +402,28 @@ def _of_table(path: Path, given: Mapping[str, Any], options: InitOptions) -> Seq
     if find_ratings(path, spec):
         return ()
     algorithm, least = options.algorithm, 0 if options.epsilon is None else MIN_ROWS
-    of_tables, entry = ALGORITHMS[algorithm].of_tables, entry_of(algorithm)
-    labelled = entry.has_label and not (of_tables and ":" in algorithm)
+    trains = kind_of_algorithm(ALGORITHMS[algorithm]).trains
+    entry = entry_of(algorithm)
+    labelled = entry.has_label and (trains or ":" not in algorithm)
     label = given.get("label", "") or ("" if labelled else None)
     binary, features = bool(least) and entry.result == "coefficients", entry.result not in ("curves", "summary")
     found = survey(path, spec, label=label, min_rows=least, binary=binary, features=features)
     decisions = [each if "." in each.field else replace(each, field=f"data.{each.field}") for each in found]
     text = next((each.value for each in found if each.field == "text"), "")
-    if text and (of_tables or least):
-        whose = algorithm if of_tables else "a course of --epsilon"
+    if text and (least or not trains):
+        whose = "a course of --epsilon" if trains else algorithm
         only = f"{path} has nothing to learn from but the free text in column {text!r}, which {whose} cannot use"
         raise ConfigError(f"{only}; run p2pfl init without --algorithm and --epsilon, which sets data.text")
-    if (text or spec.text) and spec.task != "language" and not (of_tables or least):
+    if (text or spec.text) and spec.task != "language" and trains and not least:
         encoder = spec.tokenizer or _ENCODER
         reason = "A model of the Hugging Face hub, which each host downloads once. The default is for English."
         decisions += [Decision("data.tokenizer", encoder, reason), *_OF_TEXTS]
         decisions.append(Decision("model.parameters", {"pretrained": encoder}, "The same as data.tokenizer."))
-    decisions += () if of_tables or spec.text_column or text else _OF_TABLES
+    decisions += () if not trains or spec.text_column or text else _OF_TABLES
     fixed = {f"data.{name}" for name in given} - {"data.drop", "data.categories", "data.missing_values"}
-    fixed |= {"data.timeline", "data.test_from", "data.calendar"} if of_tables and entry.result != "trees" else set()
-    return [each for each in decisions if each.field not in fixed and not (of_tables and each.field == "data.missing")]
+    fixed |= {"data.timeline", "data.test_from", "data.calendar"} if not trains and entry.result != "trees" else set()
+    fixed |= set() if trains else {"data.missing"}
+    return [each for each in decisions if each.field not in fixed]
 
 
 def _nodes(settings: _Settings) -> int:

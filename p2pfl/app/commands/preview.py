@@ -60,17 +60,15 @@ def data_command(arguments: list[str]) -> int:
     console = Console(highlight=False, soft_wrap=True)
     for note in code_notes(config):
         console.print(f"note: {one_line(note)}", markup=False)
-    if setup.tables:
-        require(options.to is None, f"--to draws classes by seat, but {config.course.name} has none; leave --to out")
-        held = [[str(seat), str(len(each)), ", ".join(each.columns)] for seat, each in setup.tables.items()]
-        console.print(table(f"{len(held)} sites, by seat", ["seat", "rows", "columns"], held))
-        for note in data_notes(setup):
-            console.print(f"note: {one_line(note)}", markup=False)
-        return 0
+    return setup.kind.own(show_data)(console, setup, options.to)
+
+
+def show_data(console: Console, setup: Setup, to: Path | None) -> int:
+    """Show the examples of a course that trains. `to`: the file for a picture. Returns the exit code."""
     _show_columns(console, setup)
     if setup.parts:
         require(
-            options.to is None,
+            to is None,
             "--to draws how rows are partitioned, but the parties of this course hold columns; leave --to out",
         )
         tables = {seat: shard.dataset for seat, shard in setup.shards.items()}
@@ -78,11 +76,11 @@ def data_command(arguments: list[str]) -> int:
         console.print(table(f"{len(held)} parties, by seat; 0 has the labels", ["seat", "rows", "columns"], held))
         return 0
     parts = _by_dataset(setup)
-    require(options.to is None or len(parts) == 1, "--to draws one data set, but [nodes] has others; leave --to out")
+    require(to is None or len(parts) == 1, "--to draws one data set, but [nodes] has others; leave --to out")
     for place, part in enumerate(parts):
         if place:
             _show_columns(console, part)
-        _show_shards(console, part, options.to)
+        _show_shards(console, part, to)
     return 0
 
 

@@ -145,7 +145,7 @@ def simulate_command(arguments: list[str]) -> int:
 
 def _run(options: SimulateOptions, where: Path, profile: Profile | None, notes: list[str]) -> int:
     started = time.perf_counter()
-    compute = make_compute(options.compute, auto="inline" if options.config.shape.flow == "tables" else "cohort")
+    compute = make_compute(options.compute, auto=options.config.shape.kind.compute)
     check_end(options.config)
     start = _start(options, where)
     check_config(options.config, checkpoints=start.standing.every > 0)
@@ -270,23 +270,23 @@ def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
     return Exit.DONE
 
 
+def show_course(display: Display, setup: Setup, course: str, compute: object, start: Checkpoint) -> None:
+    """Print the words for a course that trains, with its examples and its model."""
+    data = setup.dataset
+    parts = f"{len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
+    display.line(f"{course}; data {data.name}, {parts}")
+    others = {each.dataset.name: each.dataset for each in (setup.variants.different if setup.variants else ())}
+    for other in (each for name, each in others.items() if name != data.name):
+        display.line(f"some seats have data {other.name}, {len(other.train_indices):,} examples to train")
+    display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
+    tier = setup.former_tier if start.standing.former_tiers else setup.tier
+    display.detail(f"training tier {tier}, computed by {compute!r}")
+
+
 def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoint) -> None:
     config = setup.config
     course = f"{config.course.name} on {counted(setup.topology.n, 'node')} ({setup.graph_name})"
-    if setup.algorithm.of_tables:
-        rows = sum(map(len, setup.tables.values()))
-        display.line(f"{course}; {counted(rows, 'row')} at {counted(len(setup.tables), 'site')}")
-        display.detail(repr(setup.topology))
-    else:
-        data = setup.dataset
-        parts = f"{len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
-        display.line(f"{course}; data {data.name}, {parts}")
-        others = {each.dataset.name: each.dataset for each in (setup.variants.different if setup.variants else ())}
-        for other in (each for name, each in others.items() if name != data.name):
-            display.line(f"some seats have data {other.name}, {len(other.train_indices):,} examples to train")
-        display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
-        tier = setup.former_tier if start.standing.former_tiers else setup.tier
-        display.detail(f"training tier {tier}, computed by {compute!r}")
+    setup.kind.own(show_course)(display, setup, course, compute, start)
     display.lines(start_lines(setup))
     if start.standing.round:
         display.line(f"resuming after round {start.standing.round}")
@@ -399,7 +399,7 @@ def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup, 
     folder.metrics(**asdict(done))
     display.row("round", **asdict(done))
     shown = measured(done.metrics)
-    if not setup.tables or display.verbose:  # the rounds of a method on tables have no metrics
+    if setup.kind.measures_rounds or display.verbose:
         display.progress(f"round {done.round:4d}  {done.virtual_seconds:10.2f} s  {done.bytes / 1e6:9.2f} MB  {shown}")
     for line in measured_by_group(done.metrics) if setup.variants is not None else ():
         display.progress(f"  of {line}")
@@ -411,14 +411,15 @@ def _told(display: Display, folder: RunFolder, missing: MissingLines, setup: Set
     """Log and print events."""
     distortions: Counter[str] = Counter()  # by setting
     speakers: dict[type, int] = {}  # by kind of event
-    of_tables, elects = bool(setup.tables), setup.config.shape.settings.is_elected
+    has_metrics = setup.kind.measures_rounds
+    elects = setup.config.shape.settings.is_elected
 
     def told(seconds: float, seat: int, event: Event) -> None:
         if isinstance(event, Unbalanced):
             folder.log(f"{seconds:.6f} {event}")
             display.line(f"{seconds:.2f} s  {event}")
             return
-        if not only_counts_round(event, of_tables=of_tables) or display.verbose:
+        if not only_counts_round(event, has_metrics=has_metrics) or display.verbose:
             folder.log(f"{seconds:.6f} seat {seat}: {event}")
         if isinstance(event, ClientsEvaluated):
             folder.clients(event.round, event.clients)

@@ -16,6 +16,7 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import Config, check_end, to_mapping
 from p2pfl.app.course.identity import short_name
+from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.options import parse_options, unnamed_data_notes
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.terminal.console import Display
@@ -93,7 +94,8 @@ def _check(options: TuneOptions, planned: SearchPlan, space: Space, configs: Seq
     """Raise ConfigError for trials that cannot be compared."""
     for name in {config.course.name for config in configs}:
         require(
-            entry_of(name).kind != "tables", f"course.name is {name!r}, which has no metric to tune; use p2pfl simulate"
+            kind_of_family(entry_of(name).kind).measures_rounds,
+            f"course.name is {name!r}, which has no metric to tune; use p2pfl simulate",
         )
     if options.scheduler in PAUSING:
         where = f"--scheduler {options.scheduler}"

@@ -6,13 +6,14 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.app.course.building.seats import AlreadyRead, build_topology, training_seats
-from p2pfl.app.course.building.setup import Setup, TableSetup, with_budgets
-from p2pfl.app.course.building.site_tables import site_tables
+from p2pfl.app.course.building.setup import Setup, with_budgets
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, check_config, with_declared_settings
+from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import require
+from p2pfl.topology.schedule import Schedule
 
 __all__ = ["Setup", "prepare"]
 
@@ -44,24 +45,30 @@ def prepare(
         config = replace(config, data=replace(config.data, source="in memory"))
     course = ALGORITHMS[config.course.name]
     topology = build_topology(config)
-    seats = training_seats(config, topology.union)
-    if course.of_tables:
-        setup: Setup = TableSetup(config, course, topology, {}, tables=site_tables(config, seats, seat, data))
-    else:
-        from p2pfl.app.course.building.horizontal import by_examples  # noqa: PLC0415 - loads torch
+    setup = kind_of_algorithm(course).own(built_setup)(config, topology, seat, like, blank=blank, data=data)
+    if seat is None and like is None and setup.kind.shares_model:  # among hosts, the hub decides
         from p2pfl.app.course.building.trained_start import is_trained_on_raw_data  # noqa: PLC0415 - loads torch
-        from p2pfl.app.course.building.vertical import by_columns  # noqa: PLC0415 - loads torch
 
-        for group, members in config.metrics.groups.items():
-            for at in members:
-                require(at in seats, f"metrics.groups: {group} has seat {at}, which holds no examples; leave it out")
-        config.shape.trains.check(seats)
-        if course.party_model is not None:
-            setup = by_columns(config, course, topology, seat, data)
-        else:
-            setup = by_examples(config, topology, seat, like, blank=blank, data=data)
-            if seat is None and like is None and is_trained_on_raw_data(setup):  # among hosts, the hub decides
-                return prepare(replace(config, data=replace(config.data, standardise=False)), data=data)
+        if is_trained_on_raw_data(setup):
+            return prepare(replace(config, data=replace(config.data, standardise=False)), data=data)
     setup = setup if setup.parts else with_budgets(setup)
     setup.check()
     return setup
+
+
+def built_setup(
+    config: Config[Any], topology: Schedule, seat: int | None, like: ExpectedSchema | None, *, blank: bool, data: Any
+) -> Setup:
+    """Read the examples and build the model of a course that trains; see `prepare`."""
+    from p2pfl.app.course.building.horizontal import by_examples  # noqa: PLC0415 - loads torch
+    from p2pfl.app.course.building.vertical import by_columns  # noqa: PLC0415 - loads torch
+
+    course = ALGORITHMS[config.course.name]
+    seats = training_seats(config, topology.union)
+    for group, members in config.metrics.groups.items():
+        for at in members:
+            require(at in seats, f"metrics.groups: {group} has seat {at}, which holds no examples; leave it out")
+    config.shape.trains.check(seats)
+    if course.party_model is not None:
+        return by_columns(config, course, topology, seat, data)
+    return by_examples(config, topology, seat, like, blank=blank, data=data)

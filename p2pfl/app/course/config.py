@@ -19,6 +19,7 @@ import msgspec
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, FLOWER, entry_of
 from p2pfl.app.course.formula_settings import with_formula
 from p2pfl.app.course.identity import agreed_hash, as_released, has_former_split, is_local_source, own_table
+from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.references import (
     advice_for_programs,
     references,
@@ -263,7 +264,8 @@ def as_table_of(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
         old, new = ({each.name for each in dataclasses.fields(ALGORITHMS[key].settings)} for key in (before, name))
         unused = (old - new | {"select"}) - ({"column_epsilon"} if given.column_epsilon else set())
         return {key: value for key, value in table.items() if key not in unused} | {"name": name}
-    if entry_of(name).kind != "tables" or entry_of(before).kind in ("tables", "own"):
+    was = entry_of(before).kind
+    if kind_of_family(entry_of(name).kind).trains or was == "own" or not kind_of_family(was).trains:
         return {**table, "name": name}
     of_training = {each.name for each in dataclasses.fields(ALGORITHMS[before].settings)} - _ABOUT_SITES
     kept = {key: value for key, value in table.items() if key not in of_training}

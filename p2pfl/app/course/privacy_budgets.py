@@ -21,7 +21,6 @@ from p2pfl.privacy.plan import Plan, Sampling, example_plan, plan_of, shared_pla
 from p2pfl.privacy.report import PrivacyReport, report_of
 from p2pfl.privacy.views import worst_mu
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.tables.sums.method import TableSettings
 from p2pfl.topology.schedule import Schedule
 
 if TYPE_CHECKING:
@@ -52,7 +51,7 @@ class Budgets:
     """The settings that describe the data to all sites."""
     unsafe: str = ""
     """The reason why only a simulation may run the course; empty if hosts may."""
-    of_tables: bool = False
+    in_sums: bool = False
     steered_by: str = ""
     """See PrivacyReport."""
 
@@ -96,7 +95,7 @@ class Budgets:
     def report(self) -> PrivacyReport | None:
         """The largest privacy loss of any seat so far; None on the host of a server that has no data to protect."""
         spending = [account for account in self.accounts.values() if account.releases]
-        report = report_of(spending, self.person, self.public, of_tables=self.of_tables) if spending else None
+        report = report_of(spending, self.person, self.public, in_sums=self.in_sums) if spending else None
         return report and replace(report, steered_by=self.steered_by)
 
 
@@ -165,10 +164,10 @@ def budgets_of(
     if samplings and dataset is not None:
         unsafe, minority = _unsafe_on_hosts(config, dataset), minority_of(dataset)
     warnings = _drowning(config, plans.values(), len(holders), numel, minority)
-    of_tables = isinstance(config.course, TableSettings)
+    in_sums = config.shape.kind.answers_questions
     steered_by = config.shape.settings.steered_by * (config.partition.scheme == "own")
     return Budgets(
-        plans, person=config.data.person, warnings=warnings, public=public, unsafe=unsafe, of_tables=of_tables,
+        plans, person=config.data.person, warnings=warnings, public=public, unsafe=unsafe, in_sums=in_sums,
         steered_by=steered_by,
     )  # fmt: skip
 
@@ -177,7 +176,7 @@ def _plans(
     config: Config[Any], topology: Schedule, holders: Collection[int], numel: int, samplings: Mapping[int, Sampling]
 ) -> dict[int, Plan]:
     spec, rounds = config.privacy, config.course.rounds
-    if isinstance(config.course, TableSettings):  # one charge pays for all sums
+    if config.shape.kind.answers_questions:  # one charge pays for all sums
         sums, once = SumNoise.of(spec, len(holders)), replace(spec, participations=1)
         plan = Plan(once, sums.multiplier, spec.delta_of(sums.sites), (), 1, sums.cost)
         return dict.fromkeys(range(topology.n), plan)

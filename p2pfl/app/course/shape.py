@@ -12,6 +12,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from p2pfl.app.course.catalogue import CATALOGUE, FLOWER, AlgorithmEntry, Family, Result, entry_of
+from p2pfl.app.course.kinds import CourseKind, kind_of_family
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.specs import TrainSpec
@@ -134,6 +135,11 @@ class CourseShape:
     def family(self) -> Family:
         """The family whose protection a site may count on. Unknown code that trains has none, whatever its flow."""
         return "tables" if self.flow == "tables" else self.entry.kind
+
+    @property
+    def kind(self) -> CourseKind:
+        """The properties and parts of this kind of course, as far as a site may count on them."""
+        return kind_of_family(self.family)
 
     @property
     def membership(self) -> Membership:

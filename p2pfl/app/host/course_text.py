@@ -50,7 +50,7 @@ def _unnamed(spec: DataSpec) -> str:
 def text_of(setup: Setup, hub: str, run: str, kind: DataSchema) -> CourseText:
     """The complete course for other nodes, with this description of the data. It takes long for a large model."""
     draft, setup = draft_of(setup.config, hub, run), setup.at(None)
-    if setup.algorithm.of_tables:
+    if not setup.kind.trains:
         return replace(draft, draft=False)
     unsent = _unsent(setup, started=bool(setup.config.model.start))
     course = replace(draft, layout=setup.plain_layout, frozen=unsent, draft=False)
@@ -68,7 +68,7 @@ def check_model(setup: Setup, course: CourseText) -> None:
 
     Of a seat's own model only the shared part matters, which `prepare` has compared with the general model.
     """
-    if setup.algorithm.of_tables:
+    if not setup.kind.trains:
         return
     setup = setup.at(None)
     require(

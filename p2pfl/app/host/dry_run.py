@@ -6,7 +6,6 @@ import asyncio
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.config import Config, config_of
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.course.shape import OWN_MODEL
@@ -70,12 +69,7 @@ async def review_course(enrolment: Enrolment) -> Review:
             setup = await site.read(config, seat, expected_by(course))
             facts = replace(site.facts(setup, seat, describes=course.draft), seat=options.seat)
             more += enrolment.opener.budget_breaches(setup, seat)
-            notes = (
-                data_notes(setup)
-                if setup.algorithm.of_tables
-                else (*setup.dataset.notes, *setup.dataset.record.lines())
-            )
-            more += (Breach("data", note, binding=False) for note in notes)
+            more += (Breach("data", note, binding=False) for note in setup.reading_notes)
         except ConfigError as error:
             more.append(Breach("fitting data", f"the data of this site do not fit the course: {error}"))
     return Review(terms, facts, more, _notes(enrolment, config, options.seat))

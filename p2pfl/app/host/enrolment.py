@@ -94,7 +94,7 @@ class Enrolment:
                 add_archive(self.node, self.options)
             if shape.is_hubless:
                 self._admit_newcomers(enrolled)
-            elif allocator and not (setup.algorithm.of_tables or setup.parts) and setup.model.layout.numel:
+            elif allocator and setup.kind.shares_model and setup.model.layout.numel:
                 self._serve_first_model(setup, lambda peer: allocator.seat_of(peer) is not None)
         except BaseException:
             self.opener.files.close()

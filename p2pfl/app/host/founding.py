@@ -239,7 +239,7 @@ class Founder:
 
 def _keeps_raw_data(setup: Setup) -> bool:
     """Whether the hub tells all sites not to scale, because the first weights were trained on data as they are."""
-    if setup.algorithm.of_tables or setup.parts or setup.has_external_model:
+    if not setup.kind.shares_model or setup.has_external_model:
         return False
     from p2pfl.app.course.building.trained_start import is_trained_on_raw_data  # noqa: PLC0415 - loads torch
 

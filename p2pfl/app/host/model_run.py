@@ -14,7 +14,7 @@ from torch import Tensor
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.model_notes import hash_entries, scaling_entries
-from p2pfl.app.course.building.notes import data_notes, data_record
+from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.compute_options import device_lines, device_usage
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import code_notes
@@ -264,7 +264,7 @@ class ModelRun(SeatRun):
     def _report_model(self, ran: RunResult, params: Tensor, verdict: dict[str, Any], **more: object) -> None:
         setup = self.setup
         more |= scaling_entries(setup) | device_usage(self.compute, (time.time_ns() - self.started_ns) / 1e9)
-        more |= hash_entries(setup) | data_record(setup).entries()
+        more |= hash_entries(setup) | setup.record.entries()
         if verdict.get("divergence"):
             more["divergence"] = verdict["divergence"]
         self.display.lines(device_lines(more))

@@ -112,7 +112,7 @@ class RunOpener(Joiner):
         """Seat a node that no peer has offered the course. It passes on the hub's own text, if it has stored that."""
         if before is not None and (stored := stored_text(before.journal)) is not None:
             return Seated(stored, own, before)
-        if setup.algorithm.of_tables:
+        if not setup.kind.trains:
             kind = DataSchema()
         elif setup.parts or not len(setup.dataset.test_indices):  # without any, a client has described the data
             kind = told_kind(setup.config, setup.dataset)
@@ -139,7 +139,7 @@ class RunOpener(Joiner):
             setup = await self.files.open(partial(self._with_ledger, seated, setup))
         ready = seated.ready(kept := await self.folder(seated, setup.config))
         export = await asyncio.to_thread(self.site.export, setup.config, None if is_external else seat)
-        if not (setup.parts or setup.algorithm.of_tables):  # with this host's own values in place of withheld ones
+        if setup.kind.shares_model:  # with this host's own values in place of withheld ones
             general = setup.at(None).dataset
             kind = replace(kind, features=general.features, classes=general.classes)
         own = setup.with_host_train(seat, self.data.train)
@@ -189,5 +189,5 @@ def as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any]
 
 async def load_training(shape: CourseShape) -> None:
     """Load torch on another thread, if a course needs it. On the event loop, peers would take the silence for death."""
-    if shape.flow != "tables":
+    if shape.kind.trains:
         await asyncio.to_thread(import_module, "p2pfl.app.host.model_run")

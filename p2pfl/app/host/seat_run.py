@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 
-from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, data_record, privacy_notes
+from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes
 from p2pfl.app.course.model_inputs import WHOLE, ModelInputs
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.joining.policy_check import PolicyCheck
@@ -102,4 +102,4 @@ class SeatRun:
         if (spent := self.setup.report()) is not None:
             found["privacy"] = asdict(spent)
             self.display.line(str(spent))
-        report_result(self.kept, self.display, ran, found | data_record(self.setup).entries())
+        report_result(self.kept, self.display, ran, found | self.setup.record.entries())

@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.derived_tables import role_columns
 from p2pfl.app.course.building.seats import (
     AlreadyRead,
     build_topology,
@@ -27,6 +26,7 @@ from p2pfl.app.course.building.seats import (
 )
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, config_of, seat_tables, to_mapping
+from p2pfl.app.course.kinds import CourseKind, kind_of_algorithm
 from p2pfl.app.course.permission import NEEDS_DATA, NO_FILE
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.options import LocalData, NodeOptions
@@ -71,7 +71,7 @@ class SiteData:
         if self.own_code or config.model.name == OWN_MODEL:
             return True
         why = why_without_data(config_of(config, seat), holders_of(config), seat, chosen=self.options.without_data)
-        if not why or _is_of_tables(config):  # a server for tables reads none, and needs no description of one
+        if not why or not _kind(config).trains:  # without a model, a server needs no description of the data
             return False
         tested = "on the clients" if config.shape.settings.evaluate == "clients" else "nowhere"
         self.display.line(f"{why}: this node starts without data; the model is tested {tested}")
@@ -108,7 +108,7 @@ class SiteData:
                 source not in BUILT_IN_DATA or not self.data.source, f"{unused}; leave it out, or choose another --seat"
             )
         setup = await asyncio.to_thread(prepared)
-        if _is_of_tables(config):  # nothing is scaled or prepared together
+        if not setup.kind.trains:  # nothing is scaled or prepared together
             return replace(setup, config=settled(config, None, blank=blank))
         if like is not None and like.outline and pools(config, len(holders_of(config)), setup.dataset):
             return replace(setup, config=config)
@@ -122,14 +122,14 @@ class SiteData:
 
     def is_raw(self, setup: Setup) -> bool:
         """Whether the data of a course still wait for the joint preparation."""
-        if setup.algorithm.of_tables:
+        if not setup.kind.trains:
             return False
         return not setup.dataset.pooled_rows and pools(setup.config, len(holders_of(setup.config)), setup.dataset)
 
     def export(self, config: Config[Any], seat: int | None) -> OwnExport:
         """The differences between this host's table and the course's. With a seat, it lacks what the policy bars."""
         own = self.data.export(self.options.column)
-        if _is_of_tables(config) and self.data.label:  # the label is a column like any other
+        if self.data.label and not _kind(config).has_label_setting:
             own = replace(own, names={config.data.label: self.data.label, **own.names})
         return own if seat is None else replace(own, drop=(*own.drop, *self._barred(config_of(config, seat), seat)))
 
@@ -145,14 +145,16 @@ class SiteData:
         spec, features = self._own(config_of(config, seat)), () if tables.has_data(seat or 0) else features
         has_file = not self.options.without_data and spec.source not in BUILT_IN_DATA
         has_columns = has_file and (features or is_table(Path(spec.source)))
-        labelled = (config.partition.scheme != "columns" or seat == 0) and not _is_of_tables(config)
+        labelled = (config.partition.scheme != "columns" or seat == 0) and _kind(config).has_label_setting
         columns = self._used(spec, features, labelled=labelled) if has_columns else ()
         return self._known(spec, seat, trains=trains, columns=columns)
 
     def facts(self, setup: Setup, seat: int, *, describes: bool = False) -> SiteFacts:
         """All facts of a host with data. `describes`: whether it sends the description of its own data."""
-        if setup.algorithm.of_tables:
-            return self._of_table(setup, seat)
+        return setup.kind.own(site_facts)(self, setup, seat, describes=describes)
+
+    def of_examples(self, setup: Setup, seat: int, *, describes: bool) -> SiteFacts:
+        """The `facts` in a course that trains."""
         setup = setup.at(seat)
         dataset, spec = setup.dataset, self._own(setup.config)
         named = self._used(spec, dataset.features, labelled=not setup.parts or seat == 0)
@@ -172,26 +174,12 @@ class SiteData:
         person = self._mine(spec.person) or None
         return SiteFacts(seat=seat, trains=trains, own_course=self.own_course, columns=columns, person=person)
 
-    def _of_table(self, setup: Setup, seat: int) -> SiteFacts:
-        """The facts in a course that works on tables. Each site names its columns there."""
-        if (table := setup.tables.get(seat)) is None:
-            return SiteFacts(seat=seat, trains=False, own_course=self.own_course)
-        names = (own := self.export(setup.config, None)).names
-        columns = [mine for name in _in_file(setup.config.data, table.columns) for mine in own.sources(name)]
-        facts = self._known(setup.config.data, seat, trains=True, columns=(*columns, *self._person(setup.config.data)))
-        values = tuple(f"{names.get(column, column)}={value}" for column, value in self._named_values(setup, seat))
-        doubtful = self._has_doubtful_names(setup.config, seat, columns)
-        return replace(facts, rows=table.units, values=values, doubtful_names=doubtful)
-
-    def _named_values(self, setup: Setup, seat: int) -> list[tuple[str, str]]:
-        """The values that a built-in method on tables would name, if all sites had the columns of this one."""
-        from p2pfl.tables.methods.totals import named_values  # noqa: PLC0415 - only methods on tables need it
-        from p2pfl.tables.sums.engine import TableNode  # noqa: PLC0415 - as above
-
-        if not setup.config.shape.is_built_in or not setup.config.privacy.plain:
-            return []
-        method = next(role.method for role in setup.roles(seat, Inline()) if isinstance(role, TableNode))
-        return named_values(method, setup.tables[seat], self.options.rows)
+    def of_columns(self, config: Config[Any], seat: int, read: Iterable[str]) -> SiteFacts:
+        """The facts of a host that reads these columns of a course, as far as they follow from their names."""
+        own = self.export(config, None)
+        columns = [mine for name in _in_file(config.data, read) for mine in own.sources(name)]
+        facts = self._known(config.data, seat, trains=True, columns=(*columns, *self._person(config.data)))
+        return replace(facts, doubtful_names=self._has_doubtful_names(config, seat, columns))
 
     def _has_doubtful_names(self, config: Config[Any], seat: int, read: Sequence[str]) -> bool:
         """Whether a peer's course has made this host take another row for the header than its table suggests."""
@@ -249,7 +237,7 @@ class SiteData:
 
     def _own(self, config: Config[Any]) -> DataSpec:
         """The table [data] for this host's file, which may have another name for the label."""
-        renames = self.data.label and not _is_of_tables(config)
+        renames = self.data.label and _kind(config).has_label_setting
         return replace(config.data, label=self.data.label) if renames else config.data
 
     def _used(self, spec: DataSpec, features: Sequence[str], *, labelled: bool) -> tuple[str, ...]:
@@ -275,9 +263,7 @@ class SiteData:
         spec = self._own(config)
         if not self.options.columns or (path := _table_of(spec, seat)) is None:
             return ()
-        used = (*(spec.targets or (spec.label,)), spec.group, spec.text_column)  # see `before_reading`
-        if _is_of_tables(config):
-            used = tuple(role_columns(config))
+        used = _kind(config).own(columns_with_roles)(config, spec)
         named = [
             self._mine(name) for name in spec.underived((*used, spec.person, spec.timeline, *spec.calendar)) if name
         ]
@@ -292,8 +278,18 @@ def _in_file(spec: DataSpec, columns: Iterable[str]) -> list[str]:
     return [*dict.fromkeys((*named, *filter(None, [spec.timeline])))]
 
 
-def _is_of_tables(config: Config[Any]) -> bool:
-    return ALGORITHMS[config.course.name].of_tables
+def site_facts(site: SiteData, setup: Setup, seat: int, *, describes: bool) -> SiteFacts:
+    """All facts of a host that trains; see `SiteData.facts`."""
+    return site.of_examples(setup, seat, describes=describes)
+
+
+def columns_with_roles(config: Config[Any], spec: DataSpec) -> Sequence[str]:
+    """The columns that a training reads besides its features; see `SiteData.before_reading`."""
+    return (*(spec.targets or (spec.label,)), spec.group, spec.text_column)
+
+
+def _kind(config: Config[Any]) -> CourseKind:
+    return kind_of_algorithm(ALGORITHMS[config.course.name])
 
 
 def _table_of(spec: DataSpec, seat: int) -> Path | None:

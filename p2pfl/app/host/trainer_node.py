@@ -130,8 +130,8 @@ class TrainerNode:
         setup, probed = enrolled.setup, self._process.probed
         parts = (self._process, self._options, enrolled, self._vetting, self._compute)
         probed.course = course_hash(setup.config)
-        probed.model_bytes = 0 if setup.algorithm.of_tables else 4 * setup.model.layout.numel  # float32
-        if setup.algorithm.of_tables:
+        probed.model_bytes = 4 * setup.model.layout.numel if setup.kind.trains else 0  # float32
+        if not setup.kind.trains:
             return SeatRun(*parts)
         from p2pfl.app.host.model_run import ModelRun  # noqa: PLC0415 - loads torch
 

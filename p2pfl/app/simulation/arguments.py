@@ -110,7 +110,7 @@ def setup_from(config: Config[Any], model: ModelChoice, data: Any) -> Setup:
     """Prepare a course. A module that an earlier run has trained keeps the scale of that run. Raises ConfigError."""
     setup = prepare(config, data=data)
     is_chosen = config.data.standardise != "auto" or bool(config.data.ranges)
-    if is_chosen or not is_module(model) or setup.algorithm.of_tables or setup.variants is not None:
+    if is_chosen or not is_module(model) or not setup.kind.trains or setup.variants is not None:
         return setup
     from p2pfl.app.inference.trained_model import scales_of  # noqa: PLC0415 - loads torch
 

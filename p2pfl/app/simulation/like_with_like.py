@@ -109,8 +109,7 @@ def unlike_courses(configs: Mapping[str, Config[Any]], changes: Mapping[str, Cha
     sites = {label: _sites(config) for label, config in configs.items()}
     if len({*sites.values()}) > 1:
         yield f"the courses have different numbers of sites with data ({_by_label(sites)}), so their rows differ"
-    # A method on tables ends when it has its result.
-    rounds = {label: config.course.rounds for label, config in configs.items() if config.shape.flow != "tables"}
+    rounds = {label: config.course.rounds for label, config in configs.items() if config.shape.kind.measures_rounds}
     if len({*rounds.values()}) > 1:
         yield f"the courses have different numbers of rounds ({_by_label(rounds)}); give rounds to the sweep"
     peers = [label for label, config in configs.items() if config.shape.flow == "peers"]

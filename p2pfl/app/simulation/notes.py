@@ -44,7 +44,7 @@ def start_lines(setup: Setup) -> list[str]:
         *compression_notes(config),
         *data_notes(setup),
     ]
-    if not setup.algorithm.of_tables:
+    if setup.kind.trains:
         from p2pfl.app.course.building.model_notes import training_notes  # noqa: PLC0415 - loads torch
 
         notes += training_notes(setup)

@@ -7,7 +7,6 @@ from dataclasses import asdict
 import orjson
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.notes import data_record
 from p2pfl.app.course.config import course_hash
 from p2pfl.app.runs.method_results import result_entries
 from p2pfl.app.simulation.run import Outcome
@@ -46,8 +45,8 @@ def report_entries(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, 
         "trace": outcome.trace,
         **({} if outcome.balance is None else outcome.balance.entries()),
         **({"importance": orjson.loads(str(leader["importance"]))} if "importance" in leader else {}),
-        **({} if setup.algorithm.of_tables else _model_entries(setup)),
-        **data_record(setup).entries(),
+        **(_model_entries(setup) if setup.kind.trains else {}),
+        **setup.record.entries(),
         **({} if (privacy := setup.report()) is None else {"privacy": asdict(privacy)}),
     }
 

@@ -151,7 +151,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     reached, training = start or Checkpoint(), None
     if setup.budgets is not None and not reached.standing.round:
         setup.budgets.begin_again()
-    if not setup.algorithm.of_tables:
+    if setup.kind.trains:
         from p2pfl.app.simulation.training import SimulatedTraining  # noqa: PLC0415 - loads torch
 
         training = SimulatedTraining(setup, compute, told, reached.standing)

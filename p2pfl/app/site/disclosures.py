@@ -29,7 +29,7 @@ class Disclosure:
 
 
 def _of_rows(terms: Terms) -> str:
-    return "" if terms.family in ("vertical", "tables") else "yes"
+    return "yes" if terms.kind.shares_model else ""
 
 
 def _of_columns(terms: Terms) -> str:
@@ -71,9 +71,9 @@ def _ranges(terms: Terms) -> str:
 def _counts(terms: Terms) -> str:
     if terms.family == "vertical":
         return "only the number"
-    if terms.noise.per_example and terms.family != "tables":
+    if terms.noise.per_example and terms.kind.trains:
         return "only the number, which counts as public"
-    if not terms.noise.plain or terms.family == "tables" or (terms.sums and terms.family == "gossip"):
+    if not terms.noise.plain or not terms.kind.trains or (terms.sums and terms.family == "gossip"):
         return ""
     return "only in the sum" if terms.sums else "if the method weights by them" if terms.family == "gossip" else "yes"
 
@@ -132,7 +132,7 @@ def _with_noise(terms: Terms) -> str:
 
 
 def _masked_sums(terms: Terms) -> str:
-    masked = (terms.family == "tables" and terms.sums) or terms.pooling == "masked"
+    masked = (terms.kind.answers_questions and terms.sums) or terms.pooling == "masked"
     return _with_noise(terms) if masked or terms.pools or terms.partition.exchanges_sums else ""
 
 
@@ -141,7 +141,7 @@ def _neighbours(terms: Terms) -> str:
 
 
 def _plain_sums(terms: Terms) -> str:
-    if (terms.family == "tables" and not terms.sums) or terms.pooling == "plain":
+    if (terms.kind.answers_questions and not terms.sums) or terms.pooling == "plain":
         return _with_noise(terms)
     return "only if fewer than three sites add" if terms.pools and not terms.sums else ""
 
@@ -278,7 +278,7 @@ DISCLOSURES = (
         "trainer",
         "the node that adds the sums",
         (Reveals.SITE_NOTE,),
-        lambda terms: "yes" if terms.family == "tables" and terms.noise.plain else "",
+        lambda terms: "yes" if terms.kind.answers_questions and terms.noise.plain else "",
     ),
     Disclosure(
         "Its own number of rows, and the means, missing cells and zeros of its columns, without small cells",

@@ -7,13 +7,16 @@ value of theirs. Masks do not help against that: they hide the site of a row, an
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from p2pfl.app.course.catalogue import CATALOGUE, Result
 from p2pfl.app.site.terms import Terms
 
-__all__ = ["DECLARED", "OTHER_PARTS", "RowExposure", "exposure_notes", "exposures", "method_exposure"]
+__all__ = [
+    "COMMON_BASELINE", "DECLARED", "OTHER_PARTS", "UNKNOWN", "RowExposure", "exposure_notes", "exposures",
+    "method_exposure",
+]  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,13 +54,13 @@ _RARE_PAIRS = RowExposure(
     "class and the score of single rows, unless a site's policy forbids it",
     guarded=True,
 )
-_COMMON_BASELINE = RowExposure(
+COMMON_BASELINE = RowExposure(
     "totals",
     "whoever adds the sums sees the times of single rows and whether they had the event, in spite of masks; with exact "
     "times, it can work out whole rows",
     'for course.baseline = "site"',
 )
-_UNKNOWN = RowExposure("totals", "the method is code of the course's authors, and its totals may show single rows")
+UNKNOWN = RowExposure("totals", "the method is code of the course's authors, and its totals may show single rows")
 _RANGES = (
     "seat 0 learns the range in which each value of single rows lies, which for a column with few values is the value"
 )
@@ -128,8 +131,8 @@ _NEIGHBOUR_SUMS = RowExposure(
     fewest_rows=2,
 )
 OTHER_PARTS: Mapping[str, RowExposure] = {
-    "`cox` with a common baseline": _COMMON_BASELINE,
-    "a method of one's own on tables": _UNKNOWN,
+    "`cox` with a common baseline": COMMON_BASELINE,
+    "a method of one's own on tables": UNKNOWN,
     "the preparation of the data": _PREPARATION,
     "`metrics.pooled`": _VERDICT,
     "`metrics.pooled` with an elected server, without secure sums": _PEERS_VERDICT,
@@ -140,15 +143,14 @@ OTHER_PARTS: Mapping[str, RowExposure] = {
 
 def method_exposure(terms: Terms) -> RowExposure | None:
     """The declaration of the course's method. None: it sends only trained models, or noise protects each row."""
+    return terms.kind.own(declared_exposure)(terms)
+
+
+def declared_exposure(terms: Terms) -> RowExposure | None:
+    """The `method_exposure` of a course that trains."""
     if terms.sends_bins:  # the other parties see no nodes
         return RowExposure("totals", _RANGES, spares_hub=True)
-    if terms.family != "tables":
-        return DECLARED.get(terms.algorithm)
-    if terms.is_noisy:
-        return None
-    common = terms.result == "hazards" and terms.settings.baseline == "common"
-    spares_hub = not terms.all_add and terms.result != "clusters"
-    return replace(_COMMON_BASELINE if common else DECLARED.get(terms.algorithm, _UNKNOWN), spares_hub=spares_hub)
+    return DECLARED.get(terms.algorithm)
 
 
 def exposures(terms: Terms, *, strict: bool = False) -> list[RowExposure]:

@@ -8,7 +8,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct
 
-from p2pfl.app.site.exposure import DECLARED, method_exposure
+from p2pfl.app.site.exposure import DECLARED
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.policy import MIN_ROWS
@@ -49,7 +49,7 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
         code = "runs a Flower app" if terms.is_flower_app else "has an algorithm of its own"
         return PrivacyAnswer(detail=f"The course {code}, whose code decides what is sent.")
     if terms.algorithm in DECLARED:
-        return _declared(terms)
+        return terms.kind.own(declared_readers)(terms)
     if terms.entry.receivers == "all":
         return _of_all(terms)
     who = _receiver(terms, view)
@@ -73,27 +73,14 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
     return PrivacyAnswer(who, f"{_GUESSED} {more}")
 
 
-def _declared(terms: Terms) -> PrivacyAnswer:
+def declared_readers(terms: Terms) -> PrivacyAnswer:
     """The answer for a method that sends other numbers about rows than a trained model."""
-    if terms.family == "tables":
-        return _of_tables(terms)
     exposure = DECLARED[terms.algorithm]
     if terms.family != "vertical":
         return PrivacyAnswer("The server and all clients", f"{as_sentence(exposure.sentence)} {_GUESSED}")
     who = "Seat 0" if exposure.spares_hub or terms.sends_bins or not exposure.is_honest else "The other parties"
     noise = " The ranges have noise." * bool(terms.sends_bins and terms.settings.column_epsilon)
     return PrivacyAnswer(f"{who}, in part", as_sentence(exposure.sentence) + noise)
-
-
-def _of_tables(terms: Terms) -> PrivacyAnswer:
-    who = "Every site" if terms.all_add else "The server"
-    if (exposure := method_exposure(terms)) is None:
-        limit = ", unless other sites help it" * (terms.noise.mode == "ddp")
-        unit = "person" if terms.data.person else "row"
-        return PrivacyAnswer(f"{who}, with noise", f"Epsilon limits what it learns about each {unit}{limit}.")
-    sums = "every total of all sites" if terms.sums else "the sums of each site"
-    own = f" With {terms.own_sums}, it also gets each site's own {terms.own_values}." * bool(terms.own_sums)
-    return PrivacyAnswer(f"{who}, in part", f"It sees {sums}. {as_sentence(exposure.sentence)}{own}")
 
 
 def as_sentence(note: str) -> str:

@@ -89,7 +89,7 @@ class Breach:
 
 def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
-    sums = _table_sums if terms.family == "tables" else _sums
+    sums = terms.kind.own(sum_breaches)
     checks = (_abilities, _first_weights, sums, _noise, _rows, single_rows, _person, _columns, _values, _neighbour_sums)
     return [breach for check in (*checks, _expressions) for breach in check(policy, terms, site)]
 
@@ -119,7 +119,7 @@ def protection_of(terms: Terms) -> str:
     promised = {
         f"course.privacy is {terms.sums!r}": bool(terms.sums),
         f"privacy.mode is {terms.noise.mode!r}": not terms.noise.plain,
-        f"course.name is {terms.algorithm!r}": terms.family in ("personal", "gossip", "vertical", "tables"),
+        f"course.name is {terms.algorithm!r}": terms.family in ("personal", "gossip") or not terms.kind.shares_model,
         "course.private is set": bool(terms.settings.private),
     }
     return next((words for words, is_set in promised.items() if is_set), "")
@@ -161,7 +161,8 @@ def _neighbour_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[B
         yield Breach("min_rows", f"the course has a secure sum, but {shown}; {fix}, or allow it with --single-rows")
 
 
-def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """The rules about secure sums that a training breaks."""
     if not site.trains and site.scaling_rows is None:
         return
     if not terms.sums:
@@ -191,46 +192,6 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
             "unequal_sums",
             f"{terms.inequality} makes the members of a secure sum train differently, so a sum can be nearly this "
             "site's own update; ask the hub to remove it, or allow it with --unequal-sums",
-        )
-
-
-def _table_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
-    """The rules for a method on tables. Only all other sites together can unmask one, which any threshold accepts."""
-    if not site.trains:
-        return
-    if terms.own_sums and not (policy.site_statistics or (site.own_course and not policy.sum_rules)):
-        yield Breach(
-            "site_statistics",
-            f"{terms.own_sums} is true, so others would see this site's own {terms.own_values}; allow that with "
-            "--site-statistics, or ask the hub to remove it",
-        )
-    for rule in () if terms.sums else policy.sum_rules:
-        yield Breach(
-            rule,
-            f"the policy has {rule}, but course.privacy is 'plain', so whoever adds would see this site's sums; ask "
-            'the hub for course.privacy = "masked" with at least three sites, or remove the rule',
-        )
-    floors, with_adder = policy.floors, terms.all_add or (terms.settings.server_trains and site.seat != 0)
-    hidden = terms.cohort - (with_adder and not floors.counts_server)
-    if terms.sums and hidden < floors.min_cohort:
-        rule = policy.sum_rules[0] if policy.sum_rules and not policy.min_cohort else "min_cohort"
-        yield Breach(
-            rule,
-            f"{rule} needs {floors.min_cohort} sites in a sum, but whoever adds would know the sum of {hidden}; ask "
-            "the hub for more sites, or change the rule",
-        )
-    sums = terms.settings.rounds
-    if not terms.noise.plain:  # a sum for each tree, and four more; no other method has more than twelve
-        sums = sums + 4 if terms.result == "trees" else 12
-    elif terms.result == "trees":  # a sum for each level, five to prepare, and two for the metrics
-        sums = sums * (terms.settings.depth or 8) + 7
-    elif terms.result == "summary":  # its first round has two
-        sums += 1
-    if terms.sums and 0 < policy.sessions_per_hour < sums:
-        yield Breach(
-            "sessions_per_hour",
-            f"sessions_per_hour is {policy.sessions_per_hour}, but the course needs this site in up to {sums} sums; "
-            "raise --sessions-per-hour",
         )
 
 
@@ -279,11 +240,7 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     for rule in (*rules, *([limit] if limited else policy.epsilon_rules)):
         if terms.noise.plain:
             cause = "privacy.mode of the course is 'plain', which adds no noise; "
-            fix = (
-                "ask the hub for a course of p2pfl init --epsilon"
-                if terms.family == "tables"
-                else "ask the hub for 'ddp' or 'ldp'"
-            )
+            fix = f"ask the hub for {terms.kind.with_noise}"
             cause += _NO_TORCH if site.without_torch else fix
         elif rule not in (_NOISE, limit):
             cause = f"privacy.unit of the course is {terms.noise.unit!r}, whose epsilon does not count against that "
@@ -306,7 +263,7 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
 def drowning(terms: Terms, rows: int) -> str:
     """A warning if sites with so many rows are too small for the noise of a method on tables; empty otherwise."""
     epsilon, unit = terms.noise.epsilon, "persons" if terms.data.person else "rows"
-    if terms.family != "tables" or not 0 < rows * terms.seats * epsilon < _FEWEST_WITH_NOISE:
+    if not terms.kind.answers_questions or not 0 < rows * terms.seats * epsilon < _FEWEST_WITH_NOISE:
         return ""
     return (
         f"the noise of privacy.epsilon {epsilon:g} will drown the result if no site has more than {rows} {unit}, and a "
@@ -319,8 +276,8 @@ def _rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         yield Breach("epsilon_max", drowned, binding=False)
     if policy.min_rows is None and terms.is_noisy:
         return
-    binding = policy.min_rows is not None or bool(terms.sums) or terms.family == "tables"
-    for count, what, fix in _counts(terms, site):
+    binding = policy.min_rows is not None or bool(terms.sums) or terms.kind.answers_questions
+    for count, what, fix in terms.kind.own(rows_behind_each)(terms, site):
         if count < policy.rows:
             own = f"allow it with --min-rows {max(1, int(count))}" if binding else "refuse it with --min-rows 10"
             rows = f"{count:g} {'person' if terms.data_of(site.seat).person else 'row'}{'s' * (count != 1)}"
@@ -332,7 +289,7 @@ def single_rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
     if not site.trains or policy.single_rows:
         return
     rule = policy.row_rule
-    in_the_clear = terms.family != "tables" and not terms.sums  # then its update shows more than a guarded total
+    in_the_clear = terms.kind.trains and not terms.sums  # then its update shows more than a guarded total
     for each in exposures(terms, strict=bool(rule)):
         allowed = policy.rows <= each.fewest_rows and not policy.require
         if allowed or not each.is_honest or (each.spares_hub and site.seat == 0) or (each.guarded and in_the_clear):
@@ -364,7 +321,7 @@ def _person(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
 def _expressions(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     """A training stops at an empty subset or a bad cell, and a peer's expression can tie that to one person."""
     data = terms.data_of(site.seat)
-    if not (data.where or data.derive) or terms.family == "tables" or not site.trains:
+    if not (data.where or data.derive) or not terms.kind.trains or not site.trains:
         return
     setting = "data.where" if data.where else "data.derive"
     if site.own_code:
@@ -374,16 +331,13 @@ def _expressions(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
         yield Breach(setting, f"{risk}; read the course, and give it yourself with --course FILE")
 
 
-def _counts(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str, str]]:
+def rows_behind_each(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str, str]]:
     """The rows behind each thing that leaves, with words for the thing and for a way to get more."""
     more = "bring more rows"
     if terms.family == "vertical":
         yield terms.settings.min_rows, "course.min_rows lets a column single out", "ask the hub to raise it"
         if terms.sends_bins and site.seat != 0:
             yield 1, "course.send is 'bins', so seat 0 gets bin numbers that each describe", "ask the hub to remove it"
-        return
-    if terms.family == "tables":
-        yield from () if site.rows is None else [(site.rows, "the sums of this site are those of", more)]
         return
     if site.trains:
         rows = site.behind_update(terms) + site.repeats

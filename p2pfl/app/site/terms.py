@@ -56,7 +56,7 @@ class Terms(CourseShape):
     @property
     def own_sums(self) -> str:
         """The setting, if any, by which a method on tables shows the sums of each single site."""
-        if self.flow != "tables":
+        if not self.kind.answers_questions:
             return ""
         if self.settings.site_intercepts:
             return "course.site_intercepts"
@@ -77,8 +77,7 @@ class Terms(CourseShape):
         """Whether the sites may prepare their data together, by one sum."""
         together = self.prepare == "together" and not self.data.ranges
         together = together and not any(node.data for node in self.nodes.values())
-        trains = self.family not in ("vertical", "tables")
-        return together and trains and self.partition.scheme == "own" and self.noise.plain
+        return together and self.kind.shares_model and self.partition.scheme == "own" and self.noise.plain
 
     @property
     def epsilon(self) -> float:
@@ -117,7 +116,7 @@ class Terms(CourseShape):
     @property
     def pooling(self) -> str:
         """The sum by which sites pool their held-out metrics at the end: `masked`, `plain`, or empty for none."""
-        wanted = self.pools_metrics and self.family != "tables" and (self.settings.is_elected or not self.is_hubless)
+        wanted = self.pools_metrics and self.kind.trains and (self.settings.is_elected or not self.is_hubless)
         if not (wanted and self.partition.scheme == "own" and self.noise.plain):
             return ""
         if self.is_open:  # the sites are not known in advance
@@ -146,7 +145,7 @@ class Terms(CourseShape):
     @property
     def inequality(self) -> str:
         """The setting that makes sites train differently; empty if all train alike."""
-        if self.family == "tables":
+        if not self.kind.trains:
             return ""
         differences = {
             "[nodes]": self.has_seat_variants
@@ -225,7 +224,7 @@ class Terms(CourseShape):
         return levels | self._levels_of_method()
 
     def _levels_of_method(self) -> dict[str, float]:
-        """The same for the settings of secure sums, of methods on tables, and of vertical methods."""
+        """The same for the settings of secure sums, and those of the method."""
         course, levels = self.settings, dict[str, float]()
         if self.sums:
             levels |= {
@@ -237,29 +236,26 @@ class Terms(CourseShape):
                 "course.secagg.colluders": course.secagg_colluders,
                 "course.secagg.window": course.secagg_window,
             }
-        if self.family == "tables":
-            levels |= {
-                "course.sites": not course.sites,
-                "course.site_intercepts": not course.site_intercepts,
-                "course.by_site": not course.by_site,
-                "course.baseline": course.baseline != "common",
-                "topology.family": not self.all_add,
-                "course.min_rows": course.min_rows,
-            }
-        if self.family == "vertical":
-            levels |= {
-                "course.min_rows": course.min_rows,
-                "course.key_bits": course.key_bits,
-                "course.rows_per_column": course.rows_per_column,
-                "course.columns_per_score": course.columns_per_score,
-                "course.select.iv": not course.select_iv,
-                "course.select.correlation": not course.select_correlation,
-                "course.short_noise": not course.short_noise,
-                "course.send": not self.sends_bins,
-                "course.column_epsilon": -(course.column_epsilon or math.inf) if self.sends_bins else 0.0,
-                "course.label_epsilon": -(course.label_epsilon or math.inf),
-            }
-        return levels
+        return levels | self.kind.own(method_levels)(self)
+
+
+def method_levels(terms: Terms) -> dict[str, float]:
+    """The levels of protection of the settings that only some methods have. A higher number protects more."""
+    if terms.family != "vertical":
+        return {}
+    course = terms.settings
+    return {
+        "course.min_rows": course.min_rows,
+        "course.key_bits": course.key_bits,
+        "course.rows_per_column": course.rows_per_column,
+        "course.columns_per_score": course.columns_per_score,
+        "course.select.iv": not course.select_iv,
+        "course.select.correlation": not course.select_correlation,
+        "course.short_noise": not course.short_noise,
+        "course.send": not terms.sends_bins,
+        "course.column_epsilon": -(course.column_epsilon or math.inf) if terms.sends_bins else 0.0,
+        "course.label_epsilon": -(course.label_epsilon or math.inf),
+    }
 
 
 def _as_trained(spec: TrainSpec) -> TrainSpec:

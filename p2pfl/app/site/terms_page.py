@@ -20,7 +20,7 @@ from p2pfl.text import one_line
 from p2pfl.topology.file import toml_value
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["terms_page"]
+__all__ = ["shortened", "terms_page"]
 
 _WIDTH = 100
 _SHOWN = 40  # names of columns or values
@@ -63,9 +63,11 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
     yield from [f"Only the rows with {data.where} are used."] * bool(data.where)
     yield from (f"The column {name} is computed as {text}." for name, text in data.derive.items() if name != text)
     yield from [f"The model is {terms.settings.formula}."] * bool(terms.settings.formula)
-    if terms.family == "tables":
-        yield from _of_tables(terms, site)
-        return
+    yield from terms.kind.own(part_of_site)(terms, site)
+
+
+def part_of_site(terms: Terms, site: SiteFacts) -> Iterator[str]:
+    """Sentences about what this site would do in a training, and with which rows and columns."""
     if terms.family != "vertical":
         yield "In each round, a site trains the model on its own rows. The result is called its update."
         yield "Every node that takes part gets the trained model."
@@ -82,26 +84,9 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
         yield f"This site would train on {site.rows:,} {unit}, and keep any others for tests."
         yield f"At least {site.behind_update(terms):,.0f} {unit} are behind each update."
     if site.columns:
-        yield f"These columns would be used: {_listed(tuple(dict.fromkeys(site.columns)))}."
+        yield f"These columns would be used: {shortened(tuple(dict.fromkeys(site.columns)))}."
     if site.columns and (label := terms.data_of(site.seat).label):
         yield f"The model predicts {label}."
-
-
-def _of_tables(terms: Terms, site: SiteFacts) -> Iterator[str]:
-    yield "In each round, a site sends counts and sums over its rows. They are called its update."
-    hidden = ", in which counts below min_rows are hidden" * (terms.result == "summary" and terms.noise.plain)
-    yield f"Every node that takes part gets the result{hidden}."
-    if not site.trains:
-        yield "This site has no rows in the course. It adds the sums of others."
-    elif site.rows is None:
-        yield "This site's rows were not checked: that needs --data."
-    else:
-        unit = "persons" if site.person else "rows"
-        rows = f"{'Up to' if terms.data.where else 'All'} {site.rows:,} {unit} of this site"
-        rows += ", those that meet data.where," * bool(terms.data.where)
-        yield f"{rows} would be used, with these columns: {_listed(site.columns or ())}."
-    if not terms.noise.plain:
-        yield "Only the columns that the course lists are used, and only the values that it lists are told apart."
 
 
 def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
@@ -118,10 +103,10 @@ def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
             form = "" if how == "yes" else f" ({how})"
             yield f"{each.what}{form}. Goes to: {each.to.format(receiver=receiver)}."
     if site.values:
-        yield f"The values that would leave are: {_listed(site.values)}."
+        yield f"The values that would leave are: {shortened(site.values)}."
     if site.withheld:
         yield (
-            f"Placeholders would leave for its rare values: {_listed(site.withheld)}. They show that this site has "
+            f"Placeholders would leave for its rare values: {shortened(site.withheld)}. They show that this site has "
             "such a value, and its place in the sorted order. To avoid that, the course must list all values."
         )
     if terms.family == "own":
@@ -138,7 +123,7 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
         yield "Nobody: it has none."
         return
     answer = who_can_read(terms.tables, "gossip" if terms.family == "gossip" else "client")
-    if _is_server(terms, site) and terms.family != "tables":
+    if _is_server(terms, site) and terms.kind.trains:
         yield (
             "Nobody directly: this site is the server. The other sites get the common model, so together they can "
             "compute this site's update."
@@ -149,8 +134,7 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
         if (sentence := as_sentence(each.sentence)) not in answer.detail:
             yield sentence
     if terms.noise.plain:
-        result = "result" if terms.family == "tables" else "trained model"
-        yield f"No noise is added, so nothing limits what the {result} can tell about a single person."
+        yield f"No noise is added, so nothing limits what the {terms.kind.product} can tell about a single person."
     elif terms.epsilon < math.inf:
         yield (
             f"Noise limits what one run tells about {_unit(terms)} to an epsilon of at most "
@@ -160,7 +144,7 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
     if terms.noise.per_example:
         if not terms.noise.epsilon:
             yield f"The course sets no privacy.epsilon, so that of {_unit(terms)} depends on the data and the model."
-        number = ", or how many they are" * (terms.family != "tables")
+        number = ", or how many they are" * (not terms.kind.answers_questions)
         yield f"The noise does not hide what this site's rows have in common{number}."
     if not terms.noise.plain and terms.steered_by:
         yield f"The noise does not cover this site's held-out rows, which {terms.steered_by} uses while the site leads."
@@ -187,5 +171,6 @@ def _rules(policy: Policy, site: SiteFacts, found: Sequence[Breach]) -> Iterator
         yield f"{'BROKEN' if breach.binding else 'Warning'}: {breach.sentence}."
 
 
-def _listed(names: Sequence[str]) -> str:
+def shortened(names: Sequence[str]) -> str:
+    """Names with commas between them. Of very many, only the first are shown."""
     return ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")

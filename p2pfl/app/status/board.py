@@ -247,7 +247,8 @@ class StatusBoard:
         facts, round, sent = self.tracker.facts, self.tracker.round, self.sent
         if facts.account is not None and (key := (round, len(facts.account.ledger.charges))) != self._budget[0]:
             self._budget = key, budget_status(facts.account, round, facts.rounds)
-        left = sent.answer(may_show_rows=not (facts.only_models or (facts.of_tables and facts.account is not None)))
+        only_noisy_sums = facts.shape.kind.answers_questions and facts.account is not None
+        left = sent.answer(may_show_rows=not (facts.only_models or only_noisy_sums))
         if self._simulated:
             left = PrivacyAnswer("Nothing: this is a simulation", f"From seat 0: {left.answer.lower()}. {left.detail}")
         return PrivacyStatus(

@@ -73,14 +73,9 @@ class CourseFacts:
         return self.shape.is_open
 
     @property
-    def of_tables(self) -> bool:
-        """Whether the nodes add up sums over their tables, and train nothing."""
-        return self.shape.flow == "tables"
-
-    @property
     def noun(self) -> str:
         """What the nodes send."""
-        return "answer" if self.of_tables else "model" if self.view == "gossip" else "update"
+        return "model" if self.view == "gossip" and self.shape.kind.trains else self.shape.kind.sent
 
     @property
     def only_models(self) -> bool:

@@ -38,7 +38,7 @@ def facts_of(setup: Setup, seat: int, roles: Iterable[object]) -> CourseFacts:
     )
     if facts.shape.settings.is_elected:
         facts.view = "client"  # until one is elected
-        if not setup.algorithm.of_tables:
+        if setup.kind.trains:
             _add_peers(facts, settings, roles)
     elif len(setup.algorithm.learners(graph)) == graph.n and not setup.parts:
         facts.view, facts.below = "gossip", () if facts.is_open else graph.senders(seat)

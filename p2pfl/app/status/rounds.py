@@ -208,7 +208,7 @@ class RoundTracker:
 
     def sending(self, seat: int, body: Body) -> None:
         """Follow a message to a seat."""
-        if body.tag in _ASKS or (body.tag in _QUESTIONS and self.facts.of_tables):
+        if body.tag in _ASKS or (body.tag in _QUESTIONS and self.facts.shape.kind.answers_questions):
             self._ask(seat)
             if self.facts.in_step:  # an edge server asks several times in a round
                 self.arrived.discard(seat)
@@ -230,7 +230,7 @@ class RoundTracker:
         round = said + 1 if isinstance(said, int) and 0 <= said < (facts.rounds or _MAX_ROUNDS) else None
         if facts.view == "client" and facts.above is None and content.tag in _ASKS:
             facts.follow(seat)  # an elected server asks before this node reports the election
-        if content.tag in _ANSWERS and facts.of_tables:
+        if content.tag in _ANSWERS and facts.shape.kind.answers_questions:
             self._arrive(seat, {})
         elif seat == facts.above:
             self._obey(content, round)

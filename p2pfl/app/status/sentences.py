@@ -101,8 +101,8 @@ def _about(status: NodeStatus, facts: CourseFacts) -> str:
         how = " without a server" * (status.view == "gossip")
         return f"An open course: {'simulated ' * status.simulated}nodes come and go, and train one model{how}. {seen}"
     nodes = f"{facts.learners:,}" if facts.learners else "Several"
-    if facts.of_tables:
-        return f"{nodes}{' simulated' * status.simulated} sites add up sums over their own tables. {seen}"
+    if activity := facts.shape.kind.activity:
+        return f"{nodes}{' simulated' * status.simulated} sites {activity}. {seen}"
     nodes += " simulated" * status.simulated + (" node trains" if facts.learners == 1 else " nodes train")
     return f"{nodes} one model{' without a server' * (status.view == 'gossip')}, each on its own data. {seen}"
 

@@ -9,11 +9,11 @@ from p2pfl.tables.sums.events import QuestionAnswered
 __all__ = ["only_counts_round"]
 
 
-def only_counts_round(event: Event, *, of_tables: bool = False) -> bool:
-    """Whether an event tells no more than that a round goes on. In a method on tables, that is true of its end too."""
+def only_counts_round(event: Event, *, has_metrics: bool = True) -> bool:
+    """Whether an event tells no more than that a round goes on. So does the end of one that has no metrics."""
     match event:
         case RoundEnded():
-            return of_tables
+            return not has_metrics
         case RoundCommitted():
             return event.certificate is None
     return isinstance(event, (RoundStarted, RoundAsked, RoundAnswered, QuestionAnswered))

@@ -80,7 +80,7 @@ def run_trial(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
             ended(done)
 
         def log(seconds: float, seat: int, event: Event) -> None:
-            if not only_counts_round(event, of_tables=bool(setup.tables)):
+            if not only_counts_round(event, has_metrics=setup.kind.measures_rounds):
                 folder.log(f"{seconds:.6f} seat {seat}: {event}")
 
         outcome = simulate(

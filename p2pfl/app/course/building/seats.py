@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, TopologySpec, seat_tables
+from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
@@ -124,7 +125,8 @@ def hides_statistics(config: Config[Any]) -> bool:
 
 def may_pool(config: Config[Any], sites: int) -> bool:
     """Whether so many sites prepare their data together, if the data need it. A hidden sum needs enough of them."""
-    data, own = config.data, config.partition.scheme == "own" and not ALGORITHMS[config.course.name].of_tables
+    data = config.data
+    own = config.partition.scheme == "own" and kind_of_algorithm(ALGORITHMS[config.course.name]).trains
     possible = config.privacy.plain and (sites >= MIN_MASKED or not hides_statistics(config))
     own = own and not seat_tables(config).with_data
     return own and possible and data.prepare == "together" and data.source not in BUILT_IN_DATA and not data.ranges

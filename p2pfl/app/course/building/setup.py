@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.building.seats import training_seats
 from p2pfl.app.course.config import Config, with_host_trains
+from p2pfl.app.course.kinds import CourseKind, kind_of_algorithm
 from p2pfl.compute.inline import Inline
+from p2pfl.data.changes import DataRecord
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, P2pflError, require
@@ -20,7 +22,7 @@ from p2pfl.learn.import_path import failure_of
 from p2pfl.learn.specs import Tier, TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
 from p2pfl.moved import formerly
-from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext, TableContext
+from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.endless import ENDLESS
 from p2pfl.sums.minimums import SiteMinimums
@@ -38,7 +40,7 @@ if TYPE_CHECKING:
     from p2pfl.privacy.report import PrivacyReport
     from p2pfl.rounds.learner import Learner, SeatExamples
 
-__all__ = ["Setup", "TableSetup", "roles_of", "with_budgets"]
+__all__ = ["Setup", "roles_of", "with_budgets"]
 
 _ALL_AWAKE = 1000  # clients up to which a simulation holds all of them at once, as hosts would
 
@@ -62,7 +64,7 @@ class Setup:
     """Counts the bytes that compression has saved."""
     budgets: Budgets | None = None  # where what is learned of the seats is bounded
     tables: Mapping[int, SiteTable] = field(default_factory=dict, kw_only=True)
-    """The tables by seat, if the algorithm is `of_tables`. The data set and the model are then empty."""
+    """The tables by seat, if the course trains nothing. The data set and the model are then empty."""
     newer: dict[int, SeatExamples] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     """The examples that seats have got while the course runs; see `renew`."""
     variants: SeatVariants | None = field(default=None, kw_only=True, compare=False, repr=False)
@@ -93,6 +95,11 @@ class Setup:
         """The algorithm that the course names."""
         return self.course
 
+    @property
+    def kind(self) -> CourseKind:
+        """The properties and parts of this kind of course."""
+        return kind_of_algorithm(self.course)
+
     def at(self, seat: int | None) -> Setup:
         """The course with the settings, the data and the model of one seat. None: with the general ones."""
         if self.variants is None:
@@ -116,7 +123,7 @@ class Setup:
     @property
     def has_external_model(self) -> bool:
         """Whether model and data are stand-ins, because only the sites' own code has them."""
-        return not self.algorithm.of_tables and self.model.is_external
+        return self.kind.trains and self.model.is_external
 
     @property
     def has_overlay(self) -> bool:
@@ -159,7 +166,7 @@ class Setup:
     @property
     def tier(self) -> Tier:
         """The training backend of the model, and the reason why it is not a faster one."""
-        if self.parts or self.algorithm.of_tables:
+        if not self.kind.shares_model:
             return Tier("own", f"{self.algorithm.name} takes its own steps")
         if self.config.privacy.per_example:
             return Tier("plain", "privacy.unit is example")
@@ -178,7 +185,7 @@ class Setup:
     def layout(self) -> ArrayLayout:
         """The layout of a simulation's final model in its vector. If the model has parts, they follow each other."""
         if not self.parts:
-            return ArrayLayout(() if self.algorithm.of_tables else self.model.layout.schema)
+            return ArrayLayout(self.model.layout.schema if self.kind.trains else ())
         entries = ((seat, entry) for seat, part in self.parts.items() for entry in part.layout.schema)
         return ArrayLayout(tuple((f"{seat}.{name}", shape, stride) for seat, (name, shape, stride) in entries))
 
@@ -196,7 +203,7 @@ class Setup:
 
         Such a client needs no torch: see p2pfl/rounds/server/numpy_client.py. An attacker does.
         """
-        if self.algorithm.of_tables or any(each is not None for each in (self.adversary, self.variants, self.public)):
+        if not self.kind.trains or any(each is not None for each in (self.adversary, self.variants, self.public)):
             return ()
         from p2pfl.rounds.server.client import Trainer  # noqa: PLC0415 - loads the node, which `prepare` does not need
 
@@ -209,6 +216,22 @@ class Setup:
     def data_of(self, seat: int) -> Shard | SiteTable | None:
         """The examples or the table of a seat; None if it has neither, or if they are on another host."""
         return self.tables.get(seat, self.shards.get(seat))
+
+    @property
+    def record(self) -> DataRecord:
+        """The changes to the tables that this process has read: those of a host, or of all sites in a simulation."""
+        if self.parts:  # the parties have the same rows, so those of the first count
+            first, *others = (shard.dataset.record for shard in self.shards.values())
+            more = (each for other in others for each in other.changes if each.kind != "rows_dropped")
+            return first.plus(each for each in dict.fromkeys(more) if each not in first.changes)
+        has_files = self.config.partition.scheme == "own" or self.variants is not None
+        datasets = [shard.dataset for shard in self.shards.values()] if has_files else []
+        return DataRecord.total(each.record for each in datasets or [self.dataset])
+
+    @property
+    def reading_notes(self) -> Sequence[str]:
+        """The reader's guesses and changes, which a site checks before it joins."""
+        return (*self.dataset.notes, *self.dataset.record.lines())
 
     def report(self) -> PrivacyReport | None:
         """The privacy budget that the seats have spent, if there is a bound."""
@@ -337,29 +360,6 @@ class Setup:
         return partial(SeatContext, seat, self.topology, self.learner(seat, compute))
 
 
-@dataclass(frozen=True, slots=True)
-class TableSetup(Setup):
-    """A prepared course on tables. Its empty data set and model load torch, so they are made when asked for."""
-
-    dataset: Dataset = field(init=False, repr=False, compare=False)
-    model: Model = field(init=False, repr=False, compare=False)
-
-    def __getattr__(self, name: str) -> Any:
-        if name not in ("dataset", "model"):
-            raise AttributeError(name)
-        from p2pfl.data.arrays.from_arrays import undivided  # noqa: PLC0415 - loads torch
-        from p2pfl.learn.model import Model  # noqa: PLC0415 - loads torch
-
-        model = Model.empty()
-        object.__setattr__(self, "model", model)
-        object.__setattr__(self, "dataset", undivided("no examples", model.initial.view(0, 0), model.initial, ()))
-        return getattr(self, name)
-
-    def _context_at(self, seat: int, compute: Compute) -> Callable[..., SeatContext]:
-        learner = partial(self.learner, seat, compute)
-        return partial(TableContext, seat, self.topology, seed=self.config.seed, make_learner=learner)
-
-
 def roles_of(algorithm: Algorithm, context: SeatContext) -> tuple[object, ...]:
     """The roles of an algorithm, with any overlay and finale. They resume after the last round in the journal."""
     roles = algorithm.play(context)
@@ -390,7 +390,7 @@ def with_budgets(setup: Setup) -> Setup:
     from p2pfl.app.course.privacy_budgets import budgets_of, sampling_of  # noqa: PLC0415 - loads what few courses need
 
     seats = setup.algorithm.holders(setup.topology.union, setup.config.course)
-    if setup.algorithm.of_tables:
+    if not setup.kind.trains:
         return replace(setup, budgets=budgets_of(setup.config, setup.topology, seats))
     learners = [setup.learner(seat, Inline()) for seat in setup.shards if setup.config.privacy.per_example]
     samplings = {each.seat: sampling_of(each.shard, each.train) for each in learners if each.shard}

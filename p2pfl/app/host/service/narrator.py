@@ -73,7 +73,8 @@ class Narrator(events.Observer):
         if self._spent and isinstance(event, events.RoundAsked):
             self._active = time.monotonic()
             return
-        if not (only_counts := only_counts_round(event, of_tables=self._facts().of_tables)) or display.verbose:
+        only_counts = only_counts_round(event, has_metrics=self._facts().shape.kind.measures_rounds)
+        if not only_counts or display.verbose:
             display.log(line)
         if isinstance(event, (events.Trouble, events.Waiting)) and not self._over:
             self._tell_goodbyes()

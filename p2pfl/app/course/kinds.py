@@ -1,0 +1,97 @@
+"""The kinds of courses. The app asks a kind for a property or for a part, and never which kind it is.
+
+A part is a function. The app has the usual one, for a course that trains, and calls `kind.own(usual)` instead of it.
+A kind's parts are imported at their first use, so this module loads neither torch nor polars.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
+
+from p2pfl.app.course.catalogue import Family
+
+if TYPE_CHECKING:
+    from p2pfl.rounds.algorithm import Algorithm
+
+__all__ = ["CourseKind", "kind_of_algorithm", "kind_of_family"]
+
+PartT = TypeVar("PartT", bound=Callable[..., object])
+
+
+class CourseKind(NamedTuple):
+    """The properties and the parts of a kind of course. The defaults are those of a training on whole rows."""
+
+    trains: bool = True
+    """Whether it trains on prepared examples, and so has a data set and a model, and needs torch."""
+    shares_model: bool = True
+    """Whether sites train a whole model on their own rows, and send updates of it."""
+    has_label_setting: bool = True
+    """Whether the reader sets `data.label` apart. Otherwise it is a column like any other."""
+    measures_rounds: bool = True
+    """Whether each round is a step with metrics. Otherwise the course just ends when it has its result."""
+    answers_questions: bool = False
+    """Whether sites answer questions with exact sums. These are then all that leaves, and what any noise is in."""
+    has_row_audit: bool = False
+    """Whether an audit of a built-in method looks for single rows, instead of attacking a model."""
+    compute: str = "cohort"
+    """The compute that a simulation chooses."""
+    sent: str = "update"
+    """The word for what a node sends to a server."""
+    product: str = "trained model"
+    """The words for what the course ends with."""
+    activity: str = ""
+    """The words for what all sites do, if they do not train."""
+    with_noise: str = "'ddp' or 'ldp'"
+    """The end of "ask the hub for ...", for a site that needs noise."""
+    parts: Mapping[str, str] = {}
+    """The module of each part that it brings, by the name of the function."""
+
+    def own(self, usual: PartT) -> PartT:
+        """This kind's function in place of the usual one, which has the same name and parameters."""
+        module = self.parts.get(usual.__name__)
+        return usual if module is None else cast("PartT", getattr(import_module(module), usual.__name__))
+
+
+_ROWS = CourseKind()
+_COLUMNS = CourseKind(shares_model=False, has_row_audit=True)
+_TABLES = CourseKind(
+    trains=False,
+    shares_model=False,
+    has_label_setting=False,
+    measures_rounds=False,
+    answers_questions=True,
+    has_row_audit=True,
+    compute="inline",
+    sent="answer",
+    product="result",
+    activity="add up sums over their own tables",
+    with_noise="a course of p2pfl init --epsilon",
+    parts={
+        "built_setup": "p2pfl.app.tables.preparation",
+        "notes_on_data": "p2pfl.app.tables.preparation",
+        "site_facts": "p2pfl.app.tables.site_facts",
+        "columns_with_roles": "p2pfl.app.tables.site_facts",
+        "declared_exposure": "p2pfl.app.tables.exposure",
+        "declared_readers": "p2pfl.app.tables.exposure",
+        "method_levels": "p2pfl.app.tables.terms",
+        "sum_breaches": "p2pfl.app.tables.terms",
+        "rows_behind_each": "p2pfl.app.tables.terms",
+        "part_of_site": "p2pfl.app.tables.terms",
+        "show_course": "p2pfl.app.tables.report",
+        "show_data": "p2pfl.app.tables.report",
+    },
+)
+
+
+def kind_of_family(family: Family) -> CourseKind:
+    """The kind of a course whose algorithm is not imported; see `CourseShape.kind`."""
+    return {"tables": _TABLES, "vertical": _COLUMNS}.get(family, _ROWS)
+
+
+def kind_of_algorithm(algorithm: Algorithm) -> CourseKind:
+    """The kind of the courses of an algorithm."""
+    if algorithm.of_tables:
+        return _TABLES
+    return _ROWS if algorithm.party_model is None else _COLUMNS

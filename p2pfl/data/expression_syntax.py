@@ -29,7 +29,7 @@ FUNCTIONS = {
     "sqrt": "x", "round": "x digits?", "trunc": "x", "as.numeric": "x", "as.Date": "x", "I": "x", "year": "x",
     "is.na": "x", "is_missing": "x", "coalesce": "x y", "pmax": "x y", "pmin": "x y", "ifelse": "test yes no",
     "recode": "x codes default?", "cut": "x breaks labels? include.lowest? right?", "factor": "x levels? labels?",
-    "relevel": "x ref", "interaction": "x y", "ns": "x df? knots? Boundary.knots? column?",
+    "as.logical": "x", "relevel": "x ref", "interaction": "x y", "ns": "x df? knots? Boundary.knots? column?",
     "bs": "x df? knots? degree? Boundary.knots? column?",
 }  # fmt: skip
 """The parameters of each function. Those with a ? are optional."""
@@ -57,7 +57,6 @@ _INSTEAD = {
     **dict.fromkeys(("mean", "median", "sd", "quantile", "min", "max"), f"{_OF_ALL_ROWS} it in its place"),
     **dict.fromkeys(("ordered", "as.ordered"), "write factor(x), which gives the same fit"),
     **dict.fromkeys(("as.character", "droplevels"), "write factor(x)"),
-    "as.logical": "write x != 0",
     "between": "write x >= low & x <= high",
     "xor": "write (a) != (b)",
     "complete.cases": "write !is.na(a) & !is.na(b)",
@@ -202,6 +201,8 @@ class _Reader:
                 require(fixed[0].value in range(-9, 10), "has odd digits in round; give a whole number from -9 to 9")
             case "recode":
                 fixed = [Expression("list", value=_pairs(given["codes"])), self._value(given, "default", depth)]
+            case "as.logical":
+                return Expression("NotEq", (x, Expression("constant", value=0.0)), text=phrase.text)
             case "log" if "base" not in given:
                 fixed = []
             case _:
@@ -272,16 +273,19 @@ def _items(phrase: Phrase) -> tuple[Any, ...]:
         return found
     if phrase.kind == ":":
         first, last = map(_constant, phrase.parts)
-        step = 1.0
+        step = None
     elif phrase.function == "seq":
         given = _arguments(phrase, "from to by?")
         first, last = _constant(given["from"]), _constant(given["to"])
-        step = _constant(given["by"]) if "by" in given else 1.0
+        step = _constant(given["by"]) if "by" in given else None
     else:
         return (_constant(phrase),)
-    is_short = _rises((first, last)) and _rises((0.0, step, math.inf)) and last - first <= _MAX_ITEMS * step
-    require(is_short, f"has the odd sequence {phrase.text[:60]!r}; let it rise in at most {_MAX_ITEMS:,} steps")
-    return tuple(min(first + at * step, last) for at in range(int((last - first) / step + 1e-10) + 1))
+    odd = f"has the odd sequence {phrase.text[:60]!r}; go from one number to another in at most {_MAX_ITEMS:,} steps"
+    require(all(isinstance(each, float) and math.isfinite(each) for each in (first, last, step or 1.0)), odd)
+    step = math.copysign(1.0, last - first) if step is None else step
+    require(bool(step) and 0 <= (last - first) / step <= _MAX_ITEMS, odd)
+    nearer = min if step > 0 else max
+    return tuple(nearer(first + at * step, last) for at in range(int((last - first) / step + 1e-10) + 1))
 
 
 def _pairs(phrase: Phrase) -> tuple[Any, ...]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import fields, replace
+from functools import reduce
 from typing import Any
 
+from p2pfl.data.expression_syntax import parse, quoted
 from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.names import listed, matches
 from p2pfl.data.specs import DataSpec
@@ -20,11 +22,24 @@ def with_formula(course: Any, data: DataSpec) -> tuple[Any, DataSpec]:
     (*times, label), roles, features = formula.response, formula.roles, formula.features
     known, other = {each.name for each in fields(course)}, f"course.formula does not suit {course.name}"
     require(bool(times) == ("family" not in known), f"{other}; begin it with {'y' if times else 'Surv(time, event)'} ~")
+    derive = data.derive | formula.derive
     if "by" in known:
-        single = len(groups := features + roles["strata"]) < 2 and not any(formula.references.values())
-        require(single, f"{other}; after the ~, write one column without a reference level, or 1")
-    else:
-        require(bool(features), "course.formula has no term to estimate; add a column after the ~")
+        is_plain = not (
+            formula.interactions or formula.splines or formula.takes_all or any(formula.references.values())
+        )
+        require(is_plain, f"{other}; after the ~, write 1, or columns with + between them")
+        groups = features + roles["strata"]
+        if len(groups) > 1:
+            crossed = reduce(lambda one, next_one: f"interaction({one}, {next_one})", map(quoted, groups))
+            features = groups = [", ".join(groups)]
+            derive[groups[0]] = crossed
+    elif formula.is_empty:
+        fix = "add a column after the ~" + ", or use kaplan-meier" * bool(times)
+        require(formula.has_intercept and not times, f"course.formula has no term to estimate; {fix}")
+    has_sites = getattr(course, "site_intercepts", False)
+    require(
+        formula.has_intercept or not has_sites, "course.formula lacks the intercept of course.site_intercepts; keep it"
+    )
     for role in ("offset", "cluster"):
         require(len(roles[role]) < 2, f"course.formula has {role}() twice; keep one")
     said: dict[str, Any] = {"entry": "".join(times[:-1]), "offset": "".join(roles["offset"])}
@@ -39,6 +54,10 @@ def with_formula(course: Any, data: DataSpec) -> tuple[Any, DataSpec]:
     require(same, f"course.formula has another cluster than data.person; write cluster({person})")
     taken = [*matches(features, {given.weight, person, *data.drop, *[data.group] * ("by" not in known)})]
     require(not taken, f"course.formula has {listed(taken)}, which is dropped or has another role; change one of them")
-    derive, use = data.derive | formula.derive, tuple(features or [label])
+    use = tuple(features or [label])
+    if formula.takes_all:  # as in R, the dot leaves out all that the outcome reads
+        read = (name for each in formula.response if each in formula.derive for name in parse(derive[each]).columns)
+        data = replace(data, drop=tuple(dict.fromkeys((*data.drop, *read))))
+        use = data.use
     data = replace(data, label=label, time="".join(times[-1:]), person=person, derive=derive, use=use)
     return replace(course, **said), data

@@ -19,6 +19,7 @@ from torch.export import ExportedProgram
 from p2pfl.app.inference.exported import WholeModel
 from p2pfl.app.inference.onnx_graph import INNER, ML, OPSET, OnnxGraph
 from p2pfl.app.inference.table_run import TableRun
+from p2pfl.errors import require
 from p2pfl.tables.columns.design import Design
 from p2pfl.tables.models.binned_rows import layout_of
 from p2pfl.tables.models.clusters import Clusters, term_scales
@@ -53,6 +54,7 @@ def onnx_of(model: WholeModel, program: ExportedProgram, description: str) -> by
 
 def table_onnx(run: TableRun) -> bytes:
     """The ONNX file of a method on tables."""
+    require(bool(run.inputs), "the model reads no column, so ONNX has no input for it; take it from coefficients.csv")
     graph, model, table = OnnxGraph(), run.model, run.table
     add, cells = graph.add, graph.read(table, np.float64)
     needed = np.full(len(table.columns), model.design.complete)

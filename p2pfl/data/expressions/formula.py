@@ -163,6 +163,7 @@ class _Expansion:
                 formula.terms.append(factors)
         require(sum(prod(map(len, term)) for term in formula.terms) <= MAX_TERMS, _MANY)
         formula.removed = [name for each in self.factors if not any(each in term for term in terms) for name in each]
+        formula.splines = {name: each for name, each in formula.splines.items() if name not in formula.removed}
         beside_dot = "has . with other terms; write y ~ . and list unwanted columns in data.drop, or name all terms"
         require(not formula.takes_all or not (formula.terms or formula.removed), beside_dot)
         return formula

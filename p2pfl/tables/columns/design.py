@@ -34,6 +34,8 @@ class Feature(Struct, kw_only=True, omit_defaults=True):
     """While a method learns: the few values beyond these count as missing, since its result would tell them."""
     date: bool = False
     """Whether the numbers are days since 1970."""
+    is_truth: bool = False
+    """Whether a formula reads it, and its numbers are 0 for FALSE and 1 for TRUE."""
     has_missing: bool = False
     cuts: list[float] = []
     """The upper edges of all bins but the last, if the method wants bins. A bin includes its edge."""

@@ -20,7 +20,7 @@ from p2pfl.data.site_table import Counts, Numbers
 
 __all__ = [
     "CELLS", "cell_edges", "cells_of", "even_bins", "even_cuts", "knots_of", "merged_bins", "octave_edges",
-    "quantile", "upper_edge",
+    "quantile", "roundest", "upper_edge",
 ]  # fmt: skip
 
 CELLS = 4096
@@ -71,7 +71,7 @@ def quantile(counts: Counts, edges: Numbers, share: float) -> float:
     """A quantile, within one cell. It interpolates between two ranks, as numpy and pandas do by default."""
     rank = (int(counts.sum()) - 1) * share
     cells = np.searchsorted(np.cumsum(counts), [math.floor(rank), math.ceil(rank)], side="right")
-    low, high = (_roundest(edges[cell], edges[cell + 1]) for cell in cells)
+    low, high = (roundest(edges[cell], edges[cell + 1]) for cell in cells)
     return low + (high - low) * (rank - math.floor(rank))
 
 
@@ -111,13 +111,13 @@ def upper_edge(counts: Counts, edges: Numbers, start: int, *, whole: bool) -> fl
     `whole`: whether all values are whole numbers.
     """
     last = int(np.flatnonzero(counts[:start])[-1])
-    return float(math.floor(edges[last + 1])) if whole else _roundest(edges[last + 1], edges[start])
+    return float(math.floor(edges[last + 1])) if whole else roundest(edges[last + 1], edges[start])
 
 
-def _roundest(low: float, high: float) -> float:
+def roundest(low: float, high: float) -> float:
     """The number with the fewest decimal digits above `low`, up to `high`.
 
-    >>> _roundest(53.998, 54.003), _roundest(-0.1, 0.2), _roundest(2.2991, 2.3004), _roundest(1.5, 1.5)
+    >>> roundest(53.998, 54.003), roundest(-0.1, 0.2), roundest(2.2991, 2.3004), roundest(1.5, 1.5)
     (54.0, 0.0, 2.3, 1.5)
     """
     if low >= high:

@@ -33,7 +33,7 @@ from p2pfl.tables.columns.follow_up import FollowUp
 from p2pfl.tables.columns.measuring import concordance_quality, event_units, ranking_totals
 from p2pfl.tables.columns.persons import person_sums, persons_in
 from p2pfl.tables.columns.portable import gram, portable_log, product
-from p2pfl.tables.methods.by_site import FittedBySite
+from p2pfl.tables.methods.knots import FittedWithKnots
 from p2pfl.tables.methods.outcomes import REPEATS_NOTE, check_times, check_two_values
 from p2pfl.tables.methods.preparing import Wanted, learning_algorithm
 from p2pfl.tables.methods.records import rounded_times
@@ -292,6 +292,6 @@ class CoxLearner(RegressionLearner):
         )
 
 
-COX = learning_algorithm("cox", CoxSettings, CoxLearner, kind=FittedBySite)
+COX = learning_algorithm("cox", CoxSettings, CoxLearner, kind=FittedWithKnots)
 """Cox's regression of the time until an event, with hazard ratios, intervals and p-values. It is stratified by site
 unless the course asks for a common baseline."""

@@ -21,7 +21,7 @@ from p2pfl.tables.columns.design import Design
 from p2pfl.tables.columns.measuring import pooled_quality, quality_totals, quality_units
 from p2pfl.tables.columns.persons import person_sums
 from p2pfl.tables.columns.portable import combined, gram, portable_exp, portable_log
-from p2pfl.tables.methods.by_site import FittedBySite
+from p2pfl.tables.methods.knots import FittedWithKnots
 from p2pfl.tables.methods.noisy.regression import NoisyGlm
 from p2pfl.tables.methods.outcomes import REPEATS_NOTE, check_two_values
 from p2pfl.tables.methods.preparing import Wanted, learning_algorithm
@@ -77,9 +77,15 @@ class GlmLearner(RegressionLearner):
         self.wanted = Wanted(
             label="auto" if family == "auto" else "classes" if family == "binomial" else "number",
             roles={"weight": settings.weight, "offset": settings.offset},
+            features=not self.formula.is_empty,
             products=True,
             by_site=settings.site_intercepts,
         )
+
+    @property
+    def is_centred(self) -> bool:
+        """Whether the model has an intercept."""
+        return self.formula.has_intercept
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
         """Raise ConfigError if a site's labels do not suit the family, or a weight is negative."""
@@ -102,8 +108,9 @@ class GlmLearner(RegressionLearner):
 
     def _scaling(self, design: Design) -> tuple[float, float]:
         """The centre and the scale of the label."""
-        gaussian = self._family(design) == "gaussian"
-        return (design.label.mean, design.label.deviation or 1.0) if gaussian and design.label else (0.0, 1.0)
+        if self._family(design) != "gaussian" or design.label is None:
+            return 0.0, 1.0
+        return design.label.mean * self.is_centred, design.label.deviation or 1.0
 
     def share(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
         """The sums for the first intercept, those of a step, or the last ones."""
@@ -159,7 +166,8 @@ class GlmLearner(RegressionLearner):
             )
             for at, share in enumerate((total.counts["sites"] / state.rows).tolist())
         ]
-        asked.terms = [Term(name="(intercept)", kind="intercept"), *sites[1:], *asked.terms]
+        if self.is_centred:
+            asked.terms = [Term(name="(intercept)", kind="intercept"), *sites[1:], *asked.terms]
         start = 0.0 if family != "poisson" else float(portable_log(labels / offsets))
         if family == "binomial":
             start = float(portable_log(labels / (weight - labels))) - offsets / weight
@@ -172,8 +180,9 @@ class GlmLearner(RegressionLearner):
         family, scaling, covariance = self._family(design), self._scaling(design), np.array(newton.inverse)
         freedom = state.rows - len(asked.terms) if family == "gaussian" else None
         if freedom and state.deviance < _EXACT_FIT * newton.unit * state.rows:
-            sizes = zip(asked.terms[1:], asked.fitted[1:], strict=True)
-            names = listed([term.name for term, size in sizes if abs(size) > 1e-6]) or "course.offset"
+            sizes = zip(asked.terms, asked.fitted, strict=True)
+            moving = [term.name for term, size in sizes if abs(size) > 1e-6 and term.kind != "intercept"]
+            names = listed(moving) or "course.offset"
             raise CourseError(f"data.label {event_of(design)!r} follows exactly from {names}; list one in data.drop")
         if self.settings.errors == "robust":
             scores = symmetric(np.array(total.reals["scores"], np.float64))
@@ -209,6 +218,6 @@ def _dispersion_notes(pearson: float, freedom: int) -> list[str]:
     ]
 
 
-GLM = learning_algorithm("glm", GlmSettings, GlmLearner, NoisyGlm, FittedBySite)
+GLM = learning_algorithm("glm", GlmSettings, GlmLearner, NoisyGlm, FittedWithKnots)
 """Logistic, linear or Poisson regression on the rows of all sites, with standard errors, intervals and p-values. It
 equals the regression on the pooled table."""

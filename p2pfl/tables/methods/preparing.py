@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from p2pfl.data.changes import DataChange
 from p2pfl.data.expressions.formula import Formula, read_formula
+from p2pfl.data.expressions.levels import known_values
 from p2pfl.data.names import in_order, listed, matches
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.data.specs import DataSpec
@@ -135,6 +136,7 @@ class _SiteColumns(Struct):
     names: list[str]
     classes: bool  # whether its labels can be classes
     strict: bool = False
+    truths: list[str] = []  # the conditions and logical columns of a formula
 
 
 class _Preparation(Struct, kw_only=True):
@@ -153,6 +155,7 @@ class _Prepared(Struct, kw_only=True):
     classes: bool = False
     strict: bool = False  # whether any site is
     guarded: bool = False
+    truths: list[str] = []
     guessed: list[str] = []  # numbered classes that no site has named
     known: KnownTotals | None = None
 
@@ -232,7 +235,8 @@ class PreparedMethod:
         if classes and self.learner.wanted.label == "auto":
             label = table.columns[own[self.data.label]]
             classes = label.values is not None or len(label.as_categories().values or ()) <= 2
-        return msgspec.msgpack.encode(_SiteColumns(names, classes, table.strict))
+        truths = [name for name in names if self.learner.formula.response and table.columns[name].is_truth]
+        return msgspec.msgpack.encode(_SiteColumns(names, classes, table.strict, truths))
 
     def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The share of a site in a sum of the first round, or in one of the learner."""
@@ -318,7 +322,10 @@ class PreparedMethod:
             check_named_values(sites, self.data.label)
         if self.learner.infers_event:
             check_event([each for site in sites for each in site.columns if each.name == self.data.label])
+        derived = known_values(self.data.derive)
         for column in asked.columns:
+            if column.values and name_key(column.name) in derived:
+                column.values = derived[name_key(column.name)].ordered(column.name, column.values, CourseError)
             column.values = column.values and self.learner.formula.ordered(column.name, column.values, CourseError)
         asked.octaves &= self.learner.wanted.bins > 0
         prepared.guarded &= asked.min_rows > 1
@@ -363,7 +370,8 @@ class PreparedMethod:
             raise CourseError("the sites have no column to learn from in common; give their columns the same names")
         classes, strict = all(site.classes for site in sites), any(site.strict for site in sites)
         guarded = (strict or bool(self.learner.formula.interactions)) and self.learner.wanted.products
-        return _Prepared(features=features, classes=classes, strict=strict, guarded=guarded, known=known)
+        truths = list(shared_columns([site.truths for site in sites], [])[0])
+        return _Prepared(features=features, classes=classes, strict=strict, guarded=guarded, truths=truths, known=known)
 
     def _take_singles(self, prepared: _Prepared, known: KnownTotals, total: Total) -> None:
         asked, wanted = known.asked, self.learner.wanted
@@ -384,6 +392,7 @@ class PreparedMethod:
         for column, totals in zip(known.asked.columns, known.totals, strict=True):
             counts[column.name] = totals.counts[0]
             found[column.name] = feature = _feature(column, totals)
+            feature.is_truth = column.name in prepared.truths
             feature.expression = self.learner.formula.derive.get(column.name, "")
             if column.name in total.counts and column.name not in roles.values():
                 edges, whole = column.edges, not totals.counts[0][2]
@@ -461,7 +470,7 @@ class PreparedMethod:
             else each.deviation > 0 or bool(each.bounds and (wanted.bins or wanted.products))
             for name, each in found.items()
         }
-        kept = [found[name] for name in _varying(varies, known)] if found else []
+        kept = [found[name] for name in _varying(varies, known)]
         return [each.unbounded() for each in kept] if wanted.bins else kept
 
 
@@ -524,7 +533,7 @@ def _varying(varies: Mapping[str, bool], known: KnownTotals) -> list[str]:
     for name in (name for name in varies if not varies[name]):
         why = rare if name in unnamed else ("nearly all its cells are equal or empty", "")
         known.changes.append(DataChange("column_dropped", name, None, *why))
-    if not kept:
+    if varies and not kept:
         raise CourseError(
             "no column varies among the rows of the sites, so there is nothing to learn from; add columns"
         )

@@ -79,7 +79,7 @@ class FitQuestion(Struct, kw_only=True, omit_defaults=True):
 
     def __post_init__(self) -> None:
         check_terms(self.terms, self.design)
-        if len(self.fitted) != len(self.terms) or len(self.terms) > MAX_TERMS or not self.design.features:
+        if len(self.fitted) != len(self.terms) or len(self.terms) > MAX_TERMS:
             raise ValueError("the coefficients do not fit the terms")
 
 
@@ -144,6 +144,11 @@ class RegressionLearner(OutcomeLearner):
     adds_zeros = True
     """Whether its sums tell those over the rows with the label 0, so that these must not be few."""
 
+    @property
+    def is_centred(self) -> bool:
+        """Whether a shift of a term leaves the model as it is, because an intercept or a baseline takes it up."""
+        return True
+
     @abstractmethod
     def share(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
         """The share of a site's rows in a sum. `least`: the site's own limit."""
@@ -186,7 +191,8 @@ class RegressionLearner(OutcomeLearner):
             _refuse_few(design, census, size, least, where := "at this site, whose sums are not masked", asked.terms)
             _refuse_rare_label(design, census, least, where, zeros=True)
         centres, scales = np.array([(term.centre, term.scale) for term in asked.terms]).reshape(-1, 2).T
-        terms = (term_matrix(asked.terms, cells, table.place) - centres) / scales
+        matrix = term_matrix(asked.terms, cells, len(labels), table.place)
+        terms = (matrix - centres if self.is_centred else matrix) / scales
         roles = {role: column[used] for role, column in roles.items()}
         units = related_rows(table)
         linear = combined(terms, asked.fitted)
@@ -194,7 +200,7 @@ class RegressionLearner(OutcomeLearner):
         own = self.share(asked, rows, least)
         if asked.stage == "last" and asked.usual is not None and not table.strict:
             joint = interaction_cells(asked.terms, cells, asked.usual)
-            pairs = flag_pairs(asked.terms, term_matrix(asked.terms, cells, table.place), asked.usual, persons, joint)
+            pairs = flag_pairs(asked.terms, matrix, asked.usual, persons, joint)
             own = Summand({**own.counts, "pairs": pairs}, own.reals)
         if asked.stage == "last" and design.graded and "weight" in roles:
             own = Summand(own.counts, {**own.reals, "weight": weight_sums(roles["weight"], persons)})
@@ -209,7 +215,7 @@ class RegressionLearner(OutcomeLearner):
         known = msgspec.msgpack.decode(state, type=FitState)
         if known.asked.stage == "census":
             _take_census(known, total.counts, zeros=self.adds_zeros)
-            known.asked.terms = formula_terms(self.formula, known.asked.design, known.asked.terms)
+            known.asked.terms = formula_terms(self.formula, known.asked.design, known.asked.terms, self.is_centred)
             _plan_pairs(known, total.counts)
         elif known.asked.stage == "last" and known.asked.usual is not None:
             known.few_in_cell = has_small_cell(total.counts["pairs"], known.asked.design.min_rows)
@@ -358,6 +364,9 @@ def _terms_of(state: FitState, place: int, feature: Feature, counts: list[int]) 
     if feature.values is None:
         scale = feature.deviation or 1.0
         return [Term(name=feature.name, kind="number", feature=place, centre=feature.mean, scale=scale)]
+    first = next((at for at, count in enumerate(counts[:-1]) if count), 0)
+    feature.values.insert(0, feature.values.pop(first))  # as in R, a level without complete rows is no reference
+    counts.insert(0, counts.pop(first))
     names, least = feature.terms(), state.asked.design.min_rows
     if counts[-1] >= max(1, least):
         names.append(f"{feature.name}=(other)")

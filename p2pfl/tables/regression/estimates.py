@@ -73,7 +73,10 @@ class Term(Struct, kw_only=True, omit_defaults=True):
 
     @property
     def factors(self) -> list[tuple[int, list[int]]]:
-        """The place of each column that it multiplies, with those of the categories that count; none for a number."""
+        """The place of each column that it multiplies, with those of the categories that count; none for a number.
+
+        A condition is a number, and has [0] in the term for the rows in which it is false.
+        """
         single = [(self.feature, [self.value] * (self.kind == "flag"))]
         return self.parts if self.kind == "product" else single * (self.kind in ("number", "flag"))
 
@@ -93,7 +96,8 @@ class Coefficient(Term, kw_only=True):
 
 def check_terms(terms: Sequence[Term], design: Design) -> None:
     """Raise ValueError unless the terms are those of a design with a label."""
-    known = all(0 <= at < len(design.features) for term in terms for at in (term.feature, *dict(term.parts)))
+    places = (at for term in terms for at in (*dict(term.factors), *dict(term.parts)))
+    known = all(0 <= at < len(design.features) for at in places)
     if design.label is None or not known or not all(term.scale > 0 for term in terms):
         raise ValueError("the terms do not fit the columns")
 
@@ -103,9 +107,9 @@ def event_of(design: Design) -> str:
     return "".join(design.label.terms()[-1:]) if design.label else ""
 
 
-def term_matrix(terms: Sequence[Term], cells: Sequence[Numbers], site: int | None) -> Numbers:
+def term_matrix(terms: Sequence[Term], cells: Sequence[Numbers], rows: int, site: int | None) -> Numbers:
     """(rows, terms) The values for `Design.cells`. Rows of no known `site` get the mean of all sites."""
-    found = np.ones((len(cells[0]), len(terms)))
+    found = np.ones((rows, len(terms)))
     for column, term in zip(found.T, terms, strict=True):
         if term.kind == "site":
             column[:] = term.centre if site is None else site == term.value
@@ -119,6 +123,8 @@ def _written(feature: Feature, values: Sequence[int] = ()) -> str:
     column, names = f"({feature.expression or quoted(feature.name)})", feature.values or []
     if not values:
         return f"({column} - '1970-01-01')" if feature.date else column
+    if feature.values is None:  # a condition
+        return f"(!{column})"
     rest = len(names) in values
     named = ", ".join(quoted(name, "'") for at, name in enumerate(names) if (at in values) != rest)
     return f"({column} {'not in' if rest else 'in'} [{named}])"
@@ -209,7 +215,7 @@ class _Regression(TableModel, kw_only=True):
         return np.where(np.array(values) > _MAX_LOG, np.inf, portable_exp(values)).tolist() if self.ratio else values
 
     def _linear(self, table: SiteTable) -> Numbers:
-        matrix = term_matrix(self.coefficients, self.design.cells(table), None)
+        matrix = term_matrix(self.coefficients, self.design.cells(table), len(table), None)
         return combined(matrix, [each.estimate for each in self.coefficients])
 
     def _shown(self, model: str, legend: str) -> ShownResult:
@@ -227,6 +233,9 @@ class _Regression(TableModel, kw_only=True):
                 estimates.append(self._drawn(each.name, each))
         columns = ["term", "estimate", "error", *[self.ratio] * bool(self.ratio), "95 % interval", "p"]
         flagged = dict.fromkeys(self.design.features[each.feature].name for each in self._of_kind("flag"))
+        for each in self._of_kind("product"):
+            if len(each.parts) == 1:  # without an intercept, each level has a term
+                flagged.pop(self.design.features[each.parts[0][0]].name, None)
         references = [term for each in self.design.features if each.name in flagged for term in each.terms()[:1]]
         if references := references + ["site 1"] * bool(self._of_kind("site")):
             legend = f"{legend} Categories are compared with {', '.join(references)}.".strip()

@@ -19,33 +19,53 @@ from p2pfl.tables.regression.estimates import Term
 __all__ = ["check_products", "formula_terms", "interaction_cells"]
 
 
-def formula_terms(formula: Formula, design: Design, singles: list[Term]) -> list[Term]:
-    """The terms of a model. `singles`: those that it has without a formula. Raises CourseError if they are too many.
+def formula_terms(formula: Formula, design: Design, singles: list[Term], has_intercept: bool = True) -> list[Term]:
+    """The terms of a model. `singles`: those that it has without a formula. Raises CourseError.
 
     In an interaction, a factor also has a flag for its reference, unless an earlier term has all the other factors.
+    Without an intercept, so has the first factor of the model. A condition is a factor with the reference FALSE.
     """
-    found, places = list[Term](), {each.name: at for at, each in enumerate(design.features)}
-    for at, factors in enumerate(formula.terms):
+    if has_intercept and not formula.terms:
+        return singles
+    terms = formula.terms or [((each.name,),) for each in design.features]
+    places = {each.name: at for at, each in enumerate(design.features)}
+    found = list[Term]()
+    lacks_constant = not has_intercept
+    for at, factors in enumerate(terms):
         choices = []
         for factor in factors:
+            others = {*factors} - {factor}
+            is_covered = not others or any(others <= {*earlier} for earlier in terms[:at])
             own = [term for term in singles if design.features[term.feature].name in factor]
-            others, place = {*factors} - {factor}, places.get(factor[0], -1)
-            covered = not others or any(others <= {*earlier} for earlier in formula.terms[:at])
-            flagged = not covered and place >= 0 and design.features[place].values
-            choices.append([_reference(design.features[place], place, own), *own] if flagged else own)
+            if not places.keys() & {*factor} and (lacks_constant or not is_covered):
+                raise CourseError(
+                    f"course.formula has {factor[0]!r}, which hardly varies in these rows, but the model changes "
+                    "without it; take it out of the formula, or widen data.where"
+                )
+            place = places.get(factor[0])
+            feature = None if place is None else design.features[place]
+            if place is not None and feature is not None and (feature.values or feature.is_truth):
+                own = _all_levels(feature, place, own) if lacks_constant or not is_covered else own
+                lacks_constant = False
+            choices.append(own)
         if len(found) + math.prod(map(len, choices)) > MAX_TERMS:
             raise CourseError(f"course.formula makes more than {MAX_TERMS} terms; use fewer interactions or categories")
         group = ":".join(factor[0][:-1] if factor[1:] else factor[0] for factor in factors)
         found += (replace(_product(each[::-1]), group=group) for each in product(*choices[::-1]))
-    return found if formula.terms else singles
+    return found
 
 
-def _reference(feature: Feature, place: int, flags: Sequence[Term]) -> Term:
-    """The flag of the first category, and of those that count as it."""
-    values = sorted({*range(len(feature.terms()) + 1)} - {each.value for each in flags})
+def _all_levels(feature: Feature, place: int, flags: Sequence[Term]) -> list[Term]:
+    """The flags after that of the first category, and of those that count as it."""
+    if feature.values is None:
+        name, values = f"{feature.name}=FALSE", [0]
+        flags = [replace(each, name=f"{feature.name}=TRUE") for each in flags]
+    else:
+        name = feature.terms()[0]
+        values = sorted({*range(len(feature.values) + 1)} - {each.value for each in flags})
     share = max(0.0, 1 - math.fsum(each.centre for each in flags))
     scale = math.sqrt(share * (1 - share)) or 1.0
-    return Term(name=feature.terms()[0], kind="product", parts=[(place, values)], centre=share, scale=scale)
+    return [Term(name=name, kind="product", parts=[(place, values)], centre=share, scale=scale), *flags]
 
 
 def _product(terms: Sequence[Term]) -> Term:
@@ -63,7 +83,7 @@ def _product(terms: Sequence[Term]) -> Term:
 def check_products(formula: Formula, design: Design, terms: Sequence[Term]) -> None:
     """Raise CourseError if a question multiplies other columns than the formula does."""
     asked = {tuple(design.features[at].name for at, _ in each.parts) for each in terms if each.kind == "product"}
-    if not asked <= {*formula.interactions}:
+    if not {each for each in asked if len(each) != 1} <= {*formula.interactions}:
         raise CourseError("the question has an interaction that course.formula does not have")
 
 

@@ -100,6 +100,9 @@ def read_features(
         grid = read_grid(path, wanted, _names(path, spec, [each.name for each in features]))
     else:
         grid = grid_of(as_polars(path, frame))
+    if not every:  # a model such as y ~ 1 needs only the number of rows
+        rows = SiteTable({"": SiteColumn(np.zeros(len(grid.lines)))})
+        return NewTable(rows, {name: each.to_list() for name, each in grid.columns.items()}, ())
     (grid, columns, notes), found = _matched(path, spec, grid, needed, (), subset=label is not None), {}
     for feature in every:
         column = columns[feature.name]

@@ -12,10 +12,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.expressions.formula import Formula
+from p2pfl.data.expressions.levels import KnownValues, known_values
 from p2pfl.data.names import listed, matches, places_of
 from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.data.specs import DataSpec
-from p2pfl.errors import require, unknown
+from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.privacy.noisy_sums import RowTerms
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.tables.columns.design import Design, Feature
@@ -56,6 +57,7 @@ class PublicColumns:
         taken |= {name_key(data.label), name_key(data.time)} if self.label != "none" else set()
         names = dict.fromkeys(data.use or (*data.ranges, *data.categories)) if self.has_features else {}
         categorical = {*data.categories, *matches(data.use, data.categories), *self.formula.references}
+        categorical.update(name for name in names if self._known(name).levels)
         return Design(
             features=[self._feature(name, name in categorical) for name in names if name_key(name) not in taken],
             label=self._label(),
@@ -71,17 +73,32 @@ class PublicColumns:
 
     def range(self, feature: Feature) -> tuple[float, float]:
         """The public range of a column of numbers."""
-        return self.data.ranges[matches([feature.name], self.data.ranges)[feature.name]]
+        own = matches([feature.name], self.data.ranges)
+        return self.data.ranges[own[feature.name]] if own else (0.0, 1.0)  # only a condition needs none
+
+    @cached_property
+    def _derived(self) -> dict[str, KnownValues]:
+        return known_values(self.data.derive)
+
+    def _known(self, name: str) -> KnownValues:
+        return self._derived.get(name_key(name), KnownValues())
 
     def _feature(self, name: str, has_categories: bool) -> Feature:
         setting = "categories" if has_categories else "ranges"
         own = matches([name], getattr(self.data, setting))
         other = " (in data.categories if it has texts)" * (not has_categories and name in self.data.use)
-        require(name in own, f"data.{setting} lacks {name!r}, which a course with noise must list{other}; {_INIT}")
-        values = list(self.data.categories[own[name]]) if has_categories else None
+        known = self._known(name)
+        is_public = name in own or known.is_condition or bool(has_categories and known.levels)
+        require(is_public, f"data.{setting} lacks {name!r}, which a course with noise must list{other}; {_INIT}")
+        values = None
+        if has_categories:
+            values = list(self.data.categories[own[name]] if own else known.levels or ("0", "1"))
+            values = known.ordered(name, values, ConfigError)
         require(values != [], f"data.categories.{name} is empty; list its values, or remove it")
         values, date = values and self.formula.ordered(name, values), bool(matches([name], self.data.calendar))
-        return Feature(name=name, values=values, date=date and not values, expression=self.formula.derive.get(name, ""))
+        is_truth = known.is_condition and not values and bool(self.formula.response)
+        expression = self.formula.derive.get(name, "")
+        return Feature(name=name, values=values, date=date and not values, is_truth=is_truth, expression=expression)
 
     def _label(self) -> Feature | None:
         if self.label != "classes":

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.names import listed
 from p2pfl.data.site_table import Numbers
-from p2pfl.errors import require
+from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, ProductTerms, RowTerms, SumNoise
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.tables.columns.portable import combined, portable_log, product, root_of, swept
@@ -74,7 +74,7 @@ class SumStep(RowQuestion, kw_only=True):
         centres, scales = np.array([(term.centre, term.scale) for term in self.model]).T
         cells, roles = design.cells(rows.table), {role: rows.cells(each) for role, each in design.roles.items()}
         used = rows.used & ~np.isnan([*cells, *roles.values()]).any(0)
-        matrix = np.nan_to_num((term_matrix(self.model, cells, None) - centres) / scales)
+        matrix = np.nan_to_num((term_matrix(self.model, cells, count, None) - centres) / scales)
         linear = matrix @ self.fitted + np.nan_to_num(roles.get("offset", 0.0)) / self.label[1]
         labels = np.nan_to_num(rows.labels - self.label[0]) / self.label[1]
         _, residuals, variances = row_fit(self.family, linear, labels)
@@ -128,7 +128,13 @@ class NoisyGlm(ListedMethod):
         label: LabelKind = "classes" if self._family == "binomial" else "number"
         roles = {"weight": settings.weight, "offset": settings.offset}
         formula = read_formula(settings.formula)
-        super().__init__(context, PublicColumns(data, context.seed, label, roles, True, settings.event, formula))
+        keep = "leave out + 0 or - 1; with a factor, the fit is the same"
+        require(formula.has_intercept, f"course.formula has no intercept, which a course with noise needs; {keep}")
+        for spline in formula.splines.values():
+            fix = "write knots = c(50, 65) and Boundary.knots = c(20, 90)"
+            raise ConfigError(f"course.formula has {spline.call.text[:60]!r}, but with noise knots are public; {fix}")
+        columns = PublicColumns(data, context.seed, label, roles, not formula.is_empty, settings.event, formula)
+        super().__init__(context, columns)
         two = f"data.labels has {len(data.labels)} classes, but logistic regression needs two; use boost for more"
         require(label == "number" or len(data.labels) == 2, two)
         widths = {each.name: len(each.terms()) for each in self.columns.design.features}

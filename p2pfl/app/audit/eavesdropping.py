@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from torch import Tensor
 
+from p2pfl.app.audit.results import OutOfTime
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.attacks.wiretap import Wiretap
@@ -31,16 +32,12 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.wire.packet import Packet
 
-__all__ = ["AUDITED", "Eavesdropper", "Glimpse", "OutOfTime"]
+__all__ = ["AUDITED", "Eavesdropper", "Glimpse"]
 
 ResultT = TypeVar("ResultT")
 
 AUDITED = tuple(name for name, entry in CATALOGUE.items() if entry.audited)
 """The algorithms whose messages begin with a whole model, or with its change."""
-
-
-class OutOfTime(Exception):
-    """An attack has used up its time."""
 
 
 class Glimpse(NamedTuple):

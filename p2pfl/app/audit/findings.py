@@ -10,12 +10,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
-from p2pfl.app.audit.eavesdropping import Eavesdropper, Glimpse, OutOfTime
+from p2pfl.app.audit.eavesdropping import Eavesdropper, Glimpse
+from p2pfl.app.audit.results import AttackResult, Likenesses, OutOfTime, by_luck
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.setup import with_budgets
 from p2pfl.attacks.gradients import implied_gradients
@@ -29,7 +29,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import require
 
-__all__ = ["AttackResult", "Audit", "Likenesses", "by_luck"]
+__all__ = ["Audit"]
 
 _NEARER = 0.5  # a recovered example has less than this share of the relative error of the luckiest guess
 _RARE = 0.01  # how often guessing reaches a score that is called a success
@@ -44,28 +44,6 @@ _GAMES = 24  # rounds with the property, and as many without; half of them teach
 _CLASSES = 10  # the most that are imitated
 _MODELS = 4  # the most that teach the generator of a class
 _FEW = 8  # examples or games, below which nothing is measured
-
-
-class Likenesses(NamedTuple):
-    """True examples beside what an attack has made of them, each (pairs, *input_shape)."""
-
-    true: Tensor
-    found: Tensor
-    captions: Sequence[str]
-
-
-class AttackResult(NamedTuple):
-    """The finding of one attack."""
-
-    attack: str
-    outcome: Literal["succeeded", "failed", "does not apply", "ran out of time"]
-    sentence: str
-    score: float | None = None
-    guessing: float | None = None
-    """The score of an attacker who has received nothing."""
-    pairs: Likenesses | None = None
-    rows: Sequence[str] = ()
-    """Some rows of a table that were recovered, in words."""
 
 
 class _Inapplicable(Exception):
@@ -374,15 +352,3 @@ def _ranked(name: str, claim: str, found: float, side: Shard | Sequence[object])
     luck = 0.5 + _ERRORS * math.sqrt((2 * len(side) + 1) / 12) / len(side)
     sentence = f"{claim} in {found:.0%} of pairs (guessing: 50%, with luck {luck:.0%})"
     return AttackResult(name, "succeeded" if found > luck else "failed", sentence, found, 0.5)
-
-
-def by_luck(hits: int, trials: int, chance: float) -> float:
-    """The probability of at least so many hits, for a `chance` between 0 and 1.
-
-    >>> round(by_luck(2, 2, 0.5), 6)
-    0.25
-    """
-    ways = (math.lgamma(trials + 1) - math.lgamma(k + 1) - math.lgamma(trials - k + 1) for k in range(hits, trials + 1))
-    return sum(
-        math.exp(log + k * math.log(chance) + (trials - k) * math.log1p(-chance)) for k, log in enumerate(ways, hits)
-    )

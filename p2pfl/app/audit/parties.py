@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from p2pfl.app.audit.findings import AttackResult
+from p2pfl.app.audit.results import AttackResult
 from p2pfl.app.audit.rows import RowAudit
 from p2pfl.attacks.vertical import BinBounds, is_right, learned
 from p2pfl.compute.inline import Inline

@@ -7,14 +7,16 @@ import struct
 import zlib
 from collections.abc import Sequence
 from html import escape
+from typing import TYPE_CHECKING
 
-import torch
-from torch import Tensor
-
-from p2pfl.app.audit.findings import AttackResult, Likenesses
 from p2pfl.app.audit.protection import AuditedProtection
+from p2pfl.app.audit.results import AttackResult, Likenesses
 from p2pfl.app.status.html_page import document, grid
-from p2pfl.data.dataset import Dataset
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from p2pfl.data.dataset import Dataset
 
 __all__ = ["audit_page", "headline"]
 
@@ -36,13 +38,15 @@ def headline(results: Sequence[AttackResult], protection: AuditedProtection) -> 
 
 
 def audit_page(
-    title: str, about: str, results: Sequence[AttackResult], dataset: Dataset, protection: AuditedProtection
+    title: str, about: str, results: Sequence[AttackResult], dataset: Dataset | None, protection: AuditedProtection
 ) -> str:
-    """Make the whole file. `about`: the sentence on who has received what."""
+    """Make the whole file. `about`: the sentence on who has received what; `dataset`: None if nothing is trained."""
     sections = []
     for each in results:
         kind = ' class="succeeded"' if each.outcome == "succeeded" else ""
-        shown = "" if each.pairs is None else (_images if each.pairs.true.dim() == 4 else _rows)(each.pairs, dataset)
+        shown = ""
+        if each.pairs is not None and dataset is not None:
+            shown = (_images if each.pairs.true.dim() == 4 else _rows)(each.pairs, dataset)
         shown += "".join(f'<p class="note">{escape(row)}</p>' for row in each.rows)
         sections.append(
             f"<section{kind}><h2>{escape(each.attack.capitalize())} <span>{each.outcome}</span></h2>"
@@ -88,5 +92,5 @@ def _unscaled(row: Tensor, dataset: Dataset) -> Tensor:
     """The features of a row in the units in which they were read."""
     row = row.flatten().double()
     for scaling in filter(None, (dataset.standardised, dataset.scaling)):
-        row = row * torch.tensor(scaling.divisors) + torch.tensor(scaling.means)
+        row = row * row.new_tensor(scaling.divisors) + row.new_tensor(scaling.means)
     return row

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from p2pfl.app.audit.eavesdropping import Eavesdropper
-from p2pfl.app.audit.rows import RowAudit
+if TYPE_CHECKING:
+    from p2pfl.app.audit.eavesdropping import Eavesdropper
+    from p2pfl.app.audit.rows import RowAudit
 
 __all__ = ["AuditedProtection", "audited_protection"]
 

@@ -11,8 +11,7 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import Any, ClassVar
 
-from p2pfl.app.audit.eavesdropping import OutOfTime
-from p2pfl.app.audit.findings import AttackResult, by_luck
+from p2pfl.app.audit.results import AttackResult, OutOfTime, by_luck
 from p2pfl.app.course.build import Setup
 from p2pfl.compute.inline import Inline
 from p2pfl.node.events import Event, RoundEnded

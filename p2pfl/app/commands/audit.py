@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from p2pfl.app.commands.main import loading
-from p2pfl.app.course.build import prepare
+from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import check_end
 from p2pfl.app.course.options import CourseOptions, parse_options, unnamed_data_notes
 from p2pfl.app.course.permission import code_notes
@@ -17,6 +18,11 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.atomic import whole_file
 from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
+
+if TYPE_CHECKING:
+    from p2pfl.app.audit.eavesdropping import Eavesdropper
+    from p2pfl.app.audit.findings import Audit
+    from p2pfl.app.audit.rows import RowAudit
 
 __all__ = ["AuditOptions", "audit_command"]
 
@@ -56,25 +62,14 @@ def audit_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
     with loading():  # the algorithm of the course, and the attacks
         options: AuditOptions = parse_options(AuditOptions, arguments, "p2pfl audit", _HELP)
-        from p2pfl.app.audit.eavesdropping import Eavesdropper  # noqa: PLC0415 - loads torch
-        from p2pfl.app.audit.findings import Audit  # noqa: PLC0415 - loads torch
-        from p2pfl.app.audit.parties import PartyAudit  # noqa: PLC0415 - loads torch
-        from p2pfl.app.audit.pictures import audit_page, headline  # noqa: PLC0415 - loads torch
-        from p2pfl.app.audit.protection import audited_protection  # noqa: PLC0415 - loads torch
-        from p2pfl.app.audit.rows import RowAudit, TableAudit  # noqa: PLC0415 - loads torch
+        from p2pfl.app.audit.pictures import audit_page, headline  # noqa: PLC0415 - --help needs none of it
+        from p2pfl.app.audit.protection import audited_protection  # noqa: PLC0415 - the same
     make_reproducible()
     notes = (*code_notes(options.config), *unnamed_data_notes(options.config, arguments))
     check_end(options.config)
     setup = prepare(options.config)
-    audit: Audit | RowAudit
-    if options.config.shape.is_built_in and setup.kind.has_row_audit:
-        require(not options.property, f"--property has no effect on {options.config.course.name}; leave it out")
-        audit = (PartyAudit if setup.parts else TableAudit)(
-            setup, options.seat, options.rounds or math.inf, options.seconds
-        )
-    else:
-        audit = Audit(Eavesdropper(setup, options.seat), options.rounds or _ROUNDS, options.seconds, options.property)
-    protection, results = audited_protection(audit.node if isinstance(audit, Audit) else audit), []
+    audit, watched = _audit_of(options, setup)
+    protection, results = audited_protection(watched), []
     with Display(as_json=options.json, total=1 + len(audit.attacks)) as display:
         for note in notes:
             display.line(f"note: {note}")
@@ -89,8 +84,10 @@ def audit_command(arguments: list[str]) -> int:
                 "finding", **{key: value for key, value in found._asdict().items() if key not in ("pairs", "rows")}
             )
         display.step(1 + len(results), "done")
-        dataset = setup.shards[options.seat].dataset if options.seat in setup.shards else setup.dataset
-        source = setup.dataset.name if setup.kind.trains else Path(options.config.data.source).name
+        dataset, source = None, Path(options.config.data.source).name
+        if setup.kind.trains:
+            dataset = setup.shards[options.seat].dataset if options.seat in setup.shards else setup.dataset
+            source = setup.dataset.name
         title = f"Audit of {options.config.course.name} on {source}"
         page = audit_page(title, audit.about, results, dataset, protection)
         with writing("--to", options.to), whole_file(options.to, durable=False) as file:
@@ -98,3 +95,25 @@ def audit_command(arguments: list[str]) -> int:
         display.line(f"{headline(results, protection)}. {protection.caveat}")
         display.line(f"pictures, with true examples: {options.to}")
     return Exit.DONE
+
+
+def _audit_of(options: AuditOptions, setup: Setup) -> tuple[Audit | RowAudit, Eavesdropper | RowAudit]:
+    """The audit that suits a course, and its part that watches the seat."""
+    if options.config.shape.is_built_in and setup.kind.has_row_audit:
+        require(not options.property, f"--property has no effect on {options.config.course.name}; leave it out")
+        kind: type[RowAudit]
+        if setup.parts:
+            from p2pfl.app.audit.parties import PartyAudit  # noqa: PLC0415 - loads torch
+
+            kind = PartyAudit
+        else:
+            from p2pfl.app.audit.rows import TableAudit  # noqa: PLC0415 - --help needs none of it
+
+            kind = TableAudit
+        rows = kind(setup, options.seat, options.rounds or math.inf, options.seconds)
+        return rows, rows
+    from p2pfl.app.audit.eavesdropping import Eavesdropper  # noqa: PLC0415 - loads torch
+    from p2pfl.app.audit.findings import Audit  # noqa: PLC0415 - loads torch
+
+    audit = Audit(Eavesdropper(setup, options.seat), options.rounds or _ROUNDS, options.seconds, options.property)
+    return audit, audit.node

@@ -37,9 +37,11 @@ def evaluate_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(EvaluateOptions, arguments, "p2pfl evaluate")
     with loading():
-        from p2pfl.app.inference.predictor import Scoring, open_model  # noqa: PLC0415 - loads torch
-    make_reproducible()
-    model = open_model(options.run, options.code, options.seat)
+        from p2pfl.app.inference.predictor import Scoring  # noqa: PLC0415 - --help needs none of it
+        from p2pfl.app.inference.run_models import open_model  # noqa: PLC0415 - the same
+
+        make_reproducible()
+        model = open_model(options.run, options.code, options.seat)
     count, found = model.evaluate(Scoring(options.data, options.metrics or None, options.untrained, options.into))
     if options.json:
         row = {"run": str(options.run), "data": options.data, "num_examples": count, "metrics": found}

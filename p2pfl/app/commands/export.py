@@ -40,19 +40,21 @@ class ExportOptions(ModelOptions):
 def export_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(ExportOptions, arguments, "p2pfl export")
-    with loading():
-        from p2pfl.app.inference.offsite import put_into, save_pretrained  # noqa: PLC0415 - loads torch
-        from p2pfl.app.inference.predictor import open_model  # noqa: PLC0415 - loads torch
-        from p2pfl.app.inference.trained_model import open_run  # noqa: PLC0415 - loads torch
     folder = options.to or options.run / EXPORT
     if options.into:
+        with loading():
+            from p2pfl.app.inference.offsite import put_into, save_pretrained  # noqa: PLC0415 - loads torch
+            from p2pfl.app.inference.trained_model import open_run  # noqa: PLC0415 - loads torch
         require(options.format is None, "--format is set, but --into writes a pretrained folder; leave it out")
         whole = put_into(open_run(options.run, options.code, options.seat), options.into)
         save_pretrained(whole.module().model, folder)
         sys.stdout.write(f"wrote {folder}\n")
         return 0
-    make_reproducible()
-    model = open_model(options.run, options.code, options.seat)
+    with loading():
+        from p2pfl.app.inference.run_models import open_model  # noqa: PLC0415 - --help needs none of it
+
+        make_reproducible()
+        model = open_model(options.run, options.code, options.seat)
     for file, content in model.export(_formats(model.formats, options.format)).items():
         with writing("--to", folder / file):
             folder.mkdir(parents=True, exist_ok=True)
@@ -64,7 +66,7 @@ def export_command(arguments: list[str]) -> int:
 
 def _formats(offered: Sequence[str], chosen: str | None) -> Sequence[str]:
     """The formats to write. Raises MissingPackage if ONNX is asked for by name, and cannot be written and tried."""
-    from p2pfl.app.inference.predictions import tell_notes  # noqa: PLC0415 - loads torch
+    from p2pfl.app.inference.predicted_rows import tell_notes  # noqa: PLC0415 - --help needs none of it
 
     require(chosen in (None, *offered), f"--format is {chosen}, which is for networks; leave it out")
     formats = (chosen,) if chosen else offered

@@ -309,7 +309,7 @@ def _privacy_notes(settings: _Settings, setup: Setup) -> Iterator[str]:
     name, noisy = terms.algorithm, not terms.noise.plain
     if terms.settings.is_elected and not terms.sums:
         yield "this course has no secure sums, so peers see single updates; course.toml says why"
-    if setup.tables and (drowned := drowning(terms, max(table.units for table in setup.tables.values()))):
+    if drowned := drowning(terms, max((table.units for table in setup.tables.values()), default=0)):
         yield drowned
     if (exposure := method_exposure(terms)) is not None and exposure.is_honest:
         other = (
@@ -368,7 +368,7 @@ def _of_decay(setup: Setup) -> list[Decision]:
 
 def _of_batches(setup: Setup) -> list[Decision]:
     """Larger batches, if a few persons have all the rows of a round."""
-    if setup.tables:
+    if not setup.kind.trains:
         return []
     train, visits = setup.config.train, Counter(setup.dataset.train.persons or ()).most_common(MIN_ROWS)
     size = math.ceil(sum(rows for _, rows in visits) / (train.steps or math.inf))

@@ -20,7 +20,7 @@ from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
 
 if TYPE_CHECKING:
-    from p2pfl.app.inference.predictions import PredictedRows
+    from p2pfl.app.inference.predicted_rows import PredictedRows
 
 __all__ = ["ModelOptions", "predict_command"]
 
@@ -66,10 +66,11 @@ def predict_command(arguments: list[str]) -> int:
         other = options.to.suffix.lower() in (".xlsx", ".xls", ".parquet")
         require(not other, f"--to is {options.to}, but predictions are written as CSV; name it {options.to.stem}.csv")
     with loading():
-        from p2pfl.app.inference.predictions import tell_notes  # noqa: PLC0415 - loads torch
-        from p2pfl.app.inference.predictor import open_model  # noqa: PLC0415 - loads torch
-    make_reproducible()
-    model = open_model(options.run, options.code, options.seat, options.dates)
+        from p2pfl.app.inference.predicted_rows import tell_notes  # noqa: PLC0415 - --help needs none of it
+        from p2pfl.app.inference.run_models import open_model  # noqa: PLC0415 - --help needs none of it
+
+        make_reproducible()
+        model = open_model(options.run, options.code, options.seat, options.dates)
     if model.needs_parties:
         code, found = _of_parties(options)
         if found is None:
@@ -88,7 +89,7 @@ def predict_command(arguments: list[str]) -> int:
 
 def _write(found: PredictedRows, to: Path | None, only: str | None) -> None:
     """Write to a file, or to standard output. `only`: the one column of the data to keep."""
-    from p2pfl.app.inference.predictions import write_table  # noqa: PLC0415 - loads torch
+    from p2pfl.app.inference.predicted_rows import write_table  # noqa: PLC0415 - --help needs none of it
 
     cells = found.cells
     if only is not None:

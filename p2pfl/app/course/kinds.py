@@ -15,7 +15,7 @@ from p2pfl.app.course.catalogue import Family
 if TYPE_CHECKING:
     from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["CourseKind", "kind_of_algorithm", "kind_of_family"]
+__all__ = ["CourseKind", "kind_of_algorithm", "kind_of_family", "kind_of_report"]
 
 PartT = TypeVar("PartT", bound=Callable[..., object])
 
@@ -81,6 +81,7 @@ _TABLES = CourseKind(
         "part_of_site": "p2pfl.app.tables.terms",
         "show_course": "p2pfl.app.tables.report",
         "show_data": "p2pfl.app.tables.report",
+        "predictor_of": "p2pfl.app.tables.predictor",
     },
 )
 
@@ -95,3 +96,8 @@ def kind_of_algorithm(algorithm: Algorithm) -> CourseKind:
     if algorithm.of_tables:
         return _TABLES
     return _ROWS if algorithm.party_model is None else _COLUMNS
+
+
+def kind_of_report(report: Mapping[str, object]) -> CourseKind:
+    """The kind as which a stored run is opened, from its report.json. It has ended with a result, or with weights."""
+    return _TABLES if "result_hash" in report else _ROWS

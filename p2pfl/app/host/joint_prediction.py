@@ -15,7 +15,8 @@ from p2pfl.app.course.config import to_mapping
 from p2pfl.app.host.service.process import NodeProcess, run_program
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.inference.joint_model import JointModel, open_parts
-from p2pfl.app.inference.predictions import PredictedRows, predictions
+from p2pfl.app.inference.predicted_rows import PredictedRows
+from p2pfl.app.inference.predictions import predictions
 from p2pfl.app.runs.run_folder import RunMark, read_mark
 from p2pfl.app.site.rules import SiteFacts, breaches, refuse
 from p2pfl.app.site.terms import Terms

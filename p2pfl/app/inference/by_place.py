@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.inference.new_examples import new_examples, stored_examples
-from p2pfl.app.inference.predictions import PredictedRows, predictions
+from p2pfl.app.inference.predicted_rows import PredictedRows
+from p2pfl.app.inference.predictions import predictions
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import require

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import io
-import logging
-import warnings
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, redirect_stderr
+from collections.abc import Sequence
 
 import numpy as np
 import torch
@@ -19,10 +15,9 @@ from p2pfl.app.inference.predictions import chances_of
 from p2pfl.app.inference.raw_table import CYCLE, RawColumn, RawTable
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.names import columns_of
-from p2pfl.errors import ConfigError, require
-from p2pfl.text import one_line
+from p2pfl.errors import require
 
-__all__ = ["TableProgram", "WholeModel", "exporting", "program_of"]
+__all__ = ["TableProgram", "WholeModel", "program_of"]
 
 _MEND = "apply it in Python, with p2pfl.load_run"
 _PROBES = 8  # examples that show the form of the outputs
@@ -143,23 +138,3 @@ def program_of(model: nn.Module, examples: Tensor) -> ExportedProgram:
     for node in program.graph.nodes:
         node.meta.pop("stack_trace", None)  # has paths and source lines of this host
     return program
-
-
-@contextmanager
-def exporting(subject: str, target: str) -> Iterator[None]:
-    """Silence the advice that exporters give to developers of torch, and turn their errors into a ConfigError."""
-    before = logging.root.manager.disable
-    logging.disable(logging.ERROR)
-    try:
-        with warnings.catch_warnings(action="ignore"), redirect_stderr(io.StringIO()):
-            yield
-    except ConfigError:
-        raise
-    except Exception as error:
-        cause: BaseException = error
-        while cause.__cause__ is not None:
-            cause = cause.__cause__
-        reason = one_line(str(cause).strip().partition("\n")[0])[:300]
-        raise ConfigError(f"{subject} cannot be written as {target} ({reason}); {_MEND}") from error
-    finally:
-        logging.disable(before)

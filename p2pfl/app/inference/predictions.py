@@ -1,55 +1,21 @@
-"""Turns the outputs of a model into predictions that people can read, and writes them beside the data."""
+"""Turns the outputs of a network into predictions that people can read."""
 
 from __future__ import annotations
 
-import csv
 import math
-import re
-import sys
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import chain, count
-from typing import Any, TextIO
+from collections.abc import Sequence
 
-import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from p2pfl.app.inference.predicted_rows import class_columns, number_columns
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.dataset import Batch, widened
 from p2pfl.errors import ConfigError
-from p2pfl.text import cell, name_cell, one_line, printable
 
-__all__ = [
-    "PredictedRows", "chances_of", "named_outputs", "outputs_of", "predictions", "tell_notes",
-    "write_table",
-]  # fmt: skip
+__all__ = ["chances_of", "named_outputs", "outputs_of", "predictions"]
 
 _BATCH = 512
-_DIGITS = 6
-_NUMBER = re.compile(r" *[+-]?[\d.,]+(?:[eE][+-]?\d+)?%? *")
-"""Text that a spreadsheet reads as a number. A minus before it is no formula."""
-_CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
-"""What a terminal obeys. Cells of the data without it keep their tabs, line breaks and special spaces."""
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class PredictedRows:
-    """The predictions for some examples, and notes for the user."""
-
-    cells: Mapping[str, Sequence[object]]  # the columns of the data
-    found: Mapping[str, Sequence[object]]  # the predictions of the rows that have one
-    whole: npt.NDArray[np.bool_]  # (rows,) which rows these are
-    notes: Sequence[str] = ()
-    arrays: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)  # for pixels, instead of `found`
-
-    def numbers(self) -> npt.NDArray[np.float64]:
-        """(rows, columns) The probabilities or predicted numbers; NaN for a row without them."""
-        columns = [each for each in self.found.values() if not any(isinstance(value, str) for value in each)]
-        found = np.full((len(self.whole), len(columns)), np.nan)
-        found[self.whole] = np.array(columns, np.float64).T
-        return found
 
 
 def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
@@ -72,16 +38,8 @@ def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, list[objec
 
     A single output is the logit of the second of two classes.
     """
-    outputs = outputs.double()
-    if not classes:
-        columns = outputs.reshape(len(outputs), -1).T.tolist()
-        names = ["predicted"] if len(columns) == 1 else [f"predicted {place}" for place in range(len(columns))]
-        return {name: [float(f"{value:.7g}") for value in each] for name, each in zip(names, columns, strict=True)}
-    chances = chances_of(outputs, classes)
-    found: dict[str, list[object]] = {"predicted": [classes[place] for place in chances.argmax(1).tolist()]}
-    for name, column in zip(classes, chances.T.tolist(), strict=True):
-        found[f"probability {name}"] = [round(value, _DIGITS) for value in column]
-    return found
+    outputs = outputs.detach().double().cpu()
+    return class_columns(chances_of(outputs, classes).numpy(), classes) if classes else number_columns(outputs.numpy())
 
 
 def named_outputs(outputs: Tensor, trained: TrainedModel) -> dict[str, list[object]]:
@@ -106,35 +64,3 @@ def chances_of(outputs: Tensor, classes: Sequence[str]) -> Tensor:
             "each class (see model.parameters), or get its outputs in Python, with p2pfl.load_run"
         )
     return outputs.softmax(1)
-
-
-def tell_notes(notes: Sequence[str]) -> None:
-    """Print notes about data. They may quote names that a peer chose."""
-    for note in notes:
-        sys.stderr.write(f"note: {one_line(note)}\n")
-
-
-def write_table(file: TextIO, table: PredictedRows) -> None:
-    """Write a CSV file with the columns of the data, and beside them the predictions.
-
-    Text stays text in a spreadsheet and in a terminal, because names of classes and columns may come from a peer.
-    """
-    cells, found, names = table.cells, table.found, list[object]()
-    for name in (_cell(each, name_cell) for each in (*cells, *found)):
-        others = (f"{name} {number}" for number in count(2))
-        names.append(next(each for each in chain([name], others) if each not in names))
-    writer = csv.writer(file, lineterminator="\n")
-    writer.writerow(names)
-    rows = zip(*(column if isinstance(column, Sequence) else list(column) for column in cells.values()), strict=True)
-    predicted = ([_cell(value, name_cell) for value in row] for row in zip(*found.values(), strict=True))
-    nothing = ("",) * len(found)
-    for row, is_whole in zip(rows, table.whole.tolist(), strict=True):
-        writer.writerow((*map(_data_cell, row), *(next(predicted) if is_whole else nothing)))
-
-
-def _data_cell(value: object) -> object:
-    return _cell(printable(value) if isinstance(value, str) and _CONTROL.search(value) else value, cell)
-
-
-def _cell(value: object, as_text: Callable[[object], object]) -> object:
-    return value if isinstance(value, str) and _NUMBER.fullmatch(value) else as_text(value)

@@ -17,7 +17,7 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.seats import build_topology, hides_statistics
 from p2pfl.app.course.building.variants import suitable_metrics
 from p2pfl.app.course.catalogue import ALGORITHMS
@@ -26,18 +26,16 @@ from p2pfl.app.course.model_inputs import INPUTS, WHOLE, ModelInputs, read_input
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.references import advice_for_programs
 from p2pfl.app.course.run_files import MODEL, SEATS
+from p2pfl.app.inference.run_setup import prepared_again
 from p2pfl.app.inference.table_run import TableModule, has_table_result, open_table_run
 from p2pfl.app.inference.tokenizer_batches import TokenizerBatches, with_tokenizer_padding
-from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
+from p2pfl.data.specs import DataSpec, OwnExport
 from p2pfl.errors import ConfigError, UserError, require
-from p2pfl.journal.disk import Folder
-from p2pfl.journal.journal import Journal
 from p2pfl.learn.gradients import carry_hooks
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.module_state import computed
@@ -46,7 +44,7 @@ from p2pfl.learn.start import unsettled
 from p2pfl.tables.vertical.column_noise import noise_sizes
 
 __all__ = [
-    "TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "scales_of", "trains_in_part",
+    "TrainedModel", "inputs_of", "load_run", "open_run", "scaled", "scales_of", "trains_in_part",
     "weights_file", "with_scaling", "without_scaling",
 ]  # fmt: skip
 
@@ -251,21 +249,6 @@ def inputs_in(folder: Path, config: Config[Any]) -> Mapping[str, ModelInputs]:
         again = f"so the data of the course have to be read again: {error}"
         raise ConfigError(f"{folder} {why}, {again}; run this command where they are") from error
     return inputs_of(setup, whole=True)
-
-
-def prepared_again(folder: Path, config: Config[Any]) -> Setup:
-    """Read the data of a run again, and prepare its course as it was run, on this host or in a simulation."""
-    mark, stored = read_mark(folder), read_inputs(folder).get(WHOLE)
-    kind = DataSchema() if stored is None else stored.kind
-    was_raw = bool(kind.shape) and kind.scaling is None and kind.label_scale is None
-    if was_raw and config.data.standardise == "auto" and not seat_tables(config).varied:
-        config = replace(config, data=replace(config.data, standardise=False))  # the first weights may have decided so
-    if mark is None:
-        return prepare(config)
-    own = config if stored is None else replace(config, data=SiteSpec.of(config.data, stored.own))
-    agreement = Agreement.of(Journal(Folder(folder), mark.run))
-    agreed = None if agreement is None or not agreement.kind.shape else ExpectedSchema(agreement.kind, "the hub")
-    return replace(prepare(own, mark.seat, agreed), config=config)
 
 
 def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:

@@ -15,7 +15,6 @@ from typing import Any
 
 import msgspec
 import numpy as np
-import torch
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.seats import build_topology, training_seats
@@ -28,11 +27,8 @@ from p2pfl.app.terminal.words import measured
 from p2pfl.compute.job import Compute
 from p2pfl.data.draws import Flags, row_keys
 from p2pfl.data.held_out import RowUnits, copies, held_out
-from p2pfl.data.partition import Shards, partition_test
 from p2pfl.data.site_table import SiteTable
-from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import P2pflError, require
-from p2pfl.learn.evaluation.outputs import predictions_of
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.sim.report import Round
 from p2pfl.tables.columns.measuring import concordance_quality, label_predictions, risk_totals
@@ -49,10 +45,12 @@ _Rows = Mapping[int, Any]
 def check_folds(setup: Setup, folds: int) -> None:
     """Raise ConfigError if the course cannot be run in so many folds. 0: in one for each site."""
     config, option = setup.config, "--folds" if folds else "--leave-site-out"
-    graph = setup.dataset.edges is not None or isinstance(setup.dataset.store, LinkedStore)
+    graph = setup.kind.trains and _is_graph(setup)
     shared = graph or setup.parts or setup.variants or setup.public or config.partition.scheme == "bootstrap"
     require(not shared, f"{option} needs sites with rows of their own, and one kind of model; leave it out")
-    labelled = config.shape.entry.has_label and not (setup.dataset.vocabulary or setup.dataset.task)
+    labelled = config.shape.entry.has_label and not (
+        setup.kind.trains and (setup.dataset.vocabulary or setup.dataset.task)
+    )
     require(labelled, f"{option} needs a model that predicts one class or number for each row; leave it out")
     units = sum(each.units for each in (setup.tables or setup.shards).values())
     require(folds <= units, f"--folds is {folds}, but only {units:,} persons or rows are trained on; lower it")
@@ -64,6 +62,12 @@ def check_folds(setup: Setup, folds: int) -> None:
         rows = _all_rows(setup)
         require(len(rows) > 1, f"{option} needs two sites with rows; raise topology.n")
         _with_rows(setup, dict(list(rows.items())[1:]))
+
+
+def _is_graph(setup: Setup) -> bool:
+    from p2pfl.data.stores.linked import LinkedStore  # noqa: PLC0415 - loads torch
+
+    return setup.dataset.edges is not None or isinstance(setup.dataset.store, LinkedStore)
 
 
 def cross_validation(
@@ -116,10 +120,14 @@ def _usual_metric(setup: Setup, model: TableModel | None) -> str:
 
 def _all_rows(setup: Setup) -> _Rows:
     """The rows of each site, with its part of those that the course holds out."""
-    if setup.tables:  # course.patience holds out the latest rows of each fold
+    if not setup.kind.trains:  # course.patience holds out the latest rows of each fold
         return {
             seat: replace(each, timeline=each.timeline and each.timeline.unfixed) for seat, each in setup.tables.items()
         }
+    import torch  # noqa: PLC0415 - only examples need it
+
+    from p2pfl.data.partition import Shards, partition_test  # noqa: PLC0415 - loads torch
+
     shards, spec = list(setup.shards.values()), setup.config.partition
     if all(each.dataset is setup.dataset for each in shards):
         dealt = Shards(setup.dataset, len(shards), lambda at: shards[at].indices.numpy(), lambda at: shards[at].shift)
@@ -143,6 +151,9 @@ def _units(rows: _Rows, model: TableModel | None) -> RowUnits:
     tables: list[SiteTable] = list(rows.values())
     if times := [table.timeline.keys for table in tables if table.timeline]:
         return RowUnits("times", np.concatenate(times))
+    patients = [table.patients.keys for table in tables if table.patients]
+    if len(patients) == len(tables):
+        return RowUnits("persons", np.concatenate(patients))
     if persons := [table.persons for table in tables if table.persons is not None]:
         return RowUnits("persons", np.concatenate(persons))
     design = model.design
@@ -176,7 +187,9 @@ def _folds(rows: _Rows, units: RowUnits, count: int, config: Config[Any]) -> Ite
 def _with_rows(setup: Setup, rows: _Rows) -> Setup:
     """The course on these rows, with fewer seats if a site is left out. Raises ConfigError."""
     config, topology = setup.config, setup.topology
-    if setup.tables and config.privacy.plain:  # the sums are the same without masks, which need three sites
+    if (
+        setup.kind.answers_questions and config.privacy.plain
+    ):  # the sums are the same without masks, which need three sites
         config = replace(config, course=replace(config.course, privacy="plain"))
     if config.shape.settings.holdout and not config.shape.settings.patience:
         config = replace(config, course=replace(config.course, holdout=0.0))
@@ -188,7 +201,7 @@ def _with_rows(setup: Setup, rows: _Rows) -> Setup:
         topology = build_topology(config)
     seated = dict(zip(training_seats(config, topology.union), rows.values(), strict=True))
     course = replace(setup, config=config, topology=topology, tests={}, budgets=None)
-    course = with_budgets(replace(course, tables=seated) if setup.tables else replace(course, shards=seated))
+    course = with_budgets(replace(course, shards=seated) if setup.kind.trains else replace(course, tables=seated))
     course.check()
     return course
 
@@ -196,6 +209,8 @@ def _with_rows(setup: Setup, rows: _Rows) -> Setup:
 def _measured(setup: Setup, outcome: Outcome, held: _Rows, by: str, like: TableModel | None) -> float:
     """The metric on the held-out rows. Those of a seat are predicted by the model that it ends with."""
     if like is None:
+        from p2pfl.learn.evaluation.outputs import predictions_of  # noqa: PLC0415 - loads torch
+
         parts = [predictions_of(outcome.own.get(seat, outcome.params), setup.model, held[seat]) for seat in held]
         return Predictions.joined(parts).value(by)
     model = msgspec.json.decode(outcome.result, type=type(like))

@@ -1,0 +1,227 @@
+"""The predictors of runs that have trained a network, or the parts of a vertical model."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pfl.app.course.building.new_rows import numbers_of
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.run_files import SEATS, is_of_hosts
+from p2pfl.app.inference.by_place import pixel_predictions, token_predictions
+from p2pfl.app.inference.export_files import network_files
+from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_joined, open_parts, own_tests
+from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_molecules, stored_examples
+from p2pfl.app.inference.offsite import put_into
+from p2pfl.app.inference.predicted_rows import PredictedRows, tell_notes
+from p2pfl.app.inference.predictions import named_outputs, outputs_of, predictions
+from p2pfl.app.inference.predictor import Measured, Predictor, Scoring
+from p2pfl.app.inference.run_setup import prepared_again
+from p2pfl.app.inference.trained_model import (
+    TrainedModel,
+    course_of,
+    inputs_in,
+    open_run,
+    read_weights,
+    trains_in_part,
+    weights_of,
+)
+from p2pfl.app.runs.run_folder import read_mark
+from p2pfl.compute.inline import Inline
+from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.graphs.links import links_of
+from p2pfl.data.specs import is_import_path
+from p2pfl.errors import require
+from p2pfl.learn.columns.joint_metrics import joint_metrics
+from p2pfl.learn.evaluation.answers import check_language_metrics
+from p2pfl.learn.evaluation.evaluate import evaluate
+from p2pfl.learn.evaluation.metrics import check_metrics, measure
+from p2pfl.learn.evaluation.outputs import outputs_for
+from p2pfl.learn.model import Model
+from p2pfl.learn.models.pretrained import check_texts
+from p2pfl.learn.specs import OF_ANSWERS, MetricsSpec
+
+__all__ = ["trained_predictor"]
+
+_BY_PIXEL = ("segmentation", "masks")
+
+
+def trained_predictor(folder: Path, code: Collection[str], seat: int | None, dates: str | None) -> Predictor:
+    """The predictor of a run with weights; see `open_model`."""
+    if not is_joint(folder, code):
+        return _NetworkPredictor(folder, code, seat, dates)
+    require(not dates, "--data.dates is not for vertical runs; write dates like 2024-01-31")
+    return _JointPredictor(folder, code, seat, dates)
+
+
+class _JointPredictor(Predictor):
+    """The parts of a vertical course."""
+
+    @property
+    def needs_parties(self) -> bool:
+        return is_of_hosts(self.folder)
+
+    def predict(self, source: str) -> PredictedRows:
+        model = open_parts(self.folder, self.code)
+        x, rows = joint_examples(source, model)
+        return PredictedRows(rows.cells, predictions(model.scores(x), model.classes), rows.whole, rows.notes)
+
+    def evaluate(self, asked: Scoring) -> Measured:
+        self._refuse_into(asked)
+        alone = f"{self.folder} has the part of one party, and an evaluation needs all; see p2pfl predict --help"
+        require(not self.needs_parties, alone)
+        self._require_single(asked)
+        model = open_parts(self.folder, self.code)
+        if asked.data:
+            x, rows = joint_examples(asked.data, model, labelled=True)
+            tell_notes(rows.notes)
+            labels = rows.labels
+            assert labels is not None, "they were asked for"
+            labels.require()
+            cells = labels.codes(model.classes, "the data of the run") if model.classes else numbers_of(labels)
+            y = torch.from_numpy(cells[rows.whole])
+        else:
+            x, y = own_tests(self._setup(model.config))
+        scores, absolute = model.scores(x), model.config.course.absolute
+        usual = joint_metrics(scores.double().numpy(), y.double().numpy(), len(model.classes), absolute=absolute)
+        return len(scores), {**usual, **measure(model.config.metrics.own, scores, y)}
+
+    def export(self, formats: Collection[str]) -> dict[str, bytes]:
+        return network_files(open_joined(self.folder, self.code), formats, replace(self, probing=True).predict)
+
+
+class _NetworkPredictor(Predictor):
+    """A network, or in some runs on ratings one for each client."""
+
+    @cached_property
+    def _by_user(self) -> bool:
+        """Whether each client has a model for its own users only, and the folder has them all."""
+        if self.seat is not None or is_of_hosts(self.folder) or not (self.folder / SEATS).exists():
+            return False
+        config = course_of(self.folder, self.code)
+        return trains_in_part(config) and any(part.kind.sizes for part in inputs_in(self.folder, config).values())
+
+    @cached_property
+    def _trained(self) -> TrainedModel:
+        found = open_run(self.folder, self.code, 1 if self._by_user else self.seat)
+        own = replace(found.inputs.own, dates=self.dates) if self.dates else found.inputs.own
+        return replace(found, inputs=replace(found.inputs, own=replace(own, computed={}) if self.probing else own))
+
+    @property
+    def has_pixels(self) -> bool:
+        return self._readable().kind.task in _BY_PIXEL
+
+    def _readable(self) -> TrainedModel:
+        """The model, unless it predicts nothing that `predict` can write."""
+        task, own = self._trained.kind.task, self._trained.config.data.task
+        features = f"{self.folder} has data.task 'contrastive', so its model gives features and no predictions"
+        require(task != "contrastive", f"{features}; get them in Python, with p2pfl.load_run")
+        unknown = is_import_path(own) and task in ("tagging", *_BY_PIXEL)
+        other = f"{self.folder} has data.task {own if unknown else task!r}, whose outputs this command cannot read"
+        require(not unknown and task not in ("spans", "sequences"), f"{other}; use p2pfl.load_run in Python")
+        return self._trained
+
+    def predict(self, source: str) -> PredictedRows:
+        trained = self._readable()
+        if self.has_pixels:
+            return pixel_predictions(source, trained)
+        if trained.kind.task == "tagging":
+            return token_predictions(source, trained)
+        if trained.kind.fields:
+            return _of_store(source, trained)
+        examples = new_examples(source, trained)
+        outputs = (outputs_by_user if self._by_user else outputs_of)(trained, examples.x[examples.whole])
+        return PredictedRows(examples.cells, named_outputs(outputs, trained), examples.whole, examples.notes)
+
+    def evaluate(self, asked: Scoring) -> Measured:
+        if not asked.into and self._by_user:
+            return self._evaluate_by_user(asked)
+        if asked.data:
+            trained = open_run(self.folder, self.code, self.seat)
+            return self._measured(asked, trained.config, trained.model, trained.params, _read(asked.data, trained).test)
+        config, mark = course_of(self.folder, self.code), read_mark(self.folder)
+        seat = self.seat if mark is None else mark.seat
+        setup = self._setup(config).at(seat)
+        params = read_weights(setup.model, *weights_of(self.folder, config, self.seat))
+        learner = None if seat is None else setup.learner(seat, Inline())
+        shard = setup.dataset.test if learner is None else learner.own_test or learner.validation or setup.dataset.test
+        return self._measured(asked, setup.config, setup.model, params, shard)
+
+    def _measured(self, asked: Scoring, config: Config[Any], model: Model, params: Tensor, shard: Shard) -> Measured:
+        own = config.metrics.own
+        if asked.into:
+            model = put_into(open_run(self.folder, self.code, self.seat), asked.into).model
+        check_texts(model.module, shard.dataset)
+        if asked.metrics:
+            own = MetricsSpec(tuple(asked.metrics)).own
+            check_metrics(own, shard.dataset)
+            check_language_metrics(own, config.data, model)
+        if set(own) & set(OF_ANSWERS):
+            tell_notes([f"the model answers the questions in {len(shard)} rows, which may take minutes"])
+        found = evaluate(model.initial if asked.untrained else params, model, shard, own=own)
+        return found.num_examples, found.figures
+
+    def _evaluate_by_user(self, asked: Scoring) -> Measured:
+        """Evaluate ratings, each with the model of the client that has the user."""
+        self._require_single(asked)
+        trained = self._trained
+        dataset = _read(asked.data, trained) if asked.data else self._setup(trained.config).dataset
+        x, y = dataset.batch(dataset.test_indices)
+        outputs = outputs_by_user(trained, x)
+        own = measure([*dict.fromkeys(("rmse", *trained.config.metrics.own))], outputs, y, x[:, 0])
+        return len(y), {"loss": float(trained.model.loss(outputs, y)), **own}
+
+    def export(self, formats: Collection[str]) -> dict[str, bytes]:
+        return network_files(open_run(self.folder, self.code, self.seat), formats, replace(self, probing=True).predict)
+
+
+def _read(source: str, trained: TrainedModel) -> Dataset:
+    dataset, notes = labelled_examples(source, trained)
+    tell_notes(notes)
+    return dataset
+
+
+def _of_store(source: str, trained: TrainedModel) -> PredictedRows:
+    """Predict for examples that are put together for each batch. They are read as those of the run were."""
+    if trained.config.data.smiles:
+        shard, examples = new_molecules(Path(source).expanduser(), trained)
+        cells, whole, notes = examples.cells, examples.whole, examples.notes
+    else:
+        dataset, notes = stored_examples(source, trained)
+        shard = Shard(dataset, dataset.test_indices.sort().values)
+        cells, whole = {"row": shard.indices.tolist()}, np.ones(len(shard), np.bool_)
+        if (links := links_of(dataset)) is not None and links.pairs is not None:
+            cells = dict(zip(("head", "tail"), links.pairs[:, shard.indices].tolist(), strict=True))
+    outputs = trained.model.task.logits(outputs_for(trained.params, trained.model, shard).values)
+    sentence = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
+    require(isinstance(outputs, Tensor) and len(outputs) == len(shard), f"{sentence}; use p2pfl.load_run in Python")
+    return PredictedRows(cells, named_outputs(trained.in_label_units(outputs), trained), whole, notes)
+
+
+def outputs_by_user(trained: TrainedModel, x: Tensor) -> Tensor:
+    """The rating of each pair of a user and an item in `x`, by the model of the client that has the user's ratings.
+
+    If only the vectors of items stay at the clients, it is the client that has the item's ratings.
+    """
+    setup, patterns = prepared_again(trained.folder, trained.config), trained.config.shape.settings.private
+    names = (name for name, _, _ in trained.model.layout.schema)
+    private = {name.partition(".")[0] for name in names if any(fnmatchcase(name, each) for each in patterns)}
+    column, things = (1, "items") if "item" in private and "user" not in private else (0, "users")
+    known, asked = setup.dataset.x[:, column], x[:, column].tolist()
+    homes = {each: seat for seat, shard in setup.shards.items() for each in set(known[shard.indices].tolist())}
+    absent = sum(each not in homes for each in asked)
+    require(not absent, f"{absent} rows have {things} for which no client has trained; remove these rows")
+    seats = torch.tensor([homes[each] for each in asked])
+    found = torch.empty(len(x))
+    for seat in sorted(set(seats.tolist())):
+        params = read_weights(trained.model, trained.folder / SEATS, f"{seat}.")
+        found[seats == seat] = outputs_of(replace(trained, params=params), x[seats == seat])
+    return found

@@ -1,0 +1,27 @@
+"""Opens the model of a run with the predictor that its kind of course brings."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+
+from p2pfl.app.course.kinds import kind_of_report
+from p2pfl.app.course.run_files import REPORT
+from p2pfl.app.inference.predictor import Predictor
+from p2pfl.journal.json_lines import object_of
+
+__all__ = ["open_model"]
+
+
+def open_model(
+    folder: Path, code: Collection[str] = (), seat: int | None = None, dates: str | None = None
+) -> Predictor:
+    """The model of a run of any kind. `code` and `seat`: see `open_run`; `dates`: see `data.dates`."""
+    return kind_of_report(object_of(folder / REPORT)).own(predictor_of)(folder, code, seat, dates)
+
+
+def predictor_of(folder: Path, code: Collection[str], seat: int | None, dates: str | None) -> Predictor:
+    """The predictor of a course that trains."""
+    from p2pfl.app.inference.networks import trained_predictor  # noqa: PLC0415 - loads torch
+
+    return trained_predictor(folder, code, seat, dates)

@@ -16,6 +16,7 @@ from typing import Literal, Self
 
 from p2pfl.bounds import bounded, check_bounds, choose
 from p2pfl.data.expression_syntax import blaming, in_sequence, parse
+from p2pfl.data.expressions.uses import ColumnUse
 from p2pfl.data.id_names import names_patients
 from p2pfl.data.names import listed, matches
 from p2pfl.errors import ConfigError, require
@@ -332,6 +333,11 @@ class DataSpec:
         return isinstance(self, SiteSpec) and self.apart
 
     @property
+    def cell_uses(self) -> Mapping[str, ColumnUse] | None:
+        """In a course with noise, whose cells are read one by one: the use of each column, by `name_key`."""
+        return self.uses if isinstance(self, SiteSpec) else None
+
+    @property
     def has_classes(self) -> bool:
         """Whether each label is read as the name of a class."""
         return self.task in ("classification", "contrastive")
@@ -394,6 +400,10 @@ class SiteSpec(DataSpec):
     """See `is_apart`."""
     by_place: bool = False
     """Whether the place of a record in the source alone decides if it is for training, as DP-SGD needs at a site."""
+    uses: Mapping[str, ColumnUse] | None = None
+    """See `cell_uses`."""
+    skips_gaps: bool = False
+    """Whether a row with a missing cell is left out and not refused, as a refusal would show the cell."""
     whole_groups: bool = False
     """Whether each natural id is held out with all its rows, because it is a patient."""
 

@@ -34,7 +34,14 @@ from p2pfl.data.tables.frame_types import of_pandas, with_levels
 from p2pfl.data.tables.labelled import parser_of, read_labelled
 from p2pfl.data.tables.sheets import unmerged, with_numbers
 from p2pfl.data.tables.trial_read import read_on_trial, unreadable
-from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet, without_extension
+from p2pfl.data.tables.typed import (
+    json_lines,
+    plain_types,
+    read_json_lines,
+    read_parquet,
+    with_written_numbers,
+    without_extension,
+)
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import decode_text, name_key
 
@@ -132,7 +139,9 @@ def read_grid(path: Path, wanted: Collection[str] = (), names: Sequence[str] = (
         return _of_parquet(path, content, wanted)
     if is_json(path):
         read_on_trial(path, "jsonl")
-        grid = grid_of(read_json_lines(json_lines(path, content)), wanted)
+        lines = json_lines(path, content)
+        frame, stored = with_written_numbers(read_json_lines(lines), lines)
+        grid = replace(grid_of(frame, wanted), stored=stored)
         return replace(grid, declared={})  # programs write numbers and dates into the strings of JSON
     return _of_text(path, content, wanted, names)
 
@@ -243,7 +252,7 @@ def _as_utf8(path: Path, content: bytes) -> tuple[bytes, tuple[str, ...]]:
                 content = content.replace(mark.encode(), b"")
     except UnicodeDecodeError:
         try:
-            content = content.decode("cp1252").encode()
+            content = b"".join(map(_line_as_utf8, content.splitlines(keepends=True)))
         except UnicodeDecodeError as error:
             raise unreadable(path, f"it is neither UTF-8 nor Windows-1252: {error}") from error
         notes = ("it is not UTF-8, so it is read as Windows-1252",)
@@ -255,6 +264,16 @@ def _as_utf8(path: Path, content: bytes) -> tuple[bytes, tuple[str, ...]]:
     if b"::" in first and not any(mark.encode() in first for mark in _SEPARATORS):  # as in some files of MovieLens
         content = content.replace(b"::", b"\t")
     return content, notes
+
+
+def _line_as_utf8(line: bytes) -> bytes:
+    """A line that is UTF-8 stays so. Otherwise a single line from another program would change the texts of all."""
+    if line.isascii():
+        return line
+    try:
+        return line.decode().translate(dict.fromkeys(map(ord, _UNSEEN))).encode()
+    except UnicodeDecodeError:
+        return line.decode("cp1252").encode()
 
 
 def _first_rows(text: str, separator: str) -> list[tuple[int, list[str]]]:

@@ -17,7 +17,7 @@ import polars as pl
 
 from p2pfl.data.tables.numerals import GAPS
 
-__all__ = ["NO_DATES", "Dates", "as_date", "dates_of", "declared_dates", "fixed_days", "settle_orders"]
+__all__ = ["NO_DATES", "Dates", "as_date", "dates_of", "declared_dates", "fixed_days", "lone_days", "settle_orders"]
 
 Floats = npt.NDArray[np.float64]
 
@@ -160,6 +160,21 @@ def declared_dates(moments: pl.Series, cells: pl.Series) -> Dates:
     micros = moments.dt.epoch("us").set(cells.is_null(), None)
     days, rest = (_numbers(each) for each in (micros // (_SECONDS * 10**6), micros % (_SECONDS * 10**6)))
     return Dates(cells, {"": days + rest / 1e6 / _SECONDS})
+
+
+def lone_days(cells: pl.Series, order: str) -> tuple[Floats, bool]:
+    """Like `fixed_days`, but without an `order`, a cell such as 31/01/2024 or 01.02.2024 shows its own.
+
+    Also returns whether the cells need an order.
+    """
+    if order:
+        return fixed_days(cells, order), False
+    by_day, by_month = (fixed_days(cells, each) for each in ("day-first", "month-first"))
+    is_dotted = cells.str.contains(r"^[0-9]{1,2}\.").fill_null(value=False).to_numpy()
+    may_begin_with_year = cells.str.contains(r"^[0-9]{2}-[0-9]{1,2}-[0-9]{1,2}\b").fill_null(value=False).to_numpy()
+    days = np.where(np.isnan(by_day), by_month, by_day)
+    is_open = (np.isfinite(by_month) & (days != by_month) & ~is_dotted) | (may_begin_with_year & np.isfinite(days))
+    return np.where(is_open, np.nan, days), bool(is_open.any())
 
 
 def settle_orders(columns: Mapping[str, Dates], given: str) -> dict[str, Dates]:

@@ -37,6 +37,8 @@ class Declared:
     """The categories in their order, if they have one."""
     labels: Mapping[float, str] = field(default_factory=dict)
     """The value labels by code. The cells are the labels if the kind is categories, and otherwise the codes."""
+    text_labels: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    """The labels of a column of texts that keeps its codes, because not each has a label of its own."""
     unit: str = ""
     is_truth: bool = False
     is_computed: bool = False

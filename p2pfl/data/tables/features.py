@@ -21,13 +21,14 @@ from p2pfl.data.changes import DataChange, DataRecord, as_other
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.limits import require_features
-from p2pfl.data.names import coded_differently, in_order, listed, value_key
+from p2pfl.data.names import coded_differently, in_order, listed, matches, value_key
 from p2pfl.data.persons import persons_by_code
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
 from p2pfl.data.tables.cells import Grid, read_grid
+from p2pfl.data.tables.cellwise import read_cellwise, use_of
 from p2pfl.data.tables.dates import Dates, as_date, dates_of, declared_dates, settle_orders
-from p2pfl.data.tables.declared import GUESSED, Declared, hides_numbers, places_of_cells
+from p2pfl.data.tables.declared import GUESSED, Declared, hides_numbers, places_of_cells, stored_as
 from p2pfl.data.tables.ids import repeating_id_notes
 from p2pfl.data.tables.matching import fitted, without
 from p2pfl.data.tables.numerals import Numerals, numerals_of, plain_numerals, point_notes, settle_decimals
@@ -95,6 +96,8 @@ class Column:
     raw: pl.Series  # as in the file
     dates: Dates | None = None  # set if most cells are dates
     declared: Declared = GUESSED
+    is_cellwise: bool = False  # whether it is read for a course with noise, which no cell may stop
+    notes: tuple[str, ...] = ()
 
     def filter(self, kept: pl.Series) -> Column:
         """The column with only some of its rows."""
@@ -162,7 +165,7 @@ class Column:
     def refuse_total(self) -> None:
         """Raise ConfigError if the last cell marks a row of totals."""
         last = str(self.cells[-1] or "")
-        if last.strip(" :").casefold() in _TOTALS and int((self.cells == last).sum()) == 1:
+        if not self.is_cellwise and last.strip(" :").casefold() in _TOTALS and int((self.cells == last).sum()) == 1:
             mend = "remove the line, or list the values of the column in data.categories"
             raise self.error(len(self.cells) - 1, f"is {last!r}, which looks like a total", mend)
 
@@ -212,6 +215,8 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     number that is not finite, a class that `spec.labels` does not list, and a missing column.
     """
     grid, spec = _open(path, spec, grid)
+    if spec.missing == "refuse" and isinstance(spec, SiteSpec) and spec.skips_gaps:
+        spec = replace(spec, missing="drop")
     columns, record, notes = _recorded(path, grid, spec)
     gone = [each.column for each in grid.changes if each.kind == "column_dropped" and each.column is not None]
     told = {name: ColumnRead(name, "dropped") for name in (*grid.columns, *gone)}
@@ -339,10 +344,10 @@ def _recorded(path: Path, grid: Grid, spec: DataSpec) -> _Recorded:
     """Also leaves out the row names that R and pandas write, unless the course has a use for them."""
     first = next(iter(grid.columns), None)
     free = first == "" and "" not in (*spec.drop, *spec.categories) and _is_categorical("", spec) is None
-    if free and grid.columns[""].is_unique().all():
+    if free and (spec.cell_uses is not None or grid.columns[""].is_unique().all()):
         grid = without(grid, [""], "it has the row names of R or pandas")
     columns, record = _columns(path, grid, spec)
-    notes = grid.notes
+    notes = (*grid.notes, *(note for column in columns.values() for note in column.notes))
     if grid.separator == ";" and not spec.decimal:
         notes += point_notes({name: each.numerals for name, each in columns.items() if each.numerals is not None})
     unnamed = 'one column has no name; if it only numbers the rows, set data.drop to [""]'
@@ -414,12 +419,13 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> tuple[dict[str, Column],
     why = ("the model takes one column", "data.text" if spec.text else "data.smiles") if spec.text_column else why
     changes = [*without(grid, [name for name in grid.columns if name not in columns], *why).changes]
     changes += (column.missing_texts() for column in columns.values())
-    needed = [column for name, column in columns.items() if spec.missing == "drop" or name in (spec.label, person)]
+    unfilled = (spec.label, person, spec.group if spec.is_apart else person)
+    needed = [column for name, column in columns.items() if spec.missing == "drop" or name in unfilled]
     if spec.missing != "refuse" and needed:  # neither a label nor a person can be filled
         whole = pl.Series([True]).new_from_index(0, len(grid.lines))
         for column in needed:
             count = int((whole & column.cells.is_null()).sum())
-            setting = "" if column.name in (spec.label, person) else "data.missing"
+            setting = "" if column.name in unfilled else "data.missing"
             changes.append(DataChange("rows_dropped", column.name, count, "the value is missing", setting))
             whole &= column.cells.is_not_null()
         if not whole.all():
@@ -438,6 +444,8 @@ def _settled(columns: Mapping[str, Column], spec: DataSpec) -> dict[str, Column]
 
 
 def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
+    if spec.cell_uses is not None and not (name and name == spec.text_column):
+        return _cellwise_column(path, name, grid, spec)
     raw = grid.columns[name]
     if raw.dtype.is_nested() or raw.dtype in (pl.Binary, pl.Object):
         raise ConfigError(
@@ -465,6 +473,29 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
         cells = _cells(raw, spec, ())
         return replace(column, cells=cells, dates=declared_dates(raw, cells) if cells.count() else None)
     return _guessed(column, spec, raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name), named=named)
+
+
+def _cellwise_column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
+    """The column in a course with noise. It is declared in full, so that nothing is left to guess."""
+    use = use_of(grid, name, spec)
+    read = read_cellwise(grid, name, use, replace(spec, missing_values=()) if name == spec.person else spec)
+    typed = stored_as(name, read.column)[0]
+    if name == spec.label and use.listed:
+        typed = typed.set(~typed.is_in(list(use.listed)).fill_null(value=True), None)
+    column = Column(path, name, typed.cast(pl.String), grid.lines, None, grid.columns[name], notes=read.notes)
+    if column.raw.dtype.is_nested() or column.raw.dtype in (pl.Binary, pl.Object):
+        column = replace(column, raw=column.cells)
+    if read.column.values is not None and len(typed):
+        try:
+            column.refuse_total()
+        except ConfigError as error:
+            column = replace(column, notes=(*column.notes, str(error)))
+    elif read.are_dates:
+        column = replace(column, dates=Dates(column.cells, {"": read.column.cells}))
+    elif read.column.values is None:
+        numerals = Numerals(column.cells, typed, "", stored=typed.is_not_null())
+        column = replace(column, numerals=numerals, declared=Declared("numbers", labels=read.column.labels))
+    return replace(column, is_cellwise=True)
 
 
 def _needs_numbers(name: str, spec: DataSpec, declared: Declared) -> bool:
@@ -608,7 +639,7 @@ def _one_hot(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | No
         )
     if free:
         column.refuse_total()
-    if not free and len(names) == 2 and coded_differently(seen := column.seen(), names):
+    if not (free or column.is_cellwise) and len(names) == 2 and coded_differently(seen := column.seen(), names):
         differ = f"{column.path}: column {name!r} has {listed(seen)}, but data.categories lists {listed(names)}"
         raise ConfigError(f"{differ}; code it alike, or list all values there if they mean different things")
     codes = column.codes(names)
@@ -618,12 +649,20 @@ def _one_hot(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | No
     return _Encoded(tuple(f"{name}={each}" for each in names), codes, told, notes, changes=merged)
 
 
+def _public_middle(name: str, spec: DataSpec) -> float:
+    """The number for a missing cell where no other row may have a part in it: the middle of its range, or 0."""
+    own = matches([name], spec.ranges)
+    return sum(spec.ranges[own[name]]) / 2 if own else 0.0
+
+
 def _encode(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | None) -> _Encoded:
     name, gaps = column.name, column.cells.null_count()
-    if gaps == len(column.cells) and _is_categorical(name, spec) is False:  # other sites have the values for it
-        empty = np.zeros(gaps, np.float32)
+    may_be_empty = _is_categorical(name, spec) is False  # other sites have the values for it
+    may_be_empty |= column.is_cellwise and (column.numerals is not None or column.dates is not None)
+    if gaps == len(column.cells) and may_be_empty:
+        empty = np.full(gaps, _public_middle(name, spec) if column.is_cellwise else 0.0, np.float32)
         return _Encoded(
-            (name,), empty, ColumnRead(name, "number", (), gaps), (f"column {name!r} is empty",), empty == 0
+            (name,), empty, ColumnRead(name, "number", (), gaps), (f"column {name!r} is empty",), np.ones(gaps, bool)
         )
     values = column.numbers()
     if values is None:
@@ -634,7 +673,8 @@ def _encode(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | Non
     there = values[~missing] if gaps else values
     size = float(np.sqrt(np.dot(there, there) / len(there)))
     told = ColumnRead(name, "number", (f"{there.min():g}", f"{there.max():g}"), gaps, size)
-    values = np.where(missing, there.mean(), values) if gaps else values
+    if gaps:
+        values = np.where(missing, _public_middle(name, spec) if column.is_cellwise else there.mean(), values)
     if column.dates is not None:
         told = replace(told, values=(as_date(there.min()), as_date(there.max())), date=True)
     return _Encoded((name,), values.astype(np.float32), told, column.warnings(there), missing if gaps else None)

@@ -88,7 +88,7 @@ def _texts(cells: pl.Series, labels: Mapping[Any, str]) -> tuple[pl.Series, Decl
     codes = sorted(set(cells) - {None, ""})
     names = [labels[code].strip() for code in codes if code in labels]
     if not codes or len(set(names)) < len(codes):
-        return cells, Declared("text")
+        return cells, Declared("text", text_labels={code: label.strip() for code, label in labels.items()})
     column = cells.replace_strict(codes, names, default=None, return_dtype=pl.Enum(names))
     return column, declared_by(column)
 

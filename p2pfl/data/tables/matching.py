@@ -8,11 +8,14 @@ from pathlib import Path
 
 from p2pfl.data.changes import DataChange, outside_subset
 from p2pfl.data.expression_syntax import blaming, parse
+from p2pfl.data.expressions.cellwise import CellwiseEvaluator
+from p2pfl.data.expressions.uses import ColumnUse, column_uses
 from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.names import columns_of, lacking, listed, matches
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.cells import Grid
+from p2pfl.data.tables.cellwise import read_cellwise
 from p2pfl.data.tables.declared import stored_as
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.data.tables.typed import plain_types
@@ -99,7 +102,8 @@ def with_own_columns(grid: Grid, spec: SiteSpec, read: ReadColumns, absent: Coll
     if not (own := spec.own).computed:
         return grid
     sources = [source for name in own.computed for source in own.sources(name)]
-    evaluator, found = _evaluator(grid, sources, read), {}
+    evaluator, grid = _evaluator(grid, sources, read, spec, _uses_of_sources(spec))
+    found = {}
     for name, text in own.computed.items():
         if not matches(own.sources(name), absent):
             with blaming(f"--column {name}"):
@@ -109,18 +113,39 @@ def with_own_columns(grid: Grid, spec: SiteSpec, read: ReadColumns, absent: Coll
     return _with(replace(grid, columns=columns), found)
 
 
+def _uses_of_sources(spec: SiteSpec) -> dict[str, ColumnUse] | None:
+    """In a course with noise: the uses of the columns from which the site computes those of the course."""
+    if spec.cell_uses is None:
+        return None
+    uses = column_uses(spec.derive, spec.where, spec.cell_uses)
+    made = {f"computed: {name}": name for name in spec.own.computed}  # a column may replace one that it reads
+    wanted = {key: uses[name_key(name)] for key, name in made.items() if name_key(name) in uses}
+    return column_uses({key: spec.own.computed[name] for key, name in made.items()}, "", wanted)
+
+
 def with_derived(grid: Grid, spec: DataSpec, read: ReadColumns) -> Grid:
     """The rows of data.where, with the columns of data.derive. Raises ConfigError."""
     if not (spec.where or spec.derive):
         return grid
     spec.check_new_names(grid.columns)
-    evaluator = _evaluator(grid, spec.inputs, read)
-    grid, kept = _with(grid, evaluator.derive(spec.derive)), evaluator.chosen(spec.where)
+    uses = None if spec.cell_uses is None else column_uses(spec.derive, spec.where, spec.cell_uses)
+    evaluator, grid = _evaluator(grid, spec.inputs, read, spec, uses)
+    grid = _with(grid, evaluator.derive(spec.derive))
+    kept = evaluator.chosen(spec.where)
     return replace(grid.take(kept), changes=(*grid.changes, outside_subset(int((~kept).sum()))))
 
 
-def _evaluator(grid: Grid, names: Iterable[str], read: ReadColumns) -> Evaluator:
-    return Evaluator(read(grid, matches(names, grid.columns).values()), len(grid.lines))
+def _evaluator(
+    grid: Grid, names: Iterable[str], read: ReadColumns, spec: DataSpec, uses: Mapping[str, ColumnUse] | None
+) -> tuple[Evaluator, Grid]:
+    """An evaluator with these columns, and the table with notes on them. `uses`: those of a course with noise."""
+    own = matches(names, grid.columns).values()
+    if uses is None:
+        return Evaluator(read(grid, own), len(grid.lines)), grid
+    found = {name: read_cellwise(grid, name, uses[name_key(name)], spec) for name in own}
+    columns = {name: replace(each.column, date=each.are_dates) for name, each in found.items()}
+    notes = (note for each in found.values() for note in each.notes)
+    return CellwiseEvaluator(columns, len(grid.lines), uses), replace(grid, notes=(*grid.notes, *notes))
 
 
 def _with(grid: Grid, columns: Mapping[str, SiteColumn]) -> Grid:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -17,8 +18,10 @@ from p2pfl.data.names import is_number
 
 __all__ = [
     "GAPS",
+    "LoneNumbers",
     "Numerals",
     "fixed_numbers",
+    "lone_numbers",
     "numerals_of",
     "plain_numerals",
     "point_notes",
@@ -54,6 +57,7 @@ _UNIT = r"[$€£¥]|US\$|USD|EUR|GBP|CHF"
 _MEASURED = r"^[+-]?\d[\d.,'’\s]*?\s*([\p{L}°µ][\p{L}°µ²³/%.]{0,11})$"  # 12 kg, 90 mg/dl
 _BRACKETS = rf"^(?:{_UNIT})?\s*\(([^()]*\d[^()]*)\)$"
 _FIRST = 200  # cells that are checked first, before all others
+_GREATEST = float(np.finfo(np.float32).max)
 _ORDINALS = ("st", "nd", "rd", "th")
 
 
@@ -108,6 +112,15 @@ class Numerals:
         return _array(numbers), int(wrong[0]) if len(wrong) else None
 
 
+class LoneNumbers(NamedTuple):
+    """The result of `lone_numbers`. Only the numbers may have an effect; the rest is for notes."""
+
+    numbers: npt.NDArray[np.float64]
+    units: tuple[str, ...]
+    is_doubtful: bool
+    """Whether a cell such as 1,250 is not read, or is read against the mark that other cells show."""
+
+
 def plain_numerals(cells: pl.Series) -> Numerals | None:
     """The numbers of a column in which every cell can be read by any program; None for any other column."""
     cells = cells.cast(pl.String)
@@ -149,6 +162,38 @@ def fixed_numbers(cells: pl.Series, decimal: str, unit: str, stored: pl.Series |
     if decimal:
         return numbers
     return np.where(numerals.written.str.contains(_EITHER).fill_null(value=False).to_numpy(), np.nan, numbers)
+
+
+def lone_numbers(cells: pl.Series, stored: pl.Series | None, point: str, comma: str) -> LoneNumbers:
+    """Each cell as a number, by the decimal mark and the unit that it shows itself. `stored`: see Numerals.
+
+    `point` and `comma` are the decimal marks of cells such as 1.250 and 1,250, which show none. Empty: they are NaN.
+    """
+    units = pl.Series(dtype=pl.String)
+    if _floats(cells).null_count() > cells.null_count():
+        cells = _with_minus(cells).str.replace(_BRACKETS, "-$1")
+        units = cells.str.extract(_MEASURED)
+        units = units.set(units.is_in(_ORDINALS).fill_null(value=False), None)
+        cells = cells.str.strip_suffix(units.fill_null("")).str.replace_all(rf"\s*(?:{_UNIT}|%)\s*", "")
+        cells = cells.str.strip_chars()
+    numerals = Numerals(cells, _floats(cells), "")
+    numbers = numerals.values()[0]
+    written = cells if stored is None else cells.set(stored.fill_null(value=False), None)
+
+    def has(pattern: str) -> npt.NDArray[np.bool_]:
+        return written.str.contains(pattern).fill_null(value=False).to_numpy()
+
+    has_comma = has(",")
+    is_open = has(_EITHER) & ~has(r"^[+-]?0")
+    by_comma = has(_SURELY_COMMA) | (has(_COMMA) & np.isnan(numbers))
+    marks = np.select([is_open & has_comma, is_open, by_comma], [comma, point, ","], ".")
+    if (marks == ",").any():
+        numbers = np.where(marks == ",", replace(numerals, decimal=",").values()[0], numbers)
+    numbers = np.where((marks == "") | ~(np.abs(numbers) <= _GREATEST), np.nan, numbers)
+    used = units.filter(~np.isnan(numbers)) if len(units) else units
+    shows_other = (by_comma.any() and (is_open & (marks == ".")).any()) or (is_open & (marks == "")).any()
+    shows_other = shows_other or ((has(_SURELY_POINT)).any() and (is_open & (marks == ",")).any())
+    return LoneNumbers(numbers, tuple(used.drop_nulls().unique().sort()), is_doubtful=bool(shows_other))
 
 
 def shown_decimal(numerals: Numerals) -> str:

@@ -12,7 +12,7 @@ import polars as pl
 from p2pfl.data.names import matches
 from p2pfl.data.specs import PARTS, DataSpec, SiteSpec, calendar_columns
 from p2pfl.data.tables.cells import Grid
-from p2pfl.data.tables.dates import dates_of, settle_orders
+from p2pfl.data.tables.dates import dates_of, lone_days, settle_orders
 from p2pfl.errors import ConfigError
 
 __all__ = ["PARTS", "calendar_columns", "date_parts", "with_calendar"]
@@ -45,6 +45,8 @@ def with_calendar(path: Path, grid: Grid, spec: DataSpec) -> Grid:
 def _days(path: Path, name: str, cells: pl.Series, spec: DataSpec) -> npt.NDArray[np.float64]:
     gaps = cells.is_in(list(spec.missing_values)) | ~cells.str.contains(r"\d")
     cells, given = cells.set(gaps.fill_null(value=True), None), spec.dates.replace("categories", "")
+    if spec.cell_uses is not None:
+        return lone_days(cells, given)[0]
     if not cells.count():
         return np.full(len(cells), np.nan)
     if (dates := dates_of(cells, given)) is None:

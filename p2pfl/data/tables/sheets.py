@@ -17,10 +17,11 @@ import polars as pl
 if TYPE_CHECKING:
     from fastexcel import ExcelReader, ExcelSheet
 
-__all__ = ["unmerged", "with_numbers"]
+__all__ = ["DURATION", "as_seconds", "unmerged", "with_numbers"]
 
 _Cells = tuple[pl.DataFrame, dict[int, pl.Series]]
-_DURATION = r"^(1899-12|1900-\d\d|1904-01)-\d\d "  # fastexcel writes them as dates after the workbook's day 0
+DURATION = r"^(1899-12|1900-\d\d|1904-01)-\d\d "
+"""fastexcel writes a duration as a date after the workbook's day 0."""
 _MERGED = re.compile(rb"<(?:\w+:)?mergeCell\s+ref=.([A-Z]{1,3})(\d{1,7}):[A-Z]{1,3}(\d{1,7})\b")
 
 
@@ -39,17 +40,24 @@ def with_numbers(book: ExcelReader, sheet: str, texts: pl.DataFrame) -> _Cells:
     for place, column in enumerate(columns):
         if not column.count():
             continue
-        if 0 < column.str.contains(_DURATION).sum() == column.str.contains(r"^\d{4}-").sum():
-            seconds = read_as("duration")[:, place].dt.total_milliseconds() / 1000
-            stored[place] = seconds.is_not_null()
-            columns[place] = seconds.cast(pl.String).fill_null(column)
-        elif column.str.contains(r"\d\.|^-?0$").any():
+        if column.str.contains(r"\d\.|^-?0$").any():
             not_zero = read_as("boolean")[:, place]  # None for texts and dates
             stored[place] = not_zero.is_not_null() & ~column.is_in(["true", "false"])
             if (small := not_zero & column.str.contains(r"^-?0(\.000\d*)?$")).any():
                 floats = read_as("float")[:, place].cast(pl.String)
                 columns[place] = floats.zip_with(small.fill_null(value=False), column)
+        if 0 < column.str.contains(DURATION).sum() == column.str.contains(r"^\d{4}-").sum():
+            seconds = read_as("duration")[:, place].dt.total_milliseconds() / 1000
+            stored[place] = seconds.is_not_null() | stored.get(place, False)
+            columns[place] = seconds.cast(pl.String).fill_null(columns[place])
     return pl.DataFrame(columns), stored
+
+
+def as_seconds(days: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+    """The durations behind dates that match DURATION, which are given as days since 1970."""
+    of_mac, march, zero = np.array(["1904-01-01", "1900-03-01", "1899-12-31"], "datetime64[D]").astype(float)
+    origins = np.select([days >= of_mac, days >= march], [of_mac, zero - 1], zero)  # Excel counts a 29 February 1900
+    return np.round((days - origins) * 86_400, 3)
 
 
 def unmerged(content: bytes, sheet: ExcelSheet, cells: _Cells, above: int) -> _Cells:

@@ -16,7 +16,7 @@ import polars as pl
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import decode_text
 
-__all__ = ["json_lines", "plain_types", "read_json_lines", "read_parquet", "without_extension"]
+__all__ = ["json_lines", "plain_types", "read_json_lines", "read_parquet", "with_written_numbers", "without_extension"]
 
 _ANY_ZONE = "POLARS_IGNORE_TIMEZONE_PARSE_ERROR"
 _ENVIRONMENT = threading.Lock()
@@ -25,6 +25,7 @@ _WORDS = {b"NaN": b"null", b"Infinity": b'"inf"', b"-Infinity": b'"-inf"'}  # Py
 _MONTHS = {"M": 1, "Q-DEC": 3, "Y-DEC": 12, "A-DEC": 12}  # in a period of pandas
 _SECONDS = {"D": 86_400, "h": 3600, "H": 3600, "min": 60, "T": 60, "s": 1, "S": 1}
 _FIRST_DAY, _LAST_DAY = -719_162, 2_932_896  # the years 1 to 9999
+_EXACT = 2**53  # float64 has all whole numbers up to this one
 _PER_DAY = {"ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
 
 
@@ -104,6 +105,21 @@ def _inner_array(path: Path, content: bytes) -> bytes | None:
 def read_json_lines(lines: bytes) -> pl.DataFrame:
     """The table in the result of `json_lines`."""
     return pl.read_ndjson(lines, infer_schema_length=None)
+
+
+def with_written_numbers(frame: pl.DataFrame, lines: bytes) -> tuple[pl.DataFrame, dict[str, pl.Series]]:
+    """A table of JSON without the effects of one cell on the type of its column, and the cells stored as numbers.
+
+    A single fraction would round all long ids, and a single text would let a decimal comma apply to 3.125.
+    """
+    columns, stored = frame.to_dict(), {}
+    for name, column in columns.items():
+        has_long = column.dtype == pl.Float64 and (column.abs() >= _EXACT).any()
+        if has_long or (column.dtype == pl.String and column.str.contains(r"^-?\d{1,3}\.\d{3}$").any()):
+            columns[name] = pl.read_ndjson(lines, schema={name: pl.String})[name]
+            numbers = pl.read_ndjson(lines, schema={name: pl.Float64}, ignore_errors=True)[name]
+            stored[name] = numbers.is_not_null()
+    return pl.DataFrame(columns), stored
 
 
 def plain_types(column: pl.Series) -> pl.Series:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import numpy as np
 import numpy.typing as npt
@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.data.dataset import Dataset
-from p2pfl.learn.columns.boosted_trees import Integers, binned, cuts_of, merged_cuts
+from p2pfl.learn.columns.boosted_trees import Floats32, Integers, binned, cuts_of, merged_cuts
 from p2pfl.tables.vertical.tree_settings import VerticalTreeSettings
 
 __all__ = ["Grove", "sides_by_bins"]
@@ -37,7 +37,11 @@ def sides_by_bins(codes: Integers, bins: int, choices: Integers, places: Integer
 class Grove:
     """The bins and the splits of one party. It is saved in the form of `Trees`."""
 
-    def __init__(self, table: Dataset, settings: VerticalTreeSettings) -> None:
+    def __init__(
+        self, table: Dataset, settings: VerticalTreeSettings, public: Mapping[int, Floats32] | None = None
+    ) -> None:
+        """`public`: the cuts of the features whose bins must not depend on other rows; see public_bins.py."""
+        self._public = public or {}
         self.inner = (1 << settings.depth) - 1
         self.codes: Integers = np.zeros((0, 0), np.int64)  # (rows of the course, columns)
         self.cuts = np.zeros((0, 0), np.float32)
@@ -62,6 +66,10 @@ class Grove:
         trained = x[:training]
         self.cuts = merged_cuts(trained, cuts_of(trained, self._bins), least)
         self._gapped = np.isnan(trained).sum(0) >= max(1, least)
+        for feature, cuts in self._public.items():
+            x[:, feature] = self._x[rows, feature]
+            self.cuts[feature] = cuts
+            self._gapped[feature] = True
         self.codes = binned(x, self.cuts)
         self.codes[(self.codes == self._bins) & ~self._gapped] = 0
 

@@ -15,6 +15,7 @@ from p2pfl.sums.masked.member import signer_of
 from p2pfl.tables.vertical.comparison import Integers, array_of, tensor_of
 from p2pfl.tables.vertical.grove import Grove, sides_by_bins
 from p2pfl.tables.vertical.parties import Noted, PassiveParty, row_names
+from p2pfl.tables.vertical.public_bins import public_cuts
 from p2pfl.tables.vertical.sealed_sums import add_by_bins, adding_cost
 from p2pfl.tables.vertical.tree_settings import MAX_CLASSES, VerticalTreeSettings
 from p2pfl.wire.message import Message, Request
@@ -106,7 +107,8 @@ class BoostPassiveParty(PassiveParty):
     def __init__(self, context: SeatContext) -> None:
         super().__init__(context)
         self._rules: VerticalTreeSettings = context.settings
-        self._grove = Grove(self.table, self._rules)
+        public = public_cuts(self.table, context.data, self._rules.bins) if self._rules.column_epsilon else {}
+        self._grove = Grove(self.table, self._rules, public)
         self._rows: Integers = np.zeros(0, np.int64)  # the training rows that this tree uses
         self._derivatives: list[int] = []  # their derivatives, encrypted
         self._output = 0  # the number of this tree in its round

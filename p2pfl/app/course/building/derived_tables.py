@@ -7,8 +7,8 @@ from typing import Any
 
 from p2pfl.app.course.config import Config
 from p2pfl.data.changes import outside_subset
+from p2pfl.data.expressions.cellwise import evaluator_of
 from p2pfl.data.expressions.formula import read_formula
-from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.errors import require
@@ -27,13 +27,13 @@ def role_columns(config: Config[Any]) -> list[str]:
 def course_table(config: Config[Any], table: SiteTable, parts: dict[str, SiteColumn] | None = None) -> SiteTable:
     """The rows and columns that a course uses, of a table that was read without it. Raises ConfigError.
 
-    `parts` gets the values in these rows of every part of a derived column, by its text.
+    `parts` gets the values in these rows of every part of an expression, by its text.
     """
     spec, formula = config.data, read_formula(config.shape.settings.formula if config.shape.is_built_in else "")
     spec.check_new_names(table.columns)
-    derived = Evaluator(table.columns, len(table), None if parts is None else parts.__setitem__).derive(spec.derive)
-    columns = {**table.columns, **derived}
-    kept = Evaluator(columns, len(table)).chosen(spec.where)
+    evaluator = evaluator_of(spec, table.columns, len(table), None if parts is None else parts.__setitem__)
+    columns = {**table.columns, **evaluator.derive(spec.derive)}
+    kept = evaluator.chosen(spec.where)
     dropped = matches(spec.drop, columns).values()
     columns = {name: column for name, column in columns.items() if name not in dropped}
     if spec.use:

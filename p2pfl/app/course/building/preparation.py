@@ -99,7 +99,11 @@ def _by_ranges(config: Config[Any], dataset: Dataset) -> Dataset:
     require(not odd, f"data.ranges has {listed(odd)}, but the data have no such column of numbers; leave it out")
     scales = {found[name]: ((low + high) / 2, (high - low) / 4) for name, (low, high) in spec.ranges.items()}
     unranged = [dataset.features[place] for place in dataset.gaps if dataset.features[place] not in scales]
-    require(not unranged, f"data.ranges lacks {listed(unranged)}, whose missing cells its middle would fill; add it")
+    lacks = f"data.ranges lacks {listed(unranged)}, whose missing cells its middle would fill"
+    if unranged and config.privacy.per_example:  # an error would show that a cell is missing
+        dataset = replace(dataset, notes=(*dataset.notes, f"{lacks}, so they count as 0; add it"))
+    else:
+        require(not unranged, f"{lacks}; add it")
     scaling = Scaling(*zip(*(scales.get(name, (0.0, 1.0)) for name in dataset.features), strict=True))
     kind = replace(kind_of(dataset), scaling=scaling, fills=scaling.means, label_scale=scales.get(spec.label))
     return ExpectedSchema(kind, "data.ranges").fit(dataset, dataset.name)

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2pfl.app.course.building.cell_uses import listed_uses
 from p2pfl.app.course.building.data_function import OwnDataError, takes_seat
 from p2pfl.app.course.building.graph_data import dealt_graphs, own_graphs, uses_graph
 from p2pfl.app.course.building.own_data import load_examples, load_of_seat, own_places
@@ -158,6 +159,9 @@ def _reading(config: Config[Any], kind: DataSchema | None) -> DataSpec:
         spec = replace(site, whole_groups=whole_groups)
         if config.privacy.per_example:
             spec = replace(spec, apart=True, by_place=config.partition.scheme == "own")
+            # Elsewhere, the rows that are left decide the sizes of parts; see privacy_budgets.py.
+            skips_gaps = spec.by_place and not config.partition.holdout and not spec.own.missing
+            spec = replace(spec, uses=listed_uses(config, kind), skips_gaps=skips_gaps)
     return spec if kind is None else SiteSpec.of(spec, features=kind.features)
 
 

@@ -9,13 +9,15 @@ from typing import Any, Final
 
 import numpy as np
 
+from p2pfl.app.course.building.cell_uses import with_cell_uses
 from p2pfl.app.course.building.data_function import returned_by, takes_seat
 from p2pfl.app.course.building.derived_tables import course_table
 from p2pfl.app.course.config import Config
 from p2pfl.data.changes import outside_subset
 from p2pfl.data.dealing import Integers, RowKeys, deal_rows
 from p2pfl.data.described import ColumnRead, alike_notes
-from p2pfl.data.expressions.values import Evaluator
+from p2pfl.data.expressions.cellwise import evaluator_of
+from p2pfl.data.expressions.uses import column_uses
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.id_names import FEWEST_PATIENTS
 from p2pfl.data.names import matches
@@ -40,6 +42,7 @@ def site_tables(
 
     Raises ConfigError.
     """
+    config = with_cell_uses(config)
     spec, wanted = config.data, [each for each in holders if seat in (None, each)]
     if not wanted:
         return {}
@@ -93,13 +96,15 @@ def _frame(source: str, seed: int, seat: int | None) -> Any:
 
 def reading_spec(spec: DataSpec) -> DataSpec:
     """The settings that decide `whole_table`."""
-    missing: Final = "refuse" if spec.missing == "refuse" else "fill"  # either keeps all rows that have a person
+    refuses = spec.missing == "refuse" and spec.cell_uses is None
+    missing: Final = "refuse" if refuses else "fill"  # either keeps all rows that have a person
     whole = replace(spec, label="", labels=(), text="", tokenizer="", task="regression", missing=missing)
     inputs = {*map(name_key, spec.inputs)}  # `course_table` does the rest
     drop = tuple(name for name in spec.underived(spec.drop) if name_key(name) not in inputs)
     whole = replace(whole.without_expressions(), drop=drop)
     if isinstance(whole, SiteSpec):
-        whole = replace(whole, own=replace(whole.own, missing=""))
+        uses = None if whole.uses is None else column_uses(spec.derive, spec.where, whole.uses)
+        whole = replace(whole, own=replace(whole.own, missing=""), uses=uses)
     return whole
 
 
@@ -144,9 +149,8 @@ def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]
     if (times := table.timeline) is not None:  # one period for all sites
         table = replace(table, timeline=replace(times, start=times.first_held(config.shape.settings.holdout)))
     skewed = scheme in ("dirichlet", "classes")
-    labelled = SiteTable(
-        {**table.columns, **Evaluator(table.columns, len(table)).derive(spec.derive if skewed else {})}
-    )
+    derived = evaluator_of(spec, table.columns, len(table)).derive(spec.derive if skewed else {})
+    labelled = SiteTable({**table.columns, **derived})
     labels = _codes(labelled, "data.label", spec.label)[0] if skewed else np.zeros(len(table), np.int64)
     groups, names = _codes(table, "data.group", spec.group) if spec.group else (None, ())
     keys = RowKeys(labels, groups, None if table.persons is None else table.persons.view(np.int64))

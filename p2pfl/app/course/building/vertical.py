@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from p2pfl.app.course.building.cell_uses import with_cell_uses
 from p2pfl.app.course.building.own_data import load_examples
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.catalogue import ALGORITHMS
@@ -33,7 +34,10 @@ def by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat:
     assert course.party_model is not None, "it is a vertical course"
     require(not config.model.start, f"model.start is set, but the parties of {course.name} have models of their own")
     seats = [each for each in range(topology.n) if seat in (None, each)]
-    scaled = replace(config.data, standardise=False) if course.describes else config.data
+    scaled = with_cell_uses(config).data
+    if config.shape.settings.label_epsilon:  # equal rows are found by their labels, and the others see the split
+        scaled = replace(scaled, former_split=True)
+    scaled = replace(scaled, standardise=False) if course.describes else scaled
     spec = replace(scaled, standardise=False) if config.data.transform else scaled
     spec = replace(spec, missing="fill") if keeps_missing(config) else spec
     if config.data.group:

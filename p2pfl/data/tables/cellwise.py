@@ -102,6 +102,8 @@ def _written(grid: Grid, name: str, use: ColumnUse, spec: DataSpec) -> _Written:
     if declared.labels:  # a file shows codes or labels, depending on whether each cell has a label
         raw = declared.as_numbers(raw)[0]
     stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
+    if raw.dtype.is_numeric() and not spec.missing_values:  # no usual text for a missing value is a number
+        return _Written(raw.fill_nan(None).cast(pl.String), stored, declared)
     texts = raw.cast(pl.String).str.replace(r'^="([^"]*)"$', "$1").str.strip_chars()
     if declared.text_labels:
         texts = texts.replace(dict(declared.text_labels))

@@ -169,8 +169,11 @@ def lone_numbers(cells: pl.Series, stored: pl.Series | None, point: str, comma: 
 
     `point` and `comma` are the decimal marks of cells such as 1.250 and 1,250, which show none. Empty: they are NaN.
     """
-    units = pl.Series(dtype=pl.String)
-    if _floats(cells).null_count() > cells.null_count():
+    units, plain = pl.Series(dtype=pl.String), _floats(cells)
+    is_plain = plain.null_count() == cells.null_count()
+    if is_plain and point == ".":
+        return LoneNumbers(np.where(np.abs(_array(plain)) <= _GREATEST, _array(plain), np.nan), (), is_doubtful=False)
+    if not is_plain:
         cells = _with_minus(cells).str.replace(_BRACKETS, "-$1")
         units = cells.str.extract(_MEASURED)
         units = units.set(units.is_in(_ORDINALS).fill_null(value=False), None)

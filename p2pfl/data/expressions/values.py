@@ -6,9 +6,7 @@ Errors depend only on whole columns of the file, never on the rows that a condit
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import reduce
 from itertools import pairwise
@@ -18,11 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.expression_syntax import Expression, blaming, in_sequence, parse
+from p2pfl.data.expressions.operands import alike, as_numbers, as_truths, check_quantities, with_labels_of
 from p2pfl.data.expressions.r_functions import band_places, crossed, labelled, rounded
 from p2pfl.data.expressions.splines import b_spline, natural_spline
-from p2pfl.data.names import in_order, matches, value_key
+from p2pfl.data.names import matches, told_apart
 from p2pfl.data.site_column import Numbers, SiteColumn
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import require
 
 __all__ = ["Evaluator"]
 
@@ -40,8 +39,6 @@ _OF_FINITE = ("is_missing", "coalesce", "recode", "cut", "ns", "bs", "year")  # 
 _NAMES_OF_R = {
     "T": "write TRUE", "F": "write FALSE", "NA": "write is.na(x) to find missing cells", "pi": "write 3.14159265359",
 }  # fmt: skip
-_TRUTHS = {"true": 1.0, "yes": 1.0, "false": 0.0, "no": 0.0}
-_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _GREATEST = 3.4e38  # of float32, as for the numbers of a file
 _LAST_DAY = 2_932_896  # of the year 9999
 
@@ -65,7 +62,7 @@ class Evaluator:
     def chosen(self, where: str) -> NDArray[np.bool_]:
         """The rows for which data.where is true, and not false or missing. Raises ConfigError."""
         with blaming("data.where"):
-            return np.abs(_as_numbers(self.value(parse(where or "true", subset=True))).cells) > 0
+            return np.abs(as_truths(self.value(parse(where or "true", subset=True)))) > 0
 
     def value(self, expression: Expression) -> SiteColumn:
         """The values of an expression. Raises ConfigError with a sentence for `blaming`."""
@@ -77,7 +74,7 @@ class Evaluator:
 
     def _unbounded(self, expression: Expression) -> SiteColumn:
         if expression.kind == "constant":
-            return self._constant(expression.value)
+            return replace(self._constant(expression.value), is_truth=expression.is_condition(self._is_truth))
         if expression.kind == "column":
             own = matches([name := expression.value], self.columns)
             fix = _NAMES_OF_R.get(name, "correct it, or quote a 'text'")
@@ -106,11 +103,11 @@ class Evaluator:
             case "is_missing" | "is.na":
                 found = SiteColumn(np.isnan(x.cells).astype(float))
             case "coalesce":
-                found = _either(SiteColumn(np.isnan(x.cells).astype(float)), given[1], x)
+                found = _either(SiteColumn(np.isnan(x.cells).astype(float)), given[1], x, _apart(expression))
             case "ifelse":
-                found = _either(*given)
+                found = _either(x, given[1], given[2], _apart(expression))
             case "recode":
-                found = self._recoded(x, fixed[0], given[1])
+                found = self._recoded(x, fixed[0], given[1], _apart(expression))
             case "In" | "NotIn":
                 found = self._among(x, *fixed)
                 found = found if kind == "In" else _computed("Not", [found])
@@ -119,15 +116,15 @@ class Evaluator:
             case "And" | "Or":
                 found = _joined(kind, given)
             case "cut" | "ns" | "bs":
-                found = _piecewise(kind, _as_numbers(x).cells, fixed)
+                found = _piecewise(kind, as_numbers(x).cells, fixed)
             case _:
                 found = _computed(kind, given)
         return _finite(found) if found.date else found
 
-    def _recoded(self, x: SiteColumn, pairs: Sequence[Any], default: SiteColumn) -> SiteColumn:
+    def _recoded(self, x: SiteColumn, pairs: Sequence[Any], default: SiteColumn, apart: Collection[str]) -> SiteColumn:
         found = default
         for old, new in zip(pairs[::2], pairs[1::2], strict=True):
-            found = _either(_computed("Eq", [x, self._constant(old)]), self._constant(new), found)
+            found = _either(_computed("Eq", [x, self._constant(old)]), self._constant(new), found, apart)
         return found
 
     def _among(self, x: SiteColumn, values: Sequence[Any], of_missing: float | None) -> SiteColumn:
@@ -142,7 +139,7 @@ class Evaluator:
             return crossed(*map(_finite, given))
         if kind == "bands":
             breaks, labels, right, closed = fixed
-            return labelled(band_places(_as_numbers(x).cells, breaks, right=right, closed=closed), labels)
+            return labelled(band_places(as_numbers(x).cells, breaks, right=right, closed=closed), labels)
         if kind == "relevel" or not fixed:
             return _finite(x).as_categories()
         levels, labels = fixed
@@ -157,36 +154,15 @@ def _finite(column: SiteColumn) -> SiteColumn:
     return replace(column, cells=np.where(within, column.cells, np.nan))
 
 
-def _number(text: str) -> float:
-    with suppress(ValueError):
-        if _DATE.fullmatch(text):
-            return float(np.datetime64(text).astype(int))
-        return float(_TRUTHS.get(text.lower(), text))
-    raise ConfigError("has texts where it needs numbers; use texts only with other texts, and dates like '2024-01-31'")
-
-
-def _looked_up(column: SiteColumn, numbers: Sequence[float]) -> Numbers:
-    """One of these numbers in place of each category."""
-    return np.array([*numbers, np.nan])[np.nan_to_num(column.cells, nan=len(numbers)).astype(np.int64)]
-
-
-def _as_numbers(column: SiteColumn) -> SiteColumn:
-    if (values := column.values) is None:
-        return column
-    return SiteColumn(_looked_up(column, [*map(_number, values)]), date=any(map(_DATE.fullmatch, values)))
-
-
-def _alike(columns: Sequence[SiteColumn]) -> list[SiteColumn]:
-    """The columns with common categories if all have texts, and otherwise as numbers."""
-    if any(each.values is None for each in columns):
-        return [*map(_as_numbers, columns)]
-    names = tuple(in_order({value_key(name): name for each in columns for name in each.values or ()}.values()))
-    places = {value_key(name): at for at, name in enumerate(names)}
-    return [SiteColumn(_looked_up(each, [places[value_key(v)] for v in each.values or ()]), names) for each in columns]
-
-
 def _computed(kind: str, given: Sequence[SiteColumn]) -> SiteColumn:
-    given = _alike(given) if kind in ("Eq", "NotEq") else [*map(_as_numbers, given)]
+    if kind in ("Eq", "NotEq"):
+        given = alike(given)
+    elif kind == "Not":
+        given = [SiteColumn(as_truths(given[0]))]
+    else:
+        if kind in ("Lt", "LtE", "Gt", "GtE"):
+            check_quantities(given)
+        given = [*map(as_numbers, given)]
     cells, dates = [each.cells for each in given], [each.date for each in given]
     if kind in ("year", "as.Date", "Eq", "NotEq", "Lt", "LtE", "Gt", "GtE"):
         fits = all(dates) or (kind not in ("year", "as.Date") and not any(dates))
@@ -198,15 +174,27 @@ def _computed(kind: str, given: Sequence[SiteColumn]) -> SiteColumn:
 
 def _joined(kind: str, given: Sequence[SiteColumn]) -> SiteColumn:
     """`and` or `or`. As in R, a missing value matters only if the others leave the result open."""
-    truths = (np.nan_to_num(np.sign(np.abs(_as_numbers(each).cells)), nan=0.5) for each in given)
+    truths = (np.nan_to_num(np.sign(np.abs(as_truths(each))), nan=0.5) for each in given)
     found = reduce(np.minimum if kind == "And" else np.maximum, truths)
     return SiteColumn(np.where(found == 0.5, np.nan, found))
 
 
-def _either(test: SiteColumn, yes: SiteColumn, no: SiteColumn) -> SiteColumn:
-    truths, (yes, no) = _as_numbers(test).cells, _alike([yes, no])
-    cells = np.where(np.isnan(truths), np.nan, np.where(truths != 0, yes.cells, no.cells))
-    return SiteColumn(cells, yes.values, date=yes.date or no.date)
+def _apart(expression: Expression) -> set[str]:
+    """The keys of the texts that a choice tells apart in its results, as `ifelse(x, 'AA', 'Aa')` does."""
+    results: list[object] = []
+    for part in expression.parts():
+        if part.kind == "recode":
+            results += part.arguments[1].value[1::2]
+        if part.kind in ("ifelse", "coalesce", "recode"):
+            results += (each.value for each in part.arguments if each.kind == "constant")
+    return told_apart(each for each in results if isinstance(each, str))
+
+
+def _either(test: SiteColumn, yes: SiteColumn, no: SiteColumn, apart: Collection[str]) -> SiteColumn:
+    truths = as_truths(test)
+    one, other = alike([yes, no], apart)
+    cells = np.where(np.isnan(truths), np.nan, np.where(truths != 0, one.cells, other.cells))
+    return with_labels_of(SiteColumn(cells, one.values, date=one.date or other.date), [yes, no])
 
 
 def _piecewise(kind: str, x: Numbers, fixed: Sequence[Any]) -> SiteColumn:

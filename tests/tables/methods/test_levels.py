@@ -11,6 +11,8 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.site_tables import whole_table
 from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
+from p2pfl.data.expression_syntax import parse
+from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import grid_of
 from p2pfl.data.tables.declared import labelled
@@ -153,6 +155,29 @@ def test_a_quantity_is_read_from_the_codes_if_they_agree(labels):
 def test_numbers_read_codes_and_texts_read_labels(labels, condition):
     found = fit([with_labels(rows(seed), pain=labels) for seed in (0, 1)], f"days ~ I({condition})")
     assert list(found.values()) == pytest.approx(list(fit([rows(0), rows(1)], "days ~ I(pain == 1)").values()))
+
+
+def computed(expression, cells):
+    table = whole_table(DataSpec(missing="fill"), cells)
+    return Evaluator(table.columns, len(table)).value(parse(expression)).cells.tolist()
+
+
+@pytest.mark.parametrize("labels", [{1: "No", 2: "Yes"}, {1: "No"}], ids=["all", "some"])
+def test_a_labelled_column_keeps_its_codes_and_labels_within_an_expression(labels):
+    cells = with_labels(pl.DataFrame({"x": [1, 2, None]}), x=labels)
+    for expression in ("coalesce(x, 'no') == 1", "coalesce(x, 1) == 'No'", "is_missing(x) or x == '1'"):
+        assert computed(expression, cells) == [1, 0, 1], expression
+    for expression in ("x == true", "not x", "x and true", "x > 'No'", "ifelse(x, 1, 0)"):
+        with pytest.raises(ConfigError, match="with a label"):
+            computed(expression, cells)
+
+
+def test_an_expression_tells_spellings_apart_if_its_column_or_its_results_do():
+    cells = pl.DataFrame({"gene": ["AA", "Aa", "aa"], "sex": ["F", "M", "M"]})
+    assert computed("gene == 'Aa'", cells) == [0, 1, 0]
+    assert computed("sex == 'm'", cells) == [0, 1, 1]
+    assert computed("ifelse(sex == 'f', 'BB', 'Bb') == 'Bb'", cells) == [0, 1, 1]
+    assert computed("recode(sex, {'f': 'BB', 'm': 'Bb'}) == 'Bb'", cells) == [0, 1, 1]
 
 
 def test_a_site_tells_no_rare_label():

@@ -35,6 +35,7 @@ from tests.tables.methods.regressions import decoded
 SEEDS = range(120)
 ANSWERS = Path(__file__).parent / "r" / "formulas.tsv"
 
+METHODS = ["gaussian", "gaussian", "gaussian", "binomial", "binomial", "poisson", "cox", "cox", "kaplan-meier"]
 OUTCOMES = {
     "gaussian": ["sbp", "sbp", "log(sbp)", "I(sbp - 120)", "sbp / 10"],
     "binomial": ["dead", "dead", "I(sbp > 135)", "status == 2", "factor(dead)", "sbp >= 130"],
@@ -48,7 +49,8 @@ NUMBERS = {
         "pmin(age, 75)", "ns(age, df = 3)", "ns(age, 2)", "splines::ns(age, df=4)", "ns(age, knots = c(55, 70))",
         "bs(age, df = 4)", "poly(age, 2)",
     ],
-    "bmi": ["bmi", "bmi", "log(bmi)", "log(bmi, 2)", "round(bmi)", "ns(bmi, df = 2)", "pmax(bmi - 25, 0)", "scale(bmi)"],
+    "bmi": ["bmi", "bmi", "log(bmi)", "log(bmi, 2)", "round(bmi)", "ns(bmi, df = 2)",
+            "pmax(bmi - 25, 0)", "scale(bmi)"],
     "dose": ["dose", "dose", "sqrt(dose)", "log1p(dose)", "log(dose + 1)", "I(dose / bmi)", "I(2^-dose)"],
     "smoker": ["smoker", "as.numeric(smoker == 1)"],
 }  # fmt: skip
@@ -83,7 +85,8 @@ INTERCEPTS = [*["{}"] * 12, "{} - 1", "0 + {}", "{} + 0", "-1 + {}", "1 + {}"]
 COMPARISONS = [
     "age >= 50", "age < 80", "age > 45 & age <= 85", "bmi < 32", "bmi > 22", "sex == 'f'", 'sex != "f"', "stage > 1",
     "arm != 'high'", "arm %in% c('low', 'placebo')", "stage %in% c(2, 3, 4)", "stage %in% 1:3", "!(dx %in% c('a'))",
-    "!dx %in% c('b', 'c')", "dx %in% c('a', 'b', NA)", "dx != 'a'", "!is.na(bmi)", "!is.na(dx)", "is.na(dx) | dx != 'c'",
+    "!dx %in% c('b', 'c')", "dx %in% c('a', 'b', NA)", "dx != 'a'", "!is.na(bmi)", "!is.na(dx)",
+    "is.na(dx) | dx != 'c'",
     "diabetic", "!diabetic", "diabetic == FALSE", "smoker == 0", "age %% 5 != 0", "-dose^2 > -16", "log(dose) < 1",
     "bmi / dose > 7", "abs(age - 65) < 20", "age - 40 > 2 * stage", "(age > 60) + (bmi > 27) + smoker >= 1",
     "round(dose, 1) != 2.5", "ifelse(sex == 'f', bmi > 22, bmi > 24)", "days > 30L", "dose > 0",
@@ -113,16 +116,15 @@ def patients():
             "bmi": None if draws.random() < 0.08 else round(draws.triangular(17, 38), 1),
             "arm": draws.choice(["high", "low", "placebo"]), "dx": draws.choice(["a", "b", "c", None]),
             "smoker": draws.randrange(2), "diabetic": draws.random() < 0.45, "visits": draws.randrange(3 + stage),
-            "sbp": round(125 + 10 * risk + draws.triangular(-35, 35)), "days": 1 + int(draws.random() * 2000 / (2 + risk)),
+            "sbp": round(125 + 10 * risk + draws.triangular(-35, 35)),
+            "days": 1 + int(draws.random() * 2000 / (2 + risk)),
         })  # fmt: skip
     return pd.DataFrame(rows)
 
 
 def drawn_case(seed):
     draws = random.Random(seed)
-    method = draws.choice(
-        ["gaussian", "gaussian", "gaussian", "binomial", "binomial", "poisson", "cox", "cox", "kaplan-meier"]
-    )
+    method = draws.choice(METHODS)
 
     def condition():
         return draws.choice(CONDITIONS).format(*draws.sample(COMPARISONS, 3))

@@ -172,9 +172,9 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "vertical-statistics": _vertical("statistics", "relevance", no_own_code="it trains no model"),
     "boost": _tables("boost", "trees", noisy=True, revision=2),
     "forest": _tables("forest", "trees", revision=2),
-    "glm": _tables("glm", "coefficients", noisy=True),
-    "cox": _tables("cox", "hazards"),
-    "kaplan-meier": _tables("kaplan_meier", "curves", noisy=True),
+    "glm": _tables("glm", "coefficients", noisy=True, revision=2),
+    "cox": _tables("cox", "hazards", revision=2),
+    "kaplan-meier": _tables("kaplan_meier", "curves", noisy=True, revision=2),
     "kmeans": _tables("kmeans", "clusters", noisy=True),
     "statistics": _tables("statistics", "summary", noisy=True),
 }

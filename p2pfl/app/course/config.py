@@ -17,7 +17,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, FLOWER, entry_of
-from p2pfl.app.course.formula_settings import with_formula
+from p2pfl.app.course.formula_settings import with_formula, written_where
 from p2pfl.app.course.identity import agreed_hash, as_released, has_former_split, is_local_source, own_table
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.references import (
@@ -523,6 +523,8 @@ def to_mapping(config: Config[Any]) -> dict[str, Any]:
     plain: dict[str, Any] = msgspec.to_builtins(dataclasses.asdict(config))
     for seats, node in plain["nodes"].items():  # older releases know only `train`
         plain["nodes"][seats] = {name: table for name, table in node.items() if table or name == "train"}
+    if (formula := CommonSettings(config.course).formula) and config.shape.is_built_in:
+        plain["data"]["where"] = written_where(formula, config.data)
     if config.course.name not in CATALOGUE:
         plain["course"] = own_table(plain["course"], type(config.course))
     return plain

@@ -7,13 +7,13 @@ from functools import reduce
 from typing import Any
 
 from p2pfl.data.expression_syntax import parse, quoted
-from p2pfl.data.expressions.formula import read_formula
+from p2pfl.data.expressions.formula import Formula, read_formula
 from p2pfl.data.names import listed, matches
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require
 from p2pfl.rounds.common_settings import CommonSettings
 
-__all__ = ["with_formula"]
+__all__ = ["with_formula", "written_where"]
 
 
 def with_formula(course: Any, data: DataSpec) -> tuple[Any, DataSpec]:
@@ -24,9 +24,7 @@ def with_formula(course: Any, data: DataSpec) -> tuple[Any, DataSpec]:
     require(bool(times) == ("family" not in known), f"{other}; begin it with {'y' if times else 'Surv(time, event)'} ~")
     derive = data.derive | formula.derive
     if "by" in known:
-        is_plain = not (
-            formula.interactions or formula.splines or formula.takes_all or any(formula.references.values())
-        )
+        is_plain = not (formula.interactions or formula.splines or formula.takes_all)
         require(is_plain, f"{other}; after the ~, write 1, or columns with + between them")
         groups = features + roles["strata"]
         if len(groups) > 1:
@@ -37,9 +35,8 @@ def with_formula(course: Any, data: DataSpec) -> tuple[Any, DataSpec]:
         fix = "add a column after the ~" + ", or use kaplan-meier" * bool(times)
         require(formula.has_intercept and not times, f"course.formula has no term to estimate; {fix}")
     has_sites = getattr(course, "site_intercepts", False)
-    require(
-        formula.has_intercept or not has_sites, "course.formula lacks the intercept of course.site_intercepts; keep it"
-    )
+    lacks = "course.formula has no intercept, but course.site_intercepts is set; leave out + 0 or - 1"
+    require(formula.has_intercept or not has_sites, lacks)
     for role in ("offset", "cluster"):
         require(len(roles[role]) < 2, f"course.formula has {role}() twice; keep one")
     said: dict[str, Any] = {"entry": "".join(times[:-1]), "offset": "".join(roles["offset"])}
@@ -60,4 +57,20 @@ def with_formula(course: Any, data: DataSpec) -> tuple[Any, DataSpec]:
         data = replace(data, drop=tuple(dict.fromkeys((*data.drop, *read))))
         use = data.use
     data = replace(data, label=label, time="".join(times[-1:]), person=person, derive=derive, use=use)
+    if complete := _completeness(formula, data):
+        where = written_where(course.formula, data)
+        data = replace(data, where=f"({where}) & {complete}" if where else complete)
     return replace(course, **said), data
+
+
+def _completeness(formula: Formula, data: DataSpec) -> str:
+    """The condition that a row has the columns whose terms were taken out, as in a + b - b. R demands that."""
+    return " & ".join(f"!is.na({quoted(name)})" for name in formula.removed if not matches([name], [data.person]))
+
+
+def written_where(formula: str, data: DataSpec) -> str:
+    """The setting data.where without the condition that the formula adds, so that the course keeps its hash."""
+    complete = _completeness(read_formula(formula), data)
+    if complete and data.where.startswith("(") and data.where.endswith(f") & {complete}"):
+        return data.where[1:].removesuffix(f") & {complete}")
+    return "" if data.where == complete else data.where

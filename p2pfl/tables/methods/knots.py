@@ -212,7 +212,10 @@ def _counts(call: Expression, table: SiteTable, name: str, edges: Numbers, least
 
 
 def _grouped(values: Numbers, persons: Persons, least: int) -> Numbers:
-    """Each value becomes the median of a run of neighbours with `least` persons. All are NaN if there are fewer."""
+    """Each value becomes the median of a run of neighbours with `least` persons. All are NaN if there are fewer.
+
+    The outermost runs take their innermost value.
+    """
     order = np.argsort(values, kind="stable")
     owners = order if persons is None else persons[order]
     ends, members = [0], set[int]()
@@ -226,7 +229,10 @@ def _grouped(values: Numbers, persons: Persons, least: int) -> Numbers:
     ends[-1] = len(values)
     sizes = np.diff(ends)
     found = np.empty(len(values))
-    found[order] = np.repeat(values[order][ends[:-1] + sizes // 2], sizes)
+    chosen = ends[:-1] + sizes // 2
+    if len(sizes) > 1:  # these become the bounds
+        chosen[0], chosen[-1] = ends[1] - 1, ends[-2]
+    found[order] = np.repeat(values[order][chosen], sizes)
     return found
 
 

@@ -80,6 +80,7 @@ def test_a_table_that_is_read_already_tells_its_rows_and_the_parts_of_expression
     [
         {"name": "fedavg", "rounds": 1},
         {"name": "glm", "formula": "y ~ sex:log(bmi) + size * age + ns(age, [50], [30, 80])"},
+        {"name": "glm", "formula": "y ~ 0 + factor(sex) + I(bmi > 25):ns(age, df = 2)"},
     ],
 )
 def test_new_rows_need_only_the_columns_of_the_file(raw, capsys, settings):
@@ -211,3 +212,29 @@ def test_with_noise_a_formula_finds_the_true_coefficients():
     result = kit.result(kit.setup_of("glm", frame, data, 8.0, formula="y ~ C(arm, ref='low') + a * flag + I(b / 10)"))
     true = {"(intercept)": -1.4, "arm=high": 0.4, "arm=mid": 0.4, "a": 0.6, "flag": 0.5, "I(b / 10)": -0.2, "a:flag": 0}
     assert {each.name: each.estimate for each in result.coefficients} == pytest.approx(true, abs=0.1)
+
+
+@pytest.mark.slow
+def test_a_model_without_features_predicts_for_each_row(raw):
+    Path("course.toml").write_text(course_text(course("", course={"name": "glm", "formula": "kg ~ 1"})))
+    assert simulate_command(["course.toml", "--run", "run"]) == 0
+    assert predict_command(["runs/run", "raw.csv", "--to", "found.csv"]) == 0
+    expected = [raw.kg[raw.age >= 30].mean()] * len(raw)
+    assert pd.read_csv("found.csv").iloc[:, -1].tolist() == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.slow
+def test_with_noise_conditions_and_listed_levels_need_no_lists():
+    frame, data = kit.study("binomial", 5000, 0)
+    formula = "y ~ I(flag == 1):a + cut(b, c(-Inf, 0, Inf), labels = c('low', 'high'))"
+    names = [each.name for each in kit.result(kit.setup_of("glm", frame, data, 8.0, formula=formula)).coefficients]
+    assert names[1].endswith("=high") and names[2:] == ["I(flag == 1)=FALSE:a", "I(flag == 1)=TRUE:a"]
+    (intercept,) = kit.result(kit.setup_of("glm", frame, data, 8.0, formula="y ~ 1")).coefficients
+    assert 1 / (1 + np.exp(-intercept.estimate)) == pytest.approx(frame["y"].mean(), abs=0.03)
+
+
+@pytest.mark.parametrize("right", ["0 + a", "ns(a, df = 2)"])
+def test_with_noise_the_intercept_stays_and_knots_are_given(right):
+    frame, data = kit.study("binomial", 100, 0)
+    with pytest.raises(ConfigError, match=r"^course\.formula.*noise"):
+        kit.result(kit.setup_of("glm", frame, data, 8.0, formula=f"y ~ {right}"))

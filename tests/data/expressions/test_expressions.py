@@ -48,6 +48,20 @@ def values(text, rows=(0, 1, 2, 3)):
         ("year(pmin(day + 0, '2000-01-01'))", [1970, 1971, 1969, None]),
         ("day + 1e30 * b", [0, None, -1, None]),
         ("is_missing(`day`)", [0, 0, 0, 1]),
+        ("!(sex %in% c('f', 'x'))", [0, 1, 1, 1]),
+        ("a %in% c(2, NA)", [0, 1, 1, 0]),
+        ("b + a %in% 1:2", [1, -2, 0, 5]),
+        ("-b %% 3 + b %/% 2", [0, -2, 0, 3]),
+        ("2 * !a > 1", [2, 0, None, 2]),
+        ("log(a) < 1", [1, 1, None, 1]),
+        ("coalesce(log(a), 7) + is.na(1 / b)", [0, np.log(2), 7, 7]),
+        ("round(0.15 + 0 * b, 1) + round(a + 0.5)", [2.1, 2.1, None, 0.1]),
+        ("ifelse(a > 1, NA, b)", [0, None, None, 5]),
+        ("cut(a, c(0, 1, 2000))", ["(0,1]", "(1,2e+03]", None, None]),
+        ("cut(a, 0:2, right = FALSE, include.lowest = TRUE)", ["[1,2]", "[1,2]", None, "[0,1)"]),
+        ("factor(a, levels = 2:1, labels = c('two', 'one'))", ["one", "two", None, None]),
+        ("interaction(sex, b)", ["f.0", "M.-3", "M.0", None]),
+        ("as.numeric(day) + (day > as.Date('1970-06-01'))", [0, 366, -1, None]),
     ],
 )
 def test_values(text, expected):
@@ -76,6 +90,26 @@ def test_a_bad_expression_is_refused_when_the_course_is_read(text):
     for setting, value in (("where", text), ("derive", {"x": text})):
         with pytest.raises(ConfigError, match=rf"^data\.{setting}"):
             from_mapping({"course": {"name": "fedavg"}, "data": {setting: value, "person": "id"}})
+
+
+@pytest.mark.parametrize(
+    ("text", "spelling"),
+    [
+        ("0 < a < 2", "a < x & x < b"), ("a > 0 && b > 0", "single &"), ("a = 1", "=="), ("a == NA", "is.na(x)"),
+        ("a == T", "TRUE"), ("relevel(factor(a), 2)", "ref = '2'"), ("as.numeric(factor(a))", "column itself"),
+        ("cut(a, 3)", "c(-Inf"), ("factor(a, labels = 1:3)", "levels ="), ("ns(a, df = 2)", "Boundary.knots"),
+        ("a - mean(a)", "statistics"), ("poly(a, 2)", "I(x^2)"),
+    ],
+)  # fmt: skip
+def test_a_refusal_has_the_spelling_that_works(text, spelling):
+    with pytest.raises(ConfigError) as refusal:
+        values(text)
+    assert spelling in str(refusal.value)
+
+
+@pytest.mark.parametrize("where", ["sex not in ['f']", "not (sex in ['f'])", "!sex %in% 'f'"])
+def test_a_subset_without_some_values_keeps_the_rows_without_any(where):
+    assert Evaluator(COLUMNS, 4).chosen(where).tolist() == [False, True, True, True]
 
 
 @pytest.mark.parametrize("derive", [{"x": "X + 1"}, {"x": "y", "y": "x"}, {"Id": "a"}, {"x": "a", "X": "b"}])
@@ -114,6 +148,7 @@ def test_random_expressions_equal_those_of_r():
 @pytest.mark.slow
 def test_a_damaged_text_is_refused_or_gives_each_row_a_value_of_its_own():
     shapes = [*SHAPES, "{}:{}", "{} in [1, 'f']", "bs({}, [1], [0, 3], 2, 1)", "recode({}, {{1: 'f'}})", "cut({}, [1])"]
+    shapes += ["{} %in% c(1, NA)", "{} %% {}", "cut({}, seq(0, 4, 2))", "factor({}, 0:1)", "interaction({}, {})"]
     shapes += (f"{name}({{}})" for name in (*FUNCTIONS, "C", "strata"))
     draws, computed = random.Random(0), 0
     for _ in range(4000):

@@ -95,7 +95,7 @@ def test_kaplan_meier_equals_the_course_with_settings(right, by):
 
 @pytest.mark.slow
 def test_the_linear_predictor_gives_the_scores_of_the_model():
-    formula = "low ~ C(race):age + ns(lwt, [120], [80, 250]) * C(smoke, ref=1) + offset(log(age))"
+    formula = "low ~ C(race):age + I(ftv > 0):log(lwt) + ns(lwt, [120], [80, 250]) * C(smoke, ref=1) + offset(log(age))"
     result = fit(formula)
     table = method_of("low ~ score", data={"derive": {"score": result.linear_predictor()}})[1][0]
     assert table.numbers("score") == pytest.approx(result.scores(method_of(formula)[1][0])[:, 1], abs=1e-12)
@@ -121,6 +121,42 @@ def test_a_stored_course_reads_back_as_it_was():
 def test_a_bad_formula_is_refused_when_the_course_is_read(formula):
     with pytest.raises(ConfigError, match=r"^course\.formula"):
         from_mapping({"course": {"name": "glm", "formula": formula, "weight": "w"}, "data": {"person": "id"}})
+
+
+def test_a_condition_has_a_slope_for_either_group():
+    result = fit("age ~ I(lwt > 120):lwt")
+    assert list(column(result, "p").index) == ["(intercept)", "I(lwt > 120)=FALSE:lwt", "I(lwt > 120)=TRUE:lwt"]
+    matrix = np.column_stack([1 + 0 * BIRTHS.lwt, BIRTHS.lwt * (BIRTHS.lwt <= 120), BIRTHS.lwt * (BIRTHS.lwt > 120)])
+    assert column(result, "estimate").tolist() == pytest.approx(np.linalg.lstsq(matrix, BIRTHS.age)[0].tolist())
+
+
+def test_without_an_intercept_each_level_has_its_mean():
+    result = fit("lwt ~ factor(race) - 1")
+    assert column(result, "estimate").tolist() == pytest.approx(BIRTHS.groupby("race").lwt.mean().tolist())
+    assert "compared with" not in result.shown().legend
+
+
+def test_a_level_without_complete_rows_is_no_reference():
+    frame = BIRTHS.assign(age=BIRTHS.age.where(BIRTHS.race != 1))
+    assert list(column(fit("lwt ~ factor(race) + age", frame), "p").index) == ["(intercept)", "race=3", "age"]
+
+
+def test_a_constant_condition_does_not_take_its_slope_away():
+    with pytest.raises(CourseError, match=r"course\.formula.*hardly varies"):
+        fit("lwt ~ smoke + I(age > 0):age")
+
+
+def test_a_dot_is_all_that_the_outcome_does_not_read():
+    frame = BIRTHS[["lwt", "age", "smoke"]]
+    assert fit("log(lwt) ~ .", frame).coefficients[1].estimate == fit("log(lwt) ~ age + smoke").coefficients[1].estimate
+    assert list(column(fit("log(lwt) ~ . - 1", frame), "p").index) == ["age", "smoke"]
+
+
+@pytest.mark.parametrize("where", ["", "a > 1"])
+def test_a_column_that_is_taken_out_leaves_the_course_file_as_it_was(where):
+    config = from_mapping({"course": {"name": "glm", "formula": "y ~ a + b - b"}, "data": {"where": where}})
+    assert "b" in config.data.inputs and replace(config).data == config.data
+    assert to_mapping(config)["data"]["where"] == where
 
 
 def test_an_unknown_reference_is_refused():

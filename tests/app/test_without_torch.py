@@ -128,6 +128,47 @@ def test_hosts_reach_one_result(tmp_path: Path, name: str, change: dict[str, Any
     assert all("verdict" in report and ("privacy" in report) == (name == "boost") for report in reports)
 
 
+EVERY_COMMAND = """
+import sys
+
+def block(event, arguments):  # scipy, which XGBoost loads, fails if sys.modules has None for torch
+    assert event != "import" or arguments[0].partition(".")[0] != "torch", "torch is imported"
+
+sys.addaudithook(block)
+import pathlib, pandas, p2pfl
+from p2pfl.app.commands import view
+from p2pfl.app.commands.main import main
+
+for line in (
+    "init written.toml --data table.csv --label ill --algorithm glm",
+    "check course.toml",
+    "data show course.toml",
+    "simulate course.toml --run one --folds 2",
+    "report runs/one",
+    "report runs/one --html report.html",
+    "runs",
+    "status runs/one",
+    "predict runs/one table.csv --to predicted.csv",
+    "evaluate runs/one",
+    "evaluate runs/one --data table.csv --metrics f1",
+    "export runs/one",
+    "audit course.toml --to audit.html",
+):
+    assert main(line.split()) == 0, line
+assert main("tune course.toml --over course.depth=1,2".split()) == 2  # it has no metric to tune
+assert view.answer_about({"one": pathlib.Path("runs/one")}, ["one"]).status.result
+assert str(p2pfl.study(data=[pandas.read_csv("table.csv")] * 3).table_one(by="ward"))
+"""
+
+
+@pytest.mark.slow
+def test_no_command_on_a_run_on_tables_loads_torch(tmp_path: Path) -> None:
+    """Those of hosts are tested above, and those of standing sites in tests/studies/test_serve.py."""
+    tables = course(tmp_path, "boost", {"course": {"rounds": 2, "depth": 2}})
+    (tmp_path / "course.toml").write_text(course_text(p2pfl.from_mapping(tables)))
+    python(tmp_path, EVERY_COMMAND)
+
+
 @pytest.mark.slow
 def test_a_site_that_trains_loads_torch_beside_its_event_loop(tmp_path: Path) -> None:
     """On the loop, the import would keep it silent for seconds, and the hub would give it up."""

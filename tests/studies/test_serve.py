@@ -9,9 +9,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from p2pfl.app.course.config import course_text, from_mapping
 from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.errors import ConfigError
 from p2pfl.studies.control import SiteClient
+from tests.app.test_without_torch import COMMAND as WITHOUT_TORCH
+from tests.app.test_without_torch import python
 from tests.end_to_end.process import free_port
 from tests.studies.kit import GLM, Processes, usual_frames
 from tests.studies.test_service import TABLE_ONE, assert_pooled_fit
@@ -26,7 +29,10 @@ def test_three_sites_answer_an_analyst_and_survive_kills(tmp_path: Path) -> None
         for seed in range(10):
             assert_pooled_fit(anna.result(anna.wait(anna.submit(GLM | {"seed": seed}, "heart"), 60).id))
         assert stat.S_IMODE((home / "north" / SITE_STATE).stat().st_mode) == 0o700
-        assert not [each for each in psutil.Process(sites.running["east"].pid).memory_maps() if "libtorch" in each.path]
+        (home / "anna" / "glm.toml").write_text(course_text(from_mapping(GLM)))
+        python(home / "anna", WITHOUT_TORCH, "submit", "glm.toml", "--data", "heart")
+        for process in sites.running.values():
+            assert not [each for each in psutil.Process(process.pid).memory_maps() if "libtorch" in each.path]
         held = anna.submit(TABLE_ONE, "heart")
         sites.until(lambda: sites["north"].job(held).needs_approval and sites["south"].job(held).needs_approval)
         sites["north"].approve(held)

@@ -211,7 +211,7 @@ def _check(options: SimulateOptions, setup: Setup) -> None:
     modelless = f"--keep-every is set, but {setup.algorithm.name} has no weights to keep; leave it out"
     require(setup.algorithm.has_model or not options.keep_every, modelless)
     if options.folds or options.leave_site_out:
-        from p2pfl.app.simulation.folds import check_folds  # noqa: PLC0415 - loads torch
+        from p2pfl.app.simulation.folds import check_folds  # noqa: PLC0415 - few runs need it
 
         check_folds(setup, options.folds)
     Availability(options.config.availability, options.config.seed, setup.topology.n)
@@ -232,7 +232,7 @@ def _cross_validate(
     display: Display, folder: RunFolder, setup: Setup, compute: Compute, results: dict[str, Any], folds: int
 ) -> None:
     """Add the folds to the results and to their report."""
-    from p2pfl.app.simulation.folds import cross_validation  # noqa: PLC0415 - loads torch
+    from p2pfl.app.simulation.folds import cross_validation  # noqa: PLC0415 - few runs need it
 
     def step(name: str, done: Round) -> None:
         if done.round == 1:

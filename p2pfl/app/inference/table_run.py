@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,20 +10,19 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor, nn
 
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import Config, stored_course
 from p2pfl.app.course.model_inputs import WHOLE, read_inputs
 from p2pfl.app.course.run_files import REPORT
+from p2pfl.app.inference.predicted_rows import log_chances
 from p2pfl.app.runs.method_results import method_of, reading_result, result_of
 from p2pfl.data.limits import within_memory
 from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.data.specs import SiteSpec, is_table
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of
-from p2pfl.learn.evaluation.metrics import measure
+from p2pfl.learn.metrics.definitions import METRICS
 from p2pfl.tables.columns.design import Feature, is_stratum
 from p2pfl.tables.columns.measuring import concordance_quality, label_predictions, risk_totals
 from p2pfl.tables.results.method_result import TableModel
@@ -33,9 +31,7 @@ if TYPE_CHECKING:
     from p2pfl.app.course.building.new_rows import NewTable
     from p2pfl.app.inference.raw_table import RawTable
 
-__all__ = ["TableModule", "TableRun", "has_table_result", "open_table_run"]
-
-log = logging.getLogger("p2pfl.app")
+__all__ = ["TableRun", "has_table_result", "open_table_run"]
 
 
 def has_table_result(folder: Path) -> bool:
@@ -107,12 +103,13 @@ class TableRun:
             return quality.rows, quality.metrics
         found = label_predictions(np.concatenate(scores), np.concatenate([design.labels(each) for each in tables]))
         require(len(found.targets) > 0, "the data have no row with a label that the model can be applied to")
-        outputs, y = torch.from_numpy(found.outputs), torch.from_numpy(found.targets)
+        outputs = found.outputs.astype(np.float64)
         if not self.classes:
-            return len(y), measure([*dict.fromkeys(("rmse", "mae", *wanted))], outputs, y[:, 0])
+            return len(outputs), _metrics(("rmse", "mae", *wanted), outputs, found.targets[:, 0])
         own = [*["auc"] * (len(self.classes) == len(np.unique(found.targets)) == 2), *wanted]
-        usual = {"loss": float(nn.functional.cross_entropy(outputs, y)), "accuracy": found.value("accuracy")}
-        return len(y), {**usual, **measure([*dict.fromkeys(own)], outputs, y)}
+        loss = -log_chances(outputs)[np.arange(len(outputs)), found.targets].mean()
+        usual = {"loss": float(loss), "accuracy": found.value("accuracy")}
+        return len(outputs), {**usual, **_metrics(own, outputs, found.targets)}
 
     def preparation(self) -> bytes:
         """The content of columns.json: all that another program needs to turn a table into the model's terms."""
@@ -124,6 +121,21 @@ class TableRun:
             "classes": self.classes,
         }
         return msgspec.json.format(msgspec.json.encode(described))
+
+
+def _metrics(paths: Sequence[str], outputs: Numbers, targets: npt.NDArray[Any]) -> dict[str, float]:
+    """Each metric that has a finite value, by its name. Only a function of the user's own gets tensors."""
+    found: dict[str, float] = {}
+    for path in dict.fromkeys(paths):
+        if ":" in path:
+            import torch  # noqa: PLC0415 - see above
+
+            from p2pfl.learn.evaluation.metrics import measure  # noqa: PLC0415 - loads torch
+
+            found |= measure([path], torch.from_numpy(outputs), torch.from_numpy(targets))
+        else:
+            found[path] = METRICS[path].of(outputs, targets[:, None] if targets.dtype.kind == "f" else targets)
+    return {name: value for name, value in found.items() if np.isfinite(value)}
 
 
 def _described(feature: Feature) -> dict[str, object]:
@@ -147,29 +159,3 @@ def open_table_run(folder: Path, seat: int | None = None, dates: str | None = No
     computed = {each.name: each.expression for each in model.design.features if each.expression}
     spec = replace(spec, derive=spec.derive | computed)  # only the model has the knots that the run has found
     return TableRun(config, SiteSpec.of(spec, replace(spec.own, dates=dates)) if dates else spec, model)
-
-
-class TableModule(nn.Module):
-    """The model of a method on tables, as `p2pfl.load_run` gives it."""
-
-    def __init__(self, run: TableRun) -> None:
-        super().__init__()
-        self._run = run
-        self.result, self.classes = run.model, run.classes
-
-    def terms(self, frame: Any) -> Numbers:
-        """(rows, terms) The matrix that the exported model for XGBoost takes. Raises ConfigError."""
-        return self.result.design.matrix(self._read(frame))
-
-    def forward(self, frame: Any) -> Tensor:
-        """(rows, classes) logits, or (rows, 1) numbers; NaN for a row without a prediction. Raises ConfigError."""
-        scores, whole = self._run.scores(self._read(frame))
-        return torch.from_numpy(np.where(whole[:, None], scores.reshape(len(scores), -1), np.nan))
-
-    def _read(self, frame: Any) -> SiteTable:
-        kind = f"the model of {self._run.config.course.name} needs named columns, but got a {type(frame).__name__}"
-        require(hasattr(frame, "columns"), f"{kind}; give it a data frame of pandas or polars")
-        rows = self._run.read("the data frame", frame=frame)
-        for note in rows.notes:
-            log.info("%s", note)
-        return rows.table

@@ -27,7 +27,8 @@ from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.references import advice_for_programs
 from p2pfl.app.course.run_files import MODEL, SEATS
 from p2pfl.app.inference.run_setup import prepared_again
-from p2pfl.app.inference.table_run import TableModule, has_table_result, open_table_run
+from p2pfl.app.inference.table_module import TableModule
+from p2pfl.app.inference.table_run import has_table_result, open_table_run
 from p2pfl.app.inference.tokenizer_batches import TokenizerBatches, with_tokenizer_padding
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.data.dataset import Dataset

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean, stdev
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
@@ -24,7 +24,6 @@ from p2pfl.app.runs.method_results import result_of
 from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.app.terminal.words import measured
-from p2pfl.compute.job import Compute
 from p2pfl.data.draws import Flags, row_keys
 from p2pfl.data.held_out import RowUnits, copies, held_out
 from p2pfl.data.site_table import SiteTable
@@ -34,6 +33,9 @@ from p2pfl.sim.report import Round
 from p2pfl.tables.columns.measuring import concordance_quality, label_predictions, risk_totals
 from p2pfl.tables.regression.tails import critical_value
 from p2pfl.tables.results.method_result import TableModel
+
+if TYPE_CHECKING:
+    from p2pfl.compute.job import Compute
 
 __all__ = ["check_folds", "cross_validation"]
 

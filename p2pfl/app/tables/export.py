@@ -34,7 +34,7 @@ def table_files(run: TableRun, formats: Collection[str], predict: Predict) -> di
     expected = predicted_probes(predict, cells, run.spec.own.names)
     if "onnx" in formats:
         from p2pfl.app.inference.onnx_graph import run_onnx  # noqa: PLC0415 - needs the extra
-        from p2pfl.app.inference.onnx_model import table_onnx  # noqa: PLC0415 - the same
+        from p2pfl.app.tables.onnx_model import table_onnx  # noqa: PLC0415 - the same
 
         with exporting(f"the model of {name}", "ONNX"):
             files[ONNX] = table_onnx(run)

@@ -7,12 +7,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
 from p2pfl.app.course.model_inputs import ModelInputs
 from p2pfl.data.changes import outside_subset
@@ -27,6 +25,9 @@ from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require
 from p2pfl.tables.columns.design import Feature
 from p2pfl.text import name_key
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["NewRows", "NewTable", "frame_features", "numbers_of", "read_features", "read_rows"]
 
@@ -57,6 +58,8 @@ def read_rows(
 
     `given`: the cells, if they are in memory already; `path` is then their name.
     """
+    import torch  # noqa: PLC0415 - methods on tables need none
+
     features, spec = inputs.kind.features, SiteSpec.of(spec, inputs.own)
     label = (spec.label or "label",) if labelled else ()
     wanted = _in_header(spec, (*columns_of(features), *label))

@@ -17,7 +17,7 @@ from p2pfl.data.names import listed, places_of
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import name_key
 
-__all__ = ["MAX_TERMS", "Formula", "OpenSpline", "read_formula"]
+__all__ = ["MAX_TERMS", "Formula", "OpenSpline", "read_formula", "spline_name"]
 
 MAX_TERMS = 500
 """The most coefficients of a regression."""
@@ -100,6 +100,11 @@ def read_formula(text: str) -> Formula:
         return Formula()
     with blaming("course.formula"):
         return _Expansion().whole(phrase_of(text, _LIKE, _MAX_TOKENS))
+
+
+def spline_name(call: Expression) -> str:
+    """The name of a spline. Those of its columns add a number to it."""
+    return f"{call.kind}({call.arguments[0].text})"
 
 
 def _limited(terms: Iterable[frozenset[Factor]]) -> _Terms:
@@ -233,7 +238,7 @@ class _Expansion:
             x, knots, bounds, *degree, _ = given.arguments
             fixed = ", ".join(map(str, ([*knots.value], [*bounds.value], *(each.value for each in degree))))
             for at in range(1, spline_width(given) + 1):
-                names += (self.column(parse(f"{kind}({x.text}, {fixed}, {at})"), name=f"{kind}({x.text}){at}"),)
+                names += (self.column(parse(f"{kind}({x.text}, {fixed}, {at})"), name=f"{spline_name(given)}{at}"),)
         elif kind in ("C", "factor", "relevel"):
             x, reference = _as_category(given)
             names = (self.column(x, f"C {reference}"),)
@@ -249,7 +254,7 @@ class _Expansion:
     def open_spline(self, given: Expression) -> str:
         x, *fixed = given.arguments
         values = parse(f"as.numeric({x.text})")
-        name = self.column(values, str([given.value, *(each.value for each in fixed)]), f"{given.kind}({x.text})")
+        name = self.column(values, str([given.value, *(each.value for each in fixed)]), spline_name(given))
         self.formula.splines.setdefault(name, OpenSpline(given, [])).spellings.append(given.text)
         return name
 

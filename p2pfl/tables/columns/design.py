@@ -9,6 +9,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2pfl.data.changes import DataChange
+from p2pfl.data.expression_syntax import Expression, parse
+from p2pfl.data.expressions.formula import spline_name
+from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.names import matches
 from p2pfl.data.site_table import Numbers, SiteColumn, SiteTable
 from p2pfl.errors import ConfigError
@@ -143,6 +146,13 @@ class Design(Struct, kw_only=True):
 
 def _cells(features: list[Feature], table: SiteTable) -> list[Numbers]:
     own = matches((feature.name for feature in features), table.columns)
-    if lacking := [feature.name for feature in features if feature.name not in own]:
-        raise ConfigError(f"the table lacks the column {lacking[0]!r}, which the course uses; add it")
-    return [feature.cells(table.columns[own[feature.name]]) for feature in features]
+    return [each.cells(table.columns[own[each.name]] if each.name in own else _basis(each, table)) for each in features]
+
+
+def _basis(feature: Feature, table: SiteTable) -> SiteColumn:
+    """A column of a spline. The table of a site has only its argument if the run has found the knots."""
+    call = parse(feature.expression) if feature.expression else None
+    if call is None or call.kind not in ("ns", "bs") or spline_name(call) not in table.columns:
+        raise ConfigError(f"the table lacks the column {feature.name!r}, which the course uses; add it")
+    argument = Expression("column", value=spline_name(call))
+    return Evaluator(table.columns, len(table)).value(Expression(call.kind, (argument, *call.arguments[1:])))

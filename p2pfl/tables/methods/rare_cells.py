@@ -79,7 +79,8 @@ def cell_summand(asked: Enquiry, table: SiteTable, interactions: Interactions = 
         for (one, (first, height)), (other, (second, width)) in combinations_with_replacement(enumerate(found), 2)
     }
     for at, factors in enumerate(joint, len(columns)):  # the rows in which the product is not 0
-        numbers = [table.columns[each.name].cells for each in factors if each.values is None]
+        own = (table.columns[each.name] for each in factors if each.values is None)
+        numbers = [column.cells for column in own if not column.is_truth]  # a condition has a term for FALSE too
         places, width = found[at]
         counts[str(at)] = persons_at(table.persons, np.where(np.all(numbers, 0), places, width), width + 1)[:-1]
     return Summand({**counts, "rows": np.array([table.units])})

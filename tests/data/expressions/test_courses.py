@@ -230,7 +230,7 @@ def test_with_noise_conditions_and_listed_levels_need_no_lists():
     names = [each.name for each in kit.result(kit.setup_of("glm", frame, data, 8.0, formula=formula)).coefficients]
     assert names[1].endswith("=high") and names[2:] == ["I(flag == 1)=FALSE:a", "I(flag == 1)=TRUE:a"]
     (intercept,) = kit.result(kit.setup_of("glm", frame, data, 8.0, formula="y ~ 1")).coefficients
-    assert 1 / (1 + np.exp(-intercept.estimate)) == pytest.approx(frame["y"].mean(), abs=0.03)
+    assert 1 / (1 + np.exp(-intercept.estimate)) == pytest.approx((frame["y"] == data["labels"][1]).mean(), abs=0.03)
 
 
 @pytest.mark.parametrize("right", ["0 + a", "ns(a, df = 2)"])

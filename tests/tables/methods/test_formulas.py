@@ -190,6 +190,13 @@ def test_a_rare_cell_of_an_interaction_and_another_flag_stays_hidden():
         run_alone(method, [replace(each, strict=True) for each in tables], 10)
 
 
+def test_the_rows_behind_the_slope_of_a_false_condition_need_min_rows():
+    frame = crossed(0).assign(x=np.arange(600) - 200.0)
+    frame["x"] = frame.x.clip(lower=0).where(frame.index >= 3, 1.5)
+    with pytest.raises(CourseError, match=r"course\.formula.*cell"):
+        fit("y ~ I(a == 0):x", frame, min_rows=10)
+
+
 def test_a_site_multiplies_only_the_columns_of_its_own_formula():
     result, (method, tables) = fit("y ~ a * b", crossed(50)), method_of("y ~ a + b", crossed(50))
     asked = FitQuestion(stage="step", design=result.design, terms=result.coefficients, fitted=[0.0] * 4)

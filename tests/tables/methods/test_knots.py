@@ -43,6 +43,12 @@ def test_the_bounds_have_min_rows_beyond_them_and_the_note_gives_the_same_fit(st
     assert column(result, "estimate").equals(column(fit(f"y ~ {spelling(result)}", ROWS), "estimate"))
 
 
+def test_the_model_predicts_for_the_table_of_a_site():
+    result = fit("y ~ ns(x, df = 3)", ROWS)
+    fixed, table = method_of(f"y ~ {spelling(result)}", ROWS)[1][0], method_of("y ~ ns(x, df = 3)", ROWS)[1][0]
+    assert result.scores(table).tolist() == result.scores(fixed).tolist()
+
+
 def test_the_bounds_count_persons():
     frame = ROWS.assign(id=ROWS.id * 3 + ROWS.index % 3)
     low = numbers(fit("y ~ ns(x, df = 2)", frame, data={"person": "id"}))[1]

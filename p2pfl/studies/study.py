@@ -150,10 +150,12 @@ class Study:
 
     def _needed(self, course: Mapping[str, Any]) -> dict[str, str]:
         """The derived columns that a formula reads. Sites would have to judge any others, too."""
-        if not (formula := read_formula(course.get("formula", ""))).response:
+        formula = read_formula(course.get("formula", ""))
+        if not formula.response or formula.takes_all:
             return self._derived
         texts = (*formula.derive.values(), self.settings.get("data.where") or "true")
         named = [formula.response, formula.features, *formula.roles.values(), *(parse(each).columns for each in texts)]
+        named.append(formula.removed)
         named.append([course.get("weight") or self.settings.get("course.weight", "")])
         wanted = {name_key(name) for names in named for name in names}
         for name, expression in reversed(in_sequence(self._derived).items()):

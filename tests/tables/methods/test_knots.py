@@ -12,6 +12,7 @@ import pytest
 
 from p2pfl.errors import CourseError
 from p2pfl.tables.methods.knots import _Knots, _KnotSearch, _WithKnots
+from p2pfl.tables.methods.totals import named_values
 from p2pfl.tables.sums.method import run_alone
 from tests.tables.methods.regressions import column, decoded, fitted
 from tests.tables.methods.test_formulas import fit, method_of, sites
@@ -47,6 +48,11 @@ def test_the_model_predicts_for_the_table_of_a_site():
     result = fit("y ~ ns(x, df = 3)", ROWS)
     fixed, table = method_of(f"y ~ {spelling(result)}", ROWS)[1][0], method_of("y ~ ns(x, df = 3)", ROWS)[1][0]
     assert result.scores(table).tolist() == result.scores(fixed).tolist()
+
+
+def test_a_site_can_review_the_values_that_it_would_name():
+    method, tables = method_of("y ~ ns(x, df = 3) + side", ROWS.assign(side=["left", "right"] * 150))
+    assert named_values(method, tables[0], 10) == [("side", "left"), ("side", "right")]
 
 
 def test_the_bounds_count_persons():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import textwrap
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -67,10 +67,12 @@ class JobsOptions(SitesOptions):
 
 @dataclass(frozen=True, slots=True)
 class PublishOptions(SitesOptions):
-    """Serve the present content of a data set's file. Until then, jobs read a frozen copy."""
+    """Serve the present content of a data set's file and of its data dictionary. Until then, jobs read a frozen copy."""
 
     data: Positional[str]
     """The name of the data in site.toml."""
+    erase: bool = field(default=False, kw_only=True)
+    """Also delete all earlier copies of the table, as after removing a patient who has withdrawn."""
 
 
 def sites_command(arguments: list[str]) -> int:
@@ -128,8 +130,9 @@ def publish_command(arguments: list[str]) -> int:
     """Run `p2pfl publish`."""
     options = parse(PublishOptions, arguments, "p2pfl publish")
     service, display = options.opened()
-    offer = service.publish(options.data)
+    offer = service.publish(options.data, erase=options.erase)
     display.line(f"this site now serves version {offer.version} of {offer.name}")
+    _print(display, list(offer.notes))
     display.row("offer", **msgspec.to_builtins(offer))
     return 0
 

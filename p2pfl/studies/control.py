@@ -15,7 +15,7 @@ import msgspec
 
 from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.errors import ConfigError, CourseError, require_posix
-from p2pfl.studies.jobs import EXPIRES_SECONDS, DataOffer, JobView, SiteView
+from p2pfl.studies.jobs import EXPIRES_SECONDS, JobView, PublishedData, SiteView
 from p2pfl.text import one_line
 
 __all__ = ["SiteClient", "socket_address"]
@@ -107,9 +107,9 @@ class SiteClient:
         """End a job at all sites. One that has ended stays as it is."""
         return self._call(JobView, "cancel", job_id)
 
-    def publish(self, data: str) -> DataOffer:
-        """Serve the present content of a data set's file as its next version."""
-        return self._call(DataOffer, "publish", data)
+    def publish(self, data: str, *, erase: bool = False) -> PublishedData:
+        """Serve the present content of a data set's file and dictionary. `erase`: delete all earlier copies."""
+        return self._call(PublishedData, "publish", data, *[True] * erase)
 
     def page(self) -> str:
         """The secret link to the page on which jobs are approved. It changes when the service restarts."""

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.column_rule import ColumnRule
-from p2pfl.data.names import is_number, matches
+from p2pfl.data.names import code_name, is_number, matches
 from p2pfl.data.specs import SiteSpec
 from p2pfl.data.tables.ruled import missing_texts
 
@@ -32,11 +32,18 @@ def differing_setting(job: SiteSpec, read: Collection[str]) -> str:
             missing = missing_texts(rule, own.missing_values)
             if lists[name] and (rule.type == "date" or missing.intersection(map(_key, lists[name]))):
                 return setting
+            if rule.type == "number" and any(map(_is_spelling, lists[name])):
+                return setting
     return ""
 
 
 def _key(text: str) -> str:
     return class_name(text.strip()).lower()
+
+
+def _is_spelling(level: str) -> bool:
+    """Whether a level is a special way to write a number, as 007 is. A column of numbers has forgotten that."""
+    return is_number(level) and class_name(level) != code_name(float(level))
 
 
 def _is_missing(text: str, read: Collection[ColumnRule], job: SiteSpec) -> bool:

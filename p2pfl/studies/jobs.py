@@ -15,8 +15,8 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
 
 __all__ = [
-    "EXPIRES_SECONDS", "FINAL", "DataOffer", "JobState", "JobView", "SignedText", "SiteDecision", "SiteView",
-    "StudyJob", "local_time",
+    "EXPIRES_SECONDS", "FINAL", "DataOffer", "JobState", "JobView", "PublishedData", "SignedText", "SiteDecision",
+    "SiteView", "StudyJob", "local_time",
 ]  # fmt: skip
 
 JobState = Literal["waiting", "running", "done", "refused", "failed", "cancelled", "expired"]
@@ -39,6 +39,13 @@ class DataOffer(Struct, frozen=True):
     rules: tuple[str, ...] = ()
     epsilon_left: float | None = None
     """The limit for the epsilon of these data, less what is spent; None without a limit."""
+
+
+class PublishedData(DataOffer, frozen=True):
+    """The offer after `publish`, for the site's own user."""
+
+    notes: tuple[str, ...] = ()
+    """The changes, their effect on answers, and the cells that cannot be read. They never leave the site."""
 
 
 class StudyJob(Struct, frozen=True):

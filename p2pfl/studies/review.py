@@ -124,9 +124,15 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     course = course_of(job, policy.code)
     if course.privacy.plain and (limits := " and ".join(policy.epsilon_rules)):
         raise OpenRefusal(f"its {limits} demands noise; give p2pfl.study an epsilon, or the course a table [privacy]")
+    config = data.localised(course, job.sites.index(node.id))
+    if setting := data.differing_setting(course, config):
+        raise OpenRefusal(
+            f"{setting} differs from its data dictionary, which no job can change; leave it out, or ask the site to "
+            "correct its dictionary"
+        )
     local = LocalJob(
-        node=node, id=record.id, job=job, folder=record.folder, config=data.localised(course, job.sites.index(node.id)),
-        policy=policy, ledgers=data.options.ledgers, ended=record.ended,
+        node=node, id=record.id, job=job, folder=record.folder, config=config, policy=policy,
+        ledgers=data.options.ledgers, ended=record.ended,
     )  # fmt: skip
     (facts, key), terms = runner.review(local), terms_of(course)
     found, objections, excused = breaches(policy, terms, facts), [], []

@@ -6,8 +6,11 @@ This catches mistakes and plain attacks. Three questions, or clever arithmetic, 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import reduce
+from operator import or_
 from pathlib import Path
 from typing import Any
 
@@ -37,30 +40,69 @@ class RowSets:
 
     sets: dict[int, str]
     persons: Counts
-    """The number of each row's person."""
+    """The number of each row's person; -1 for a row that only earlier versions have."""
+    version: int = 0
+    columns: frozenset[str] = frozenset()
+    """The site's columns that the job reads."""
+    edits: Mapping[str, Mapping[int, int]] = field(default_factory=dict)
+    """For those of them with corrected cells: the rows in which each version has changed them."""
+
+
+class _Answered(msgspec.Struct, frozen=True):
+    """The content of a .sets file."""
+
+    version: int
+    columns: frozenset[str]
+    sets: list[bytes]
+
+
+@dataclass(frozen=True)
+class _Reading:
+    """The cells that a job has read. The records of releases before 0.5.0 do not say which columns."""
+
+    version: int = 0
+    columns: frozenset[str] | None = None
+
+    def has(self, column: str) -> bool:
+        return self.columns is None or column in self.columns
 
 
 class RowRecord:
-    """The sets of all accepted jobs on one version of the data, in a folder. Its methods raise JournalError."""
+    """The sets of all accepted jobs on all versions of the data, in a folder. Its methods raise JournalError."""
 
     def __init__(self, path: Path, min_rows: int) -> None:
-        self._path, self._least, self._known = path, min_rows, set[int]()
+        self._path, self._least = path, min_rows
+        self._known = defaultdict[int, set[_Reading]](set)
         try:
             for file in path.glob("*.rows"):
-                self._known.update(map(int.from_bytes, msgspec.msgpack.decode(file.read_bytes(), type=list[bytes])))
+                self._note(msgspec.msgpack.decode(file.read_bytes(), type=list[bytes]), _Reading())
+            for file in path.glob("*.sets"):
+                answered = msgspec.msgpack.decode(file.read_bytes(), type=_Answered)
+                self._note(answered.sets, _Reading(answered.version, answered.columns))
         except (OSError, msgspec.DecodeError) as error:
             raise JournalError(f"the record of rows in {path} cannot be read ({error}); restore it") from error
+
+    def _note(self, sets: list[bytes], reading: _Reading) -> None:
+        for each in sets:
+            self._known[int.from_bytes(each)].add(reading)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no job has been recorded."""
+        return not self._known
 
     def objection(self, job: RowSets) -> str:
         """All reasons to ask a person, or an empty text. They are for this site's eyes only."""
         size, few = len(job.persons), f"fewer than {self._least} persons"
-        most_rows = int(np.sort(np.bincount(job.persons))[::-1][: self._least - 1].sum())
+        present = job.persons >= 0
+        most_rows = int(np.sort(np.bincount(job.persons[present]))[::-1][: self._least - 1].sum() + (~present).sum())
 
         def is_small(rows: int) -> bool:
             if not 0 < rows.bit_count() <= most_rows:
                 return False
             bits = np.unpackbits(np.frombuffer(rows.to_bytes((size + 7) // 8), np.uint8), count=size)
-            return len(np.unique(job.persons[bits > 0])) < self._least
+            # Rows that are gone may be earlier forms of those that are there, so they add no person.
+            return max(1, len(np.unique(job.persons[present & (bits > 0)]))) < self._least
 
         others, reasons = dict.fromkeys(self._known, "those of an earlier job"), list[str]()
         for rows, name in job.sets.items():
@@ -70,14 +112,29 @@ class RowRecord:
                 elif near := next((each for other, each in others.items() if is_small(rows ^ other)), ""):
                     reasons.append(f"{name} and {near} differ by {few}")
             others[rows] = name
+            for column, edits in job.edits.items():
+                if any(map(is_small, self._differences(rows, column, edits))):
+                    reasons.append(f"{name} differ from an earlier job's in {few}, as {column!r} was corrected since")
         return f"min_rows: {'; '.join(dict.fromkeys(reasons))}; the answers can show these persons" if reasons else ""
+
+    def _differences(self, rows: int, column: str, edits: Mapping[int, int]) -> Iterator[int]:
+        """For each set that was answered before a column was corrected: the rows in which the column differs now."""
+        if any(each.version >= max(edits) and each.has(column) for each in self._known.get(rows, ())):
+            return
+        for other, readings in self._known.items():
+            for version in {each.version for each in readings if each.has(column)}:
+                since = reduce(or_, (edited for number, edited in edits.items() if number > version), 0)
+                if since & rows & other:
+                    yield (rows ^ other) | (since & rows)
 
     def add(self, job: RowSets) -> None:
         """Save the sets of a job that this site accepts."""
-        if new := sorted(job.sets.keys() - self._known):
-            content = msgspec.msgpack.encode([each.to_bytes((each.bit_length() + 7) // 8) for each in new])
-            save(self._path / f"{hashlib.sha256(content).hexdigest()[:32]}.rows", content)
-            self._known.update(new)
+        reading = _Reading(job.version, job.columns)
+        if new := sorted(rows for rows in job.sets if reading not in self._known.get(rows, ())):
+            sets = [each.to_bytes((each.bit_length() + 7) // 8) for each in new]
+            content = msgspec.msgpack.encode(_Answered(job.version, job.columns, sets))
+            save(self._path / f"{hashlib.sha256(content).hexdigest()[:32]}.sets", content)
+            self._note(sets, reading)
 
 
 def row_sets(config: Config[Any], table: SiteTable, min_rows: int) -> RowSets:

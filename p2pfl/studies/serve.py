@@ -46,13 +46,7 @@ class ServingSite:
             self._process.close()
             raise
         self.service.report = self._report
-        usual = from_mapping({"course": {"name": "glm", "formula": "y ~ x"}})
-        for data in self.service.data.values():  # loads now what the first job would wait for
-            try:
-                spec = replace(usual.data, person=data.offer().person)
-                data.table(data.localised(replace(usual, data=spec), 0).data)
-            except UserError as error:
-                log.warning("jobs on %s may fail: %s", data.name, error)
+        from_mapping({"course": {"name": "glm", "formula": "y ~ x"}})  # loads now what the first job would wait for
         gc.freeze()  # or collections during jobs would search all that was loaded
 
     async def run(self) -> None:
@@ -65,11 +59,8 @@ class ServingSite:
             service.federation.refresh(tuple(data.offer() for data in service.data.values()))
             for name, data in service.data.items():
                 display.line(f"serving version {data.version} of {name} under the rules in site.toml")
-                if not data.rules.policy.person and (column := repeating_id(data.grid.columns)):
-                    display.line(
-                        f"note: column {column!r} of {name} seems to name persons with several rows; if it does, set "
-                        "it as person in site.toml, so that min_rows and epsilon count persons"
-                    )
+                for note in data.notes:
+                    display.line(note)
                 if data.source.is_file() and not filecmp.cmp(data.source, data.file):
                     display.line(f"note: {data.source.name} has changed; jobs read its old copy until you publish it")
             if service.federation.kept.founder == self.node.id:

@@ -2,32 +2,41 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, fields, replace
-from itertools import count
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
-from p2pfl.app.course.building.site_tables import reading_spec, whole_table
+from p2pfl.app.course.building.site_tables import columns_read, reading_spec, whole_table
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import host_part
 from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.site_data import SiteData
 from p2pfl.app.terminal.console import Display
-from p2pfl.data.names import matches
-from p2pfl.data.site_table import SiteTable
-from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
+from p2pfl.app.terminal.words import counted
+from p2pfl.data.names import listed, matches
+from p2pfl.data.site_table import Counts, SiteTable
+from p2pfl.data.specs import OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, read_grid
+from p2pfl.data.tables.ids import repeating_id
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import Policy
+from p2pfl.studies.dictionary_file import DataDictionary, read_dictionary, write_dictionary
+from p2pfl.studies.erasure import erase
+from p2pfl.studies.frozen_table import FrozenTable, completed
+from p2pfl.studies.job_reading import differing_setting
 from p2pfl.studies.jobs import DataOffer
+from p2pfl.studies.row_changes import RowChanges, compared
 from p2pfl.studies.row_record import RowRecord, RowSets, row_sets
 from p2pfl.studies.site_file import DataRules
 from p2pfl.studies.store import load, save
+from p2pfl.text import name_key
 from p2pfl.topology.file import toml_value
 
 __all__ = ["ServedData"]
@@ -41,9 +50,13 @@ class _Version(msgspec.Struct, frozen=True):
     export: OwnExport
     person: str
     places: list[int]
-    """The number of each row in the record of rows. A row keeps it in later versions, as long as it is unchanged."""
+    """The number of each row in the record of rows. A row keeps it in later versions, also if it is corrected."""
     size: int
     """The number of places that all versions have used."""
+    dictionary: DataDictionary | None = None
+    """Releases before 0.5.0 had none."""
+    edits: dict[str, dict[int, bytes]] = {}
+    """By column and version: the places whose cell has changed, as a bitmap."""
 
 
 class ServedData:
@@ -52,79 +65,231 @@ class ServedData:
     def __init__(self, name: str, rules: DataRules, home: Path, ledgers: Path) -> None:
         self.name, self.rules, self.folder = name, rules, home / SITE_STATE / "data" / name
         self.source = home / Path(rules.path).expanduser()
-        self.options = NodeOptions(**asdict(rules.policy), privacy_ledgers=ledgers, privacy_data=rules.ledger)
-        self._parsed: tuple[DataSpec, SiteTable] | None = None
+        self.dictionary_file = home / f"{name}.dictionary.toml"
+        self._policy = rules.policy  # as in site.toml; the dictionary may add the person
+        self._ledgers = ledgers
         self.rows = RowRecord(self.folder / "rows", rules.policy.rows)
-        self.version, self._places, self._size = 0, list[int](), 0
-        if (kept := load(self.folder / "version.json", _Version)) is None:
-            self.publish()
-            return
-        self.version, self.file = kept.number, self.folder / kept.file
-        self.grid, self._places, self._size = self._read(self.file), kept.places, kept.size
-        if (kept.export, kept.person) != (rules.export, rules.policy.person):  # stored answers no longer hold
-            self._advance(self.file, self.grid, kept.places)
+        kept = load(self.folder / "version.json", _Version)
+        self._kept = kept or _Version(0, "", rules.export, "", [], 0)
+        self.notes = self._reopen() if kept else self.publish()
+        """Lines for the site's user when the service starts."""
 
-    def publish(self) -> None:
-        """Freeze the present content of the file as the next version."""
-        copy, policy = self.folder / str(self.version + 1) / self.source.name, self.rules.policy
+    @property
+    def version(self) -> int:
+        """The number of the version that jobs read."""
+        return self._kept.number
+
+    @property
+    def file(self) -> Path:
+        """The frozen copy."""
+        return self._frozen.file
+
+    @property
+    def grid(self) -> Grid:
+        """The cells of the frozen copy, as the dictionary reads them."""
+        return self._frozen.grid
+
+    # -- versions --------------------------------------------------------------------------------------------------
+
+    def publish(self) -> list[str]:
+        """Freeze the present content of the file and of the dictionary as the next version. Returns lines to tell."""
+        copy, given = self.folder / str(self.version + 1) / self.source.name, self._given()
         try:
-            save(copy, self.source.read_bytes())
+            content = self.source.read_bytes()
         except OSError as error:
             raise ConfigError(f"data.{self.name}.path: {self.source}: {error.strerror}; correct site.toml") from error
+        is_same_file = self.version > 0 and (self.file.name, self.file.read_bytes()) == (copy.name, content)
+        if is_same_file and given == self._frozen.dictionary:
+            self._show(given)
+            return ["neither the file nor its data dictionary has changed", *self._findings()]
+        save(copy, content)
         try:
-            grid = self._read(copy)
-            former = dict[int, int]()
-            if self.version:
-                former, changed = _compared(self.grid, grid, policy.person)
-                require(
-                    changed >= policy.rows or (not changed and grid.columns.keys() != self.grid.columns.keys()),
-                    f"min_rows is {policy.rows}, but {self.source.name} differs from version {self.version} in "
-                    f"{changed} persons, whom two answers would show; publish it when more have changed",
-                )
+            # Under noise, no patient's cell may decide how the others are read.
+            new = self._read(copy, self._cells(copy, given), given, settles=not self._policy.epsilon_rules)
+            if self.version and (misfit := _misfit(self._frozen, new)):
+                raise ConfigError(f"nothing is published, as most cells of a column cannot be read: {misfit}")
         except ConfigError:
-            copy.unlink()
+            erase(copy.parent)
             raise
-        unused, rows = count(self._size), range(len(grid.lines))
-        self._advance(copy, grid, [self._places[former[row]] if row in former else next(unused) for row in rows])
+        return self._advance(self._frozen if self.version else None, new, is_same_file=is_same_file)
 
-    def _read(self, file: Path) -> Grid:
-        person = self.rules.policy.person
-        wanted = [name for name in (person, *self.rules.export.names.values()) if name]
-        grid = read_grid(file, wanted)
-        for name in wanted:
+    def _reopen(self) -> list[str]:
+        """Read the frozen copy. A change of site.toml or of the dictionary makes a new version of it."""
+        kept, given = self._kept, self._given()
+        cells = self._cells(file := self.folder / kept.file, given)
+        stored = completed(kept.dictionary or DataDictionary(), file, cells, kept.export, kept.person, settles=False)
+        old = FrozenTable.read(file, cells, stored, kept.export, kept.person)
+        if kept.dictionary is None and not self.dictionary_file.exists():
+            given = stored
+        is_same = (kept.export, kept.person) == (self.rules.export, self._person(given))
+        if is_same and given == stored:
+            self._store(old, msgspec.structs.replace(kept, dictionary=stored))
+            self._show(stored)
+            return self._findings()
+        new = self._read(file, cells, given, settles=False)
+        if not (misfit := _misfit(old, new)):
+            return self._advance(old, new, is_same_file=True)
+        # The dictionary may be meant for the next file, and `publish` needs this service.
+        unapplied = f"note: {self.dictionary_file.name} does not fit the frozen copy, and waits for `p2pfl publish`"
+        if (kept.export, kept.person) == (self.rules.export, self._person(stored)):
+            self._store(old, msgspec.structs.replace(kept, dictionary=stored))
+            return [f"{unapplied}: {misfit}", *self._findings()]
+        return self._advance(old, self._read(file, cells, stored, settles=False), is_same_file=True, shows=False)
+
+    def _given(self) -> DataDictionary:
+        return read_dictionary(self.dictionary_file) or self._kept.dictionary or DataDictionary()
+
+    def _person(self, dictionary: DataDictionary) -> str:
+        mine, theirs = dictionary.person, self._policy.person
+        two = f"person is {theirs!r} in site.toml, but {mine!r} in {self.dictionary_file.name}; keep one of them"
+        require(not (mine and theirs) or name_key(mine) == name_key(theirs), two)
+        return theirs or mine
+
+    def _cells(self, file: Path, dictionary: DataDictionary) -> Grid:
+        names = list(self.rules.export.names.values())
+        grid = read_grid(file, [name for name in (self._person(dictionary), *names) if name])
+        for name in filter(None, (self._policy.person, *names)):
             lacking = f"site.toml names the column {name!r}, but the data {self.name} have none; correct the name"
             require(bool(matches([name], grid.columns)), lacking)
-        for name in matches([person] if person else [], grid.columns).values():
-            require(("",) not in _rows(grid, [name]), f"person is {name!r}, but some rows have none; remove these rows")
         return grid
 
-    def _advance(self, file: Path, grid: Grid, places: list[int]) -> None:
-        name, size = str(file.relative_to(self.folder)), max(self._size, max(places, default=0) + 1)
-        kept = _Version(self.version + 1, name, self.rules.export, self.rules.policy.person, places, size)
-        save(self.folder / "version.json", kept)
-        self.version, self.file, self.grid, self._places, self._size = kept.number, file, grid, places, size
+    def _read(self, file: Path, cells: Grid, given: DataDictionary, *, settles: bool) -> FrozenTable:
+        export, person = self.rules.export, self._person(given)
+        dictionary = completed(given, file, cells, export, person, settles=settles)
+        return FrozenTable.read(file, cells, dictionary, export, person)
 
-    def table(self, spec: DataSpec) -> SiteTable:
-        """All rows, as a localised course reads them. Most jobs read them like the one before."""
-        if (parsed := self._parsed) is None or parsed[0] != reading_spec(spec):
-            parsed = self._parsed = reading_spec(spec), whole_table(spec, self.grid)
+    def _advance(self, old: FrozenTable | None, new: FrozenTable, *, is_same_file: bool, shows: bool = True) -> list[str]:
+        kept, number = self._kept, self.version + 1
+        changes = old and compared(old.columns, new.columns, new.person, is_same_file=is_same_file)
+        former = changes.former if changes else np.full(len(new.grid.lines), -1)
+        places = kept.size + np.cumsum(former < 0) - 1
+        places[former >= 0] = np.array(kept.places, np.int64)[former[former >= 0]]
+        size = kept.size + int((former < 0).sum())
+        edits = {name: dict(each) for name, each in kept.edits.items()}
+        for name, rows in changes.edited.items() if changes else ():
+            bitmap = _bitmap(places, rows, size)
+            edits.setdefault(name_key(name), {})[number] = bitmap.to_bytes(-(-bitmap.bit_length() // 8))
+        file, person = str(new.file.relative_to(self.folder)), self._person(new.dictionary)
+        self._store(new, _Version(number, file, self.rules.export, person, places.tolist(), size, new.dictionary, edits))
+        if shows:
+            self._show(new.dictionary)
+        told = [*self._differences(old, changes)] if old and changes else []
+        return [*told, *self._findings()]
+
+    def _store(self, frozen: FrozenTable, kept: _Version) -> None:
+        if kept != self._kept:
+            save(self.folder / "version.json", kept)
+        self._kept, self._frozen = kept, frozen
+        self._parsed: tuple[object, SiteTable] | None = None
+        self.rules = replace(self.rules, policy=replace(self._policy, person=kept.person))
+        policy, ledger = asdict(self.rules.policy), self.rules.ledger
+        self.options = NodeOptions(**policy, privacy_ledgers=self._ledgers, privacy_data=ledger)
+
+    def _show(self, dictionary: DataDictionary) -> None:
+        if read_dictionary(self.dictionary_file) != dictionary:
+            write_dictionary(self.dictionary_file, self.name, dictionary)
+
+    def erase_earlier(self) -> list[str]:
+        """Delete all other copies of the table, and the levels that only they have. Returns lines to tell."""
+        copies = [each for each in self.folder.iterdir() if each.name.isdecimal() and each != self.file.parent]
+        for each in copies:
+            erase(each)
+        dictionary = self._frozen.without_unused_levels()
+        if dictionary != self._frozen.dictionary:
+            frozen = self._read(self.file, self._cells(self.file, dictionary), dictionary, settles=False)
+            self._store(frozen, msgspec.structs.replace(self._kept, dictionary=dictionary))
+        self._show(dictionary)
+        return [
+            f"erased {counted(len(copies), 'earlier version')}, and the errors and logs of ended jobs; results and "
+            "models stay as they were given, and your backups still have the rows"
+        ]
+
+    # -- for the site's user ---------------------------------------------------------------------------------------
+
+    def _differences(self, old: FrozenTable, changes: RowChanges) -> Iterator[str]:
+        columns = f" in {listed(list(changes.edited))}" if changes.edited else ""
+        yield (
+            f"since version {self.version - 1}: {counted(changes.added, 'row')} added, {changes.removed:,} removed, "
+            f"and {changes.corrected:,} changed{columns}"
+        )
+        rules = self._frozen.rules
+        if changed := [name for name, rule in rules.items() if old.rules.get(name, rule) != rule]:
+            yield f"the reading of {listed(changed)} has changed"
+        if new := [name for name in rules if name not in matches(old.rules, rules).values()]:
+            yield f"the new columns are {listed(new)}"
+        policy = self.rules.policy
+        if not changes.persons:
+            return
+        if policy.epsilon_rules:
+            yield "all answers have noise, so those before and after show no more than their epsilon allows"
+        elif not self.rows.is_empty:
+            few = f"the versions differ in only {counted(changes.persons, 'person')}"
+            cause = few if changes.persons < policy.rows else "a question may cover only a few of the changed rows"
+            yield (
+                f"note: {cause}, so an answer before and one after could show their values; such a job will wait for "
+                "your approval"
+            )
+
+    def _findings(self) -> list[str]:
+        frozen, file = self._frozen, self.dictionary_file.name
+        kinds = Counter(rule.type for rule in frozen.rules.values())
+        types = ", ".join(f"{kind}: {count}" for kind, count in kinds.items())
+        notes = [] if frozen.person else _person_notes(frozen.grid, file)
+        dropped = matches(self.rules.export.drop, frozen.rules).values()
+        for name in frozen.rules:
+            if name not in dropped and self.rules.policy.allows_column(name):
+                notes += frozen.findings(name)
+        if absent := [name for name in frozen.dictionary.columns if not matches([name], frozen.grid.columns)]:
+            notes.append(f"{file} has {listed(absent)}, which the table lacks; correct the name, or remove the line")
+        check = f"check in {file} how its {counted(len(frozen.rules), 'column')} are read ({types})"
+        return [check, *(f"note: {note}" for note in notes)]
+
+    # -- for jobs --------------------------------------------------------------------------------------------------
+
+    def table(self, config: Config[Any]) -> SiteTable:
+        """All rows of the columns that a localised course reads."""
+        key = reading_spec(config.data), columns_read(config)
+        if (parsed := self._parsed) is None or parsed[0] != key:
+            parsed = self._parsed = key, whole_table(config.data, self.grid, key[1])
         return parsed[1]
+
+    def differing_setting(self, course: Config[Any], localised: Config[Any]) -> str:
+        """The name of a setting of a submitter's course that disagrees with the dictionary; empty if all agree."""
+        job = replace(SiteSpec.of(course.data), own=SiteSpec.of(localised.data).own)
+        return differing_setting(job, self._own_columns(localised))
+
+    def _own_columns(self, config: Config[Any]) -> set[str]:
+        """The columns of the file that a localised course reads."""
+        spec = SiteSpec.of(config.data)
+
+        def behind(names: Iterable[str]) -> set[str]:
+            found = (matches(spec.own.sources(name), self.grid.columns) for name in names if name)
+            return {mine for each in found for mine in each.values()}
+
+        always = behind((*spec.inputs, *spec.calendar, spec.person, spec.timeline))
+        if (names := columns_read(config)) is not None:
+            return always | behind(spec.underived(names))
+        barred = matches(spec.own.drop, self.grid.columns).values()
+        return always | (self.grid.columns.keys() - behind(spec.drop) - {*barred})
 
     def sets_of(self, config: Config[Any]) -> RowSets:
         """The sets of rows of a localised course, comparable with those of earlier versions."""
-        table, size = self.table(config.data), -(-self._size // 8) * 8
+        table, kept = self.table(config), self._kept
         unnamed = f"data.person: some rows have no value in {config.data.person!r}; publish the table without them"
-        require(len(table) == len(self._places), unnamed)
-        found, places = row_sets(config, table, self.rules.policy.rows), size - 1 - np.array(self._places)
-
-        def placed(rows: int) -> int:
-            bits = np.zeros(size, bool)
-            bits[places] = np.unpackbits(np.frombuffer(rows.to_bytes(-(-len(table) // 8)), np.uint8), count=len(table))
-            return int.from_bytes(np.packbits(bits).tobytes())
-
-        persons = np.full(size, len(table))  # rows that are gone count as one person
-        persons[places] = found.persons
-        return RowSets({placed(rows): name for rows, name in found.sets.items()}, persons)
+        require(len(table) == len(kept.places), unnamed)
+        found, places = row_sets(config, table, self.rules.policy.rows), np.array(kept.places)
+        sets = {}
+        for rows, name in found.sets.items():
+            chosen = np.unpackbits(np.frombuffer(rows.to_bytes(-(-len(table) // 8)), np.uint8), count=len(table))
+            sets[_bitmap(places, chosen > 0, kept.size)] = name
+        persons = np.full(-(-kept.size // 8) * 8, -1)
+        persons[len(persons) - 1 - places] = found.persons
+        columns = frozenset(map(name_key, self._own_columns(config)))
+        edits = {
+            key: {number: int.from_bytes(rows) for number, rows in kept.edits[key].items()}
+            for key in sorted(columns & kept.edits.keys())
+        }
+        return RowSets(sets, persons, self.version, columns, edits)
 
     def offer(self) -> DataOffer:
         """What other members may know of these data, with the study's names for the columns."""
@@ -160,25 +325,27 @@ class ServedData:
         """A submitter's course with this site's file and names, and without the columns that its policy bars."""
         config = host_part(course, None, str(self.file), self.rules.policy.code)
         found = self.reader(config).export(config, seat)
-        export = replace(self.rules.export, names=found.names, drop=found.drop)
+        export = replace(self.rules.export, names=found.names, drop=found.drop, dictionary=self._frozen.rules)
         return replace(config, data=SiteSpec.of(config.data, export))
 
 
-def _compared(old: Grid, new: Grid, person: str) -> tuple[dict[int, int], int]:
-    """The old number of each unchanged row, and the fewest persons whose rows differ in the columns of both tables."""
-    common = matches(dict.fromkeys(filter(None, (person, *old.columns))), new.columns)
-    before, former, come = defaultdict(list), {}, []
-    for number, row in enumerate(_rows(old, [matches([name], old.columns)[name] for name in common])):
-        before[row].append(number)
-    for number, row in enumerate(_rows(new, list(common.values()))):
-        if before[row]:
-            former[number] = before[row].pop(0)
-        else:
-            come.append(row)
-    gone = [row for row, numbers in before.items() for _ in numbers]
-    return former, len({row[0] for row in gone + come}) if person else max(len(gone), len(come))
+def _bitmap(places: Counts, chosen: NDArray[np.bool_], size: int) -> int:
+    """A number that has the bit of each chosen row's place."""
+    bits = np.zeros(size, bool)
+    bits[places[chosen]] = True
+    return int.from_bytes(np.packbits(bits, bitorder="little").tobytes(), "little")
 
 
-def _rows(grid: Grid, names: list[str]) -> list[tuple[str, ...]]:
-    texts = (grid.columns[name].cast(str).str.strip_chars().fill_null("") for name in names)
-    return list(zip(*(each.cast(float, strict=False).cast(str).fill_null(each) for each in texts), strict=True))
+def _misfit(old: FrozenTable, new: FrozenTable) -> str:
+    """A sentence about a column that could be read before, and mostly cannot now; empty if there is none."""
+    readable = matches(old.rules.keys() - old.misfits, new.rules).values()
+    return next((new.fault(name) for name in new.rules if name in new.misfits and name in readable), "")
+
+
+def _person_notes(grid: Grid, dictionary: str) -> list[str]:
+    if not (column := repeating_id(grid.columns)):
+        return []
+    return [
+        f"column {column!r} seems to name persons with several rows; if it does, set it as person in {dictionary}, so "
+        "that min_rows and epsilon count persons"
+    ]

@@ -18,9 +18,10 @@ from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import ConfigError, CourseError, P2pflError, PolicyError, require, unknown
 from p2pfl.node.node import Node
+from p2pfl.studies.erasure import erase_traces
 from p2pfl.studies.exchange import JobExchange
 from p2pfl.studies.federation import Federation
-from p2pfl.studies.jobs import EXPIRES_SECONDS, DataOffer, JobView, SignedText, SiteDecision, SiteView, StudyJob
+from p2pfl.studies.jobs import EXPIRES_SECONDS, JobView, PublishedData, SignedText, SiteDecision, SiteView, StudyJob
 from p2pfl.studies.review import (
     JobReview,
     OpenRefusal,
@@ -294,15 +295,23 @@ class SiteService:
         self._say(record := self.store.find(job_id), "cancelled", "a person has cancelled the job")
         return self._view(record)
 
-    async def publish(self, data: str) -> DataOffer:
+    async def publish(self, data: str, erase: bool = False) -> PublishedData:
         if data not in self.data:
             raise unknown("the data set", data, self.data)
         async with self._deciding:
-            await asyncio.to_thread(self.data[data].publish)
-            self.store.audit("published", data=data, version=self.data[data].version)
-            for record in list(self._open.values()):
-                if record.job.data == data and self.node.id in record.job.sites:
+            served, before = self.data[data], self.data[data].version
+            notes = await asyncio.to_thread(served.publish)
+            own = [each for each in self.store.records.values() if each.job.data == data]
+            own = [each for each in own if self.node.id in each.job.sites]
+            if served.version != before:
+                self.store.audit("published", data=data, version=served.version)
+                for record in own:
                     self._say(record, "refused", f"it has published a new version of {data}; submit again")
-        self._renew_offers()
-        self.node.notify_change()
-        return self.data[data].offer()
+            self._renew_offers()
+            self.node.notify_change()
+            if erase:
+                notes += served.erase_earlier()
+                erase_traces(own)
+                self.tables.forget()
+                self.store.audit("erased", data=data, version=served.version)
+        return PublishedData(**msgspec.structs.asdict(served.offer()), notes=tuple(notes))

@@ -27,6 +27,7 @@ __all__ = ["SITE_FILE", "DataRules", "SiteFile", "add_data", "read_site_file"]
 SITE_FILE = "site.toml"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 _USUAL = ("coefficients", "hazards", "summary", "curves")  # the results of the methods that need no approval
+_EXPORT = [each for each in fields(OwnExport) if each.name != "dictionary"]  # that has a file of its own
 _HEAD = """\
 # The data that this site offers, and its rules. Restart `p2pfl serve` after a change.
 # managers = ["north", "south"]  # at the founder: the members that may invite, remove, and replace the founder
@@ -34,7 +35,7 @@ _HEAD = """\
 """
 _TABLE = """
 [data.{name}]
-path = {path}
+path = {path}  # {name}.dictionary.toml says how its columns are read
 methods = {usual.methods}  # any other waits for a person
 jobs_per_day = {usual.jobs_per_day}  # of each submitter
 # submitters = ["anna"]  # by default the founder, and all with a personal invitation
@@ -94,7 +95,7 @@ def read_site_file(folder: Path) -> SiteFile:
         for name, table in tables.items():
             place = f", [data.{name}]"
             _check_name(name)
-            export = {each.name: table.pop(each.name) for each in fields(OwnExport) if each.name in table}
+            export = {each.name: table.pop(each.name) for each in _EXPORT if each.name in table}
             require(isinstance(rules := table.pop("policy", {}), dict), f"policy must be a table, [data.{name}.policy]")
             for rule in table.keys() & Policy.__dataclass_fields__:
                 raise ConfigError(f"{rule} is a rule of the policy; move it below [data.{name}.policy]")

@@ -55,10 +55,14 @@ class TableJobs(SumRouter):
     def setup(self, local: LocalJob) -> Setup:
         """The course with this site's table. Raises ConfigError."""
         if (setup := self._setups.get(local.id)) is None:
-            table = self._data[local.job.data].table(local.config.data)
+            table = self._data[local.job.data].table(local.config)
             setup = prepare(local.config, local.seat, data={local.seat: table})
             self._setups = dict([*self._setups.items(), (local.id, setup)][-_PREPARED:])
         return setup
+
+    def forget(self) -> None:
+        """Drop the tables of earlier jobs from memory."""
+        self._setups = {}
 
     def review(self, local: LocalJob) -> tuple[SiteFacts, str]:
         """See JobRunner. A question beyond the budget is refused here, before any site is charged for it."""

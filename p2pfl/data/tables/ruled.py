@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from unicodedata import normalize
 
 import numpy as np
 import polars as pl
 
 from p2pfl.data.arrays.arrays import class_name
+from p2pfl.data.changes import DataChange
 from p2pfl.data.column_rule import ColumnRule
 from p2pfl.data.names import in_order, is_number
 from p2pfl.data.site_column import Counts, Numbers, SiteColumn
+from p2pfl.data.tables.cells import Grid
+from p2pfl.data.tables.declared import GUESSED, stored_as
+from p2pfl.data.tables.typed import plain_types
 from p2pfl.data.tables.dates import NO_DATES, fixed_days
 from p2pfl.data.tables.numerals import GAPS, fixed_numbers
 
-__all__ = ["RuledCells", "missing_texts", "read_by_rule"]
+__all__ = ["RuledCells", "has_cells", "missing_texts", "read_by_rule", "ruled_grid", "why_unreadable"]
 
 _USUAL = ("?", "na", "n/a", "nan", "null")
 _TRUTHS = dict.fromkeys(("true", "t", "yes", "y", "1"), 1.0) | dict.fromkeys(("false", "f", "no", "n", "0"), 0.0)
 _FLAGS = {"true", "false", "yes", "no"}
+_NAMED = 5  # lines in one sentence
 _GREATEST = float(np.finfo(np.float32).max)
 
 
@@ -39,18 +46,28 @@ def missing_texts(rule: ColumnRule, of_table: Sequence[str]) -> set[str]:
     """All texts that mean a missing value in a column, in small letters. `of_table` replaces the usual ones."""
     levels = {level.lower() for level in rule.levels}
     usual = {*_USUAL, *{"number": GAPS, "date": NO_DATES}.get(rule.type, ())}
-    if rule.type != "category" or (levels and levels <= _FLAGS):  # otherwise a level, as in None, Mild, Severe
+    if rule.type not in ("category", "text") or (levels and levels <= _FLAGS):  # otherwise a level, as in None, Mild, Severe
         usual.add("none")
     common = {class_name(text.strip()).lower() for text in of_table} or usual
     return (common - levels) | {class_name(text.strip()).lower() for text in rule.missing_values}
 
 
-def read_by_rule(raw: pl.Series, stored: pl.Series | None, rule: ColumnRule, of_table: Sequence[str]) -> RuledCells:
-    """Read a column of a Grid. `stored`: the cells that the file stores as numbers; `of_table`: see `missing_texts`."""
+def has_cells(raw: pl.Series) -> bool:
+    """Whether a column has a number or a text in each cell, so that a rule can read it."""
+    return not raw.dtype.is_nested() and raw.dtype not in (pl.Binary, pl.Object)
+
+
+def read_by_rule(grid: Grid, name: str, rule: ColumnRule, of_table: Sequence[str]) -> RuledCells:
+    """Read one column. `of_table`: see `missing_texts`."""
+    raw, declared = grid.columns[name], grid.declared.get(name, GUESSED)
+    if rule.type in ("number", "truth") and declared.codes:
+        raw = declared.as_numbers(raw)[0]
     missing = missing_texts(rule, of_table)
+    if rule.type in ("category", "text") and declared.labels:
+        missing = {*map(str.lower, declared.with_counterparts(rule.missing_values))} | missing
     texts = _texts(raw, missing)
     if rule.type == "number":
-        stored = raw.is_not_null() if raw.dtype.is_numeric() else stored
+        stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
         numbers = fixed_numbers(texts, rule.decimal, rule.unit, stored)
         is_code = np.isin(numbers, [float(text) for text in missing if is_number(text)])
         texts = texts.set(pl.Series(is_code), None)
@@ -60,10 +77,44 @@ def read_by_rule(raw: pl.Series, stored: pl.Series | None, rule: ColumnRule, of_
         column = SiteColumn(fixed_days(texts, rule.dates), date=True)
     elif rule.type == "truth":
         truths = {text: _TRUTHS.get(class_name(text).lower(), np.nan) for text in _different(texts)}
-        column = SiteColumn(_mapped(texts, truths), is_truth=True)
+        column = SiteColumn(_mapped(texts, truths), ("False", "True"), is_truth=True)
     else:
-        column = _categories(texts, rule, is_coded=raw.dtype.is_numeric())
+        column = _categories(texts, rule, declared.codes, is_coded=raw.dtype.is_numeric())
     return RuledCells(column, texts, np.flatnonzero(np.isnan(column.cells) & texts.is_not_null().to_numpy()))
+
+
+def ruled_grid(path: Path, grid: Grid, rules: Mapping[str, ColumnRule], read: Mapping[str, RuledCells]) -> Grid:
+    """The table with the columns that `read_by_rule` has read. They are typed, so no setting changes them again."""
+    columns, declared, changes = dict(grid.columns), dict(grid.declared), list(grid.changes)
+    for name, cells in read.items():
+        typed, said = stored_as(name, cells.column)
+        columns[name] = plain_types(typed)
+        fault = why_unreadable(path, grid, name, rules[name], cells)
+        declared[name] = replace(said, converted=cells.column, fault=fault)
+        if count := cells.texts.null_count() - grid.columns[name].null_count():
+            changes.append(DataChange("read_as_missing", name, count, "the site's data dictionary says so"))
+    stored = {name: mask for name, mask in grid.stored.items() if name not in read}
+    return replace(grid, columns=columns, declared=declared, stored=stored, changes=tuple(changes))
+
+
+def why_unreadable(path: Path, grid: Grid, name: str, rule: ColumnRule, cells: RuledCells) -> str:
+    """A sentence with the lines of the unreadable cells of a column, and their cure; empty if there are none."""
+    if not len(rows := cells.unreadable):
+        return ""
+    first = cells.texts.slice(int(rows[0]), 1)
+    problem = {"number": "is not a number", "date": "is not a date", "truth": "is neither true nor false"}
+    cure = "correct the cell, or add its text to the column's missing_values"
+    why = problem.get(rule.type, "is none of the levels or codes")
+    if rule.type == "number" and any(np.isfinite(fixed_numbers(first, mark, rule.unit, None)) for mark in ".,"):
+        if not np.abs(fixed_numbers(first, rule.decimal, rule.unit, None)) > _GREATEST:
+            why, cure = "may have another decimal mark", "correct the cell, or set the column's decimal"
+    elif rule.type == "date" and any(np.isfinite(fixed_days(first, order)) for order in ("day-first", "month-first")):
+        why, cure = "may have another order of day and month", "correct the cell, or set the column's dates"
+    others = ", ".join(map(str, grid.lines[rows[1:_NAMED]].tolist()))
+    more = f" and {len(rows) - _NAMED:,} more" if len(rows) > _NAMED else ""
+    also = f" (also line{'s' * (len(rows) > 2)} {others}{more})" if others else ""
+    place = f"{path.name}, line {grid.lines[rows[0]]}, column {name!r}"
+    return f"{place} is {first[0][:80]!r}, which {why}{also}; {cure} in the data dictionary, and publish"
 
 
 def _texts(raw: pl.Series, missing: Collection[str]) -> pl.Series:
@@ -72,14 +123,19 @@ def _texts(raw: pl.Series, missing: Collection[str]) -> pl.Series:
     return texts.set(texts.str.contains(f"^(?i:{words})?$").fill_null(value=False), None)
 
 
-def _categories(texts: pl.Series, rule: ColumnRule, *, is_coded: bool) -> SiteColumn:
-    """`is_coded`: whether the file stores numbers, so that a cell is a code even if a level is spelt like it."""
-    names = {text: class_name(text) for text in _different(texts)}
+def _categories(texts: pl.Series, rule: ColumnRule, in_file: Mapping[str, float], *, is_coded: bool) -> SiteColumn:
+    """`in_file`: the file's code for each of its labels; `is_coded`: whether its cells are numbers, and so no labels."""
+    names = {text: normalize("NFC", text) for text in _different(texts)}
+    if rule.type == "category":  # 1.0 is called 1, unless it is a level of its own
+        names = {text: name if name in rule.levels else class_name(name) for text, name in names.items()}
     codes = dict(zip(rule.levels, rule.codes, strict=False))
     if codes:
         labels = dict(zip(rule.codes, rule.levels, strict=True))
         for text, name in names.items():
-            if is_number(name) and (is_coded or name not in codes):
+            if text in in_file and name not in codes:
+                names[text] = labels.get(in_file[text], name)
+                codes.setdefault(names[text], in_file[text])
+            elif is_number(name) and (is_coded or name not in codes):
                 names[text] = labels.get(float(name), name)
                 codes.setdefault(names[text], float(name))
         names = {text: name for text, name in names.items() if name in codes}

@@ -36,8 +36,6 @@ class ColumnRule:
         require(len({*self.codes}) == len(self.codes), "codes has a number twice; keep one")
         needs_codes = bool(self.codes) or self.type == "number"
         is_paired = len(self.codes) == len(self.levels)
-        require(
-            is_paired or not needs_codes, "levels and codes differ in length; give one code for each level"
-        )
+        require(is_paired or not needs_codes, "levels and codes differ in length; give one code for each level")
         has_levels = self.type in ("category", "number")
         require(has_levels or not self.levels, f"a {self.type} has no levels; remove them, or change the type")

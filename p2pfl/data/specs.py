@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Literal, Self
 
 from p2pfl.bounds import bounded, check_bounds, choose
+from p2pfl.data.column_rule import ColumnRule
 from p2pfl.data.expression_syntax import blaming, in_sequence, parse
 from p2pfl.data.expressions.uses import ColumnUse
 from p2pfl.data.id_names import names_patients
@@ -372,6 +373,8 @@ class OwnExport:
     dates: str = ""
     computed: dict[str, str] = field(default_factory=dict)
     """For a column of the course with other codes or units: an expression of the site's own columns."""
+    dictionary: dict[str, ColumnRule] = field(default_factory=dict)
+    """At a standing site: the fixed reading of each column, by its own name. No setting of a course changes it."""
 
     def __post_init__(self) -> None:
         for name, text in self.computed.items():

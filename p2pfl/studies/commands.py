@@ -67,7 +67,7 @@ class JobsOptions(SitesOptions):
 
 @dataclass(frozen=True, slots=True)
 class PublishOptions(SitesOptions):
-    """Serve the present content of a data set's file and of its data dictionary. Until then, jobs read a frozen copy."""
+    """Serve the present content of a data set's file and dictionary. Until then, jobs read a frozen copy."""
 
     data: Positional[str]
     """The name of the data in site.toml."""

@@ -15,7 +15,7 @@ from p2pfl.data.names import listed, matches
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid
-from p2pfl.data.tables.features import Column, guessed_columns, is_of_names
+from p2pfl.data.tables.features import Column, guessed_columns, is_of_names, is_total
 from p2pfl.data.tables.numerals import shown_decimal, shown_sign
 from p2pfl.data.tables.ruled import has_cells, read_by_rule, ruled_grid
 from p2pfl.errors import ConfigError, require
@@ -41,6 +41,8 @@ class FrozenTable:
     columns: dict[str, SiteColumn]
     misfits: frozenset[str]
     """The columns in which most cells cannot be read."""
+    has_total: bool
+    """Whether the last row has a word such as Total where a number or a date should be."""
 
     @classmethod
     def read(cls, file: Path, cells: Grid, dictionary: DataDictionary, export: OwnExport, person: str) -> FrozenTable:
@@ -58,7 +60,8 @@ class FrozenTable:
         read = {name: read_by_rule(cells, name, rule, export.missing_values) for name, rule in rules.items()}
         misfits = frozenset(name for name, each in read.items() if 2 * len(each.unreadable) > each.texts.count())
         columns = {name: each.column for name, each in read.items()}
-        return cls(file, ruled_grid(file, cells, rules, read), dictionary, rules, mine, columns, misfits)
+        has_total = any(len(each.unreadable) and is_total(each.texts) for each in read.values())
+        return cls(file, ruled_grid(file, cells, rules, read), dictionary, rules, mine, columns, misfits, has_total)
 
     def fault(self, name: str) -> str:
         """A sentence about the unreadable cells of a column; empty if it has none."""

@@ -50,7 +50,8 @@ def _is_missing(text: str, read: Collection[ColumnRule], job: SiteSpec) -> bool:
     """Whether the site has declared the text, or no column that the job reads could take it for a value."""
     if not text or any(text in map(_key, rule.missing_values) for rule in job.own.dictionary.values()):
         return True
-    takers = (rule for rule in read if is_number(text) or rule.type not in ("number", "date"))
+    has_digits = is_number(text) or any(map(str.isdecimal, text))
+    takers = (rule for rule in read if has_digits or rule.type not in ("number", "date"))
     return all(text in missing_texts(rule, job.own.missing_values) for rule in takers)
 
 

@@ -9,7 +9,6 @@ import logging
 import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,6 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import access_of
-from p2pfl.data.tables.ids import repeating_id
 from p2pfl.errors import P2pflError, UserError, require
 from p2pfl.studies.approval_page import approval_page
 from p2pfl.studies.control import socket_address

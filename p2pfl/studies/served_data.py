@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.app.course.building.cell_uses import with_cell_uses
 from p2pfl.app.course.building.site_tables import columns_read, reading_spec, whole_table
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import host_part
@@ -108,6 +109,8 @@ class ServedData:
             new = self._read(copy, self._cells(copy, given), given, settles=not self._policy.epsilon_rules)
             if self.version and (misfit := _misfit(self._frozen, new)):
                 raise ConfigError(f"nothing is published, as most cells of a column cannot be read: {misfit}")
+            if new.has_total:
+                raise ConfigError(f"{copy.name}, line {new.grid.lines[-1]} looks like a total; remove the line")
         except ConfigError:
             erase(copy.parent)
             raise
@@ -158,7 +161,9 @@ class ServedData:
         dictionary = completed(given, file, cells, export, person, settles=settles)
         return FrozenTable.read(file, cells, dictionary, export, person)
 
-    def _advance(self, old: FrozenTable | None, new: FrozenTable, *, is_same_file: bool, shows: bool = True) -> list[str]:
+    def _advance(
+        self, old: FrozenTable | None, new: FrozenTable, *, is_same_file: bool, shows: bool = True
+    ) -> list[str]:
         kept, number = self._kept, self.version + 1
         changes = old and compared(old.columns, new.columns, new.person, is_same_file=is_same_file)
         former = changes.former if changes else np.full(len(new.grid.lines), -1)
@@ -170,7 +175,9 @@ class ServedData:
             bitmap = _bitmap(places, rows, size)
             edits.setdefault(name_key(name), {})[number] = bitmap.to_bytes(-(-bitmap.bit_length() // 8))
         file, person = str(new.file.relative_to(self.folder)), self._person(new.dictionary)
-        self._store(new, _Version(number, file, self.rules.export, person, places.tolist(), size, new.dictionary, edits))
+        self._store(
+            new, _Version(number, file, self.rules.export, person, places.tolist(), size, new.dictionary, edits)
+        )
         if shows:
             self._show(new.dictionary)
         told = [*self._differences(old, changes)] if old and changes else []
@@ -248,6 +255,9 @@ class ServedData:
 
     def table(self, config: Config[Any]) -> SiteTable:
         """All rows of the columns that a localised course reads."""
+        config = with_cell_uses(config)
+        is_sound = not self._frozen.has_total or config.data.cell_uses is not None  # earlier releases froze such files
+        require(is_sound, f"the last line of {self.file.name} looks like a total; remove it, and publish")
         key = reading_spec(config.data), columns_read(config)
         if (parsed := self._parsed) is None or parsed[0] != key:
             parsed = self._parsed = key, whole_table(config.data, self.grid, key[1])
@@ -277,7 +287,7 @@ class ServedData:
         table, kept = self.table(config), self._kept
         unnamed = f"data.person: some rows have no value in {config.data.person!r}; publish the table without them"
         require(len(table) == len(kept.places), unnamed)
-        found, places = row_sets(config, table, self.rules.policy.rows), np.array(kept.places)
+        found, places = row_sets(with_cell_uses(config), table, self.rules.policy.rows), np.array(kept.places)
         sets = {}
         for rows, name in found.sets.items():
             chosen = np.unpackbits(np.frombuffer(rows.to_bytes(-(-len(table) // 8)), np.uint8), count=len(table))

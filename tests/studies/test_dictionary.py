@@ -78,6 +78,11 @@ def test_an_unreadable_cell_is_told_and_stops_only_questions_that_read_it(tmp_pa
     assert not site.waits("ill ~ age"), "it does not read the corrected column"
 
 
+def test_a_row_of_totals_is_not_published(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="line 201 looks like a total"):
+        Site(tmp_path).publish(with_cell(ROWS, 199, "age", "Total"))
+
+
 def test_no_job_parses_a_column_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site(tmp_path)
     monkeypatch.setattr(features, "_column", None)
@@ -156,7 +161,7 @@ def test_a_training_reads_by_the_dictionary(tmp_path: Path) -> None:
     site.correct("kg", '{ type = "number", missing_values = ["-99"] }')
     site.correct("arm", '{ type = "category", levels = ["placebo", "drug"], codes = [0, 1] }')
     site.publish()
-    course = from_mapping({"data": {"source": "./data", "label": "ill", "missing": "drop"}})
+    course = from_mapping({"course": {"name": "fedavg"}, "data": {"source": "./a", "label": "ill", "missing": "drop"}})
     table = features.read_csv(site.data.file, SiteSpec.of(site.data.localised(course, 0).data))
     assert (len(table.x), {*table.features}) == (199, {"kg", "arm=placebo", "arm=drug"})
 

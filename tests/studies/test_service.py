@@ -293,12 +293,10 @@ async def test_submitters_and_jobs_per_day(tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-async def test_jobs_read_the_frozen_copy_until_enough_has_changed(tmp_path: Path) -> None:
+async def test_jobs_read_the_frozen_copy_until_it_is_published(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         file, rows = tmp_path / "north" / "heart.csv", pl.concat([patients(1), patients(7, 60)])
-        rows[:209].reverse().cast({"age": pl.Float64}).write_csv(file)
-        with pytest.raises(ConfigError, match=r"min_rows.* 9 "):
-            await sites["north"].publish("heart")
+        assert (await sites["north"].publish("heart")).version == 1, "nothing has changed"
         rows.write_csv(file)
         await sites.configure("north")
         assert_pooled_fit(await sites["anna"].result((await sites.ask(GLM)).id))
@@ -386,7 +384,7 @@ async def test_each_site_has_its_own_names_and_person_column(tmp_path: Path) -> 
         assert sites["north"].data["heart"].offer().columns == ("age", "kg", "sex", "ill")
         assert_pooled_fit(await sites["anna"].result((await sites.ask(GLM)).id))
         without_one = await sites.ask({**GLM, "data": {"label": "ill", "missing_values": ["117"]}})
-        assert without_one.state == "failed"
+        assert without_one.state == "refused"
 
 
 @pytest.mark.slow

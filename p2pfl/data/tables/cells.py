@@ -96,7 +96,9 @@ class Grid:
         """The table with only these rows."""
         columns = {name: cells.filter(kept) for name, cells in self.columns.items()}
         stored = {name: cells.filter(kept) for name, cells in self.stored.items()}
-        return replace(self, columns=columns, stored=stored, lines=self.lines[kept], former_lines=self.all_lines)
+        declared = {name: replace(each, converted=None) for name, each in self.declared.items()}
+        taken = replace(self, columns=columns, stored=stored, declared=declared)
+        return replace(taken, lines=self.lines[kept], former_lines=self.all_lines)
 
     def as_numbers(self, names: Collection[str]) -> Grid:
         """The table for a model that takes numbers from these columns; see `Declared.as_numbers`."""

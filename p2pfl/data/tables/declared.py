@@ -43,6 +43,10 @@ class Declared:
     is_truth: bool = False
     is_computed: bool = False
     """Whether an expression has computed the cells, so that none of them stands for a missing value."""
+    converted: SiteColumn | None = field(default=None, kw_only=True)
+    """The whole column, if a data dictionary has read it already."""
+    fault: str = field(default="", kw_only=True)
+    """A sentence about the cells that the dictionary cannot read. Without noise, it stops whoever reads the column."""
 
     @property
     def codes(self) -> dict[str, float]:

@@ -32,13 +32,15 @@ from p2pfl.data.tables.declared import GUESSED, Declared, hides_numbers, places_
 from p2pfl.data.tables.ids import repeating_id_notes
 from p2pfl.data.tables.matching import fitted, without
 from p2pfl.data.tables.numerals import Numerals, numerals_of, plain_numerals, point_notes, settle_decimals
+from p2pfl.data.tables.ruled import has_cells, read_by_rule, ruled_grid
 from p2pfl.data.tables.seasons import calendar_columns
 from p2pfl.data.tables.warnings import category_notes, number_notes
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 
 __all__ = [
-    "MISSING", "Column", "Table", "is_of_names", "labels_of", "person_keys", "persons_of", "read_columns", "read_csv",
-    "read_recorded", "read_texts", "repeated", "site_columns", "take_timeline", "texts_of",
+    "MISSING", "Column", "Table", "guessed_columns", "is_of_names", "is_total", "labels_of", "person_keys",
+    "persons_of", "read_chosen", "read_columns", "read_csv", "read_recorded", "read_texts", "repeated", "site_columns",
+    "take_timeline", "texts_of",
 ]  # fmt: skip
 
 MISSING = ("?", "na", "n/a", "nan", "null", "none")
@@ -164,10 +166,9 @@ class Column:
 
     def refuse_total(self) -> None:
         """Raise ConfigError if the last cell marks a row of totals."""
-        last = str(self.cells[-1] or "")
-        if not self.is_cellwise and last.strip(" :").casefold() in _TOTALS and int((self.cells == last).sum()) == 1:
+        if not self.is_cellwise and is_total(self.cells):
             mend = "remove the line, or list the values of the column in data.categories"
-            raise self.error(len(self.cells) - 1, f"is {last!r}, which looks like a total", mend)
+            raise self.error(len(self.cells) - 1, f"is {self.cells[-1]!r}, which looks like a total", mend)
 
     def site_column(self, listed: Sequence[str] = ()) -> SiteColumn:
         """The cells as numbers, or else as categories. `listed`: those that the course lists."""
@@ -340,13 +341,49 @@ def read_recorded(path: Path, spec: DataSpec, grid: Grid | None = None) -> _Reco
     return _recorded(path, *_open(path, spec, grid))
 
 
-def _recorded(path: Path, grid: Grid, spec: DataSpec) -> _Recorded:
+def read_chosen(
+    path: Path, spec: DataSpec, grid: Grid | None, names: Collection[str] | None
+) -> tuple[dict[str, Column | SiteColumn], DataRecord, tuple[str, ...]]:
+    """Like `read_recorded`, for these columns and those with a role in `spec`; None: for all.
+
+    A column that a data dictionary has read already is a SiteColumn. `spec.missing` must not be `drop`.
+    """
+    grid, spec = _open(path, spec, grid)
+    roles = {*filter(None, (spec.person, spec.group, spec.timeline))}
+    chosen = {*grid.columns} if names is None else {*matches(names, grid.columns).values(), *roles}
+    if chosen <= {*spec.drop, *roles}:  # the error about the missing columns comes later, and needs a table
+        chosen = {*grid.columns}
+    unread = [name for name in grid.columns if name not in chosen and name not in spec.drop]
+    ready = _converted(grid, spec, chosen - {"", *roles, *spec.drop, *spec.categories})
+    _refuse_total(path, grid, spec, [*unread, *ready])
+    columns, record, notes = _recorded(path, grid, spec, {*unread, *ready})
+    if spec.person and len(lines := columns[spec.person].lines) < len(grid.lines):
+        ready = {name: replace(each, cells=each.cells[np.isin(grid.lines, lines)]) for name, each in ready.items()}
+    found: dict[str, Column | SiteColumn] = {**columns, **ready}
+    return {name: found[name] for name in grid.columns if name in found}, record, notes
+
+
+def _converted(grid: Grid, spec: DataSpec, names: Collection[str]) -> dict[str, SiteColumn]:
+    """Those of these columns that a data dictionary has read. With noise, the course decides their kind."""
+    declared = {name: grid.declared.get(name, GUESSED) for name in names if spec.cell_uses is None}
+    return {name: each.converted for name, each in declared.items() if each.converted is not None and not each.fault}
+
+
+def _refuse_total(path: Path, grid: Grid, spec: DataSpec, unread: Collection[str]) -> None:
+    """A row of totals has its word in any column, also in one that nobody reads."""
+    for name in unread if spec.cell_uses is None else ():
+        raw = grid.columns[name]
+        if raw.dtype in (pl.String, pl.Enum, pl.Categorical) and name not in spec.categories:
+            Column(path, name, raw, grid.lines, None, raw).refuse_total()
+
+
+def _recorded(path: Path, grid: Grid, spec: DataSpec, unread: Collection[str] = ()) -> _Recorded:
     """Also leaves out the row names that R and pandas write, unless the course has a use for them."""
     first = next(iter(grid.columns), None)
     free = first == "" and "" not in (*spec.drop, *spec.categories) and _is_categorical("", spec) is None
     if free and (spec.cell_uses is not None or grid.columns[""].is_unique().all()):
         grid = without(grid, [""], "it has the row names of R or pandas")
-    columns, record = _columns(path, grid, spec)
+    columns, record = _columns(path, grid, spec, unread)
     notes = (*grid.notes, *(note for column in columns.values() for note in column.notes))
     if grid.separator == ";" and not spec.decimal:
         notes += point_notes({name: each.numerals for name, each in columns.items() if each.numerals is not None})
@@ -359,20 +396,32 @@ def _open(path: Path, spec: DataSpec, grid: Grid | None = None) -> tuple[Grid, D
     spec = replace(spec, label=str(spec.label))  # programs may pass a column's number as an int
     if grid is None:
         grid = read_grid(path, _in_header(spec), spec.names)
+    if isinstance(spec, SiteSpec) and (rules := spec.own.dictionary):
+        unruled = (name for name in rules if not grid.declared.get(name, GUESSED).is_computed)
+        read = {name: read_by_rule(grid, name, rules[name], spec.own.missing_values) for name in unruled}
+        grid = ruled_grid(path, grid, rules, read)
     grid = replace(grid, notes=(*grid.notes, *repeating_id_notes(grid.columns, spec)))
     return fitted(path, *_with_last_label(path, grid, spec), partial(site_columns, path, spec))
 
 
 def site_columns(path: Path, spec: DataSpec, grid: Grid, names: Collection[str]) -> dict[str, SiteColumn]:
     """Some columns with all their rows, as expressions read them. Raises ConfigError."""
-    columns = _settled({name: _column(path, name, grid, spec) for name in names}, spec)
-    return {name: column.site_column() for name, column in columns.items()}
+    ready = _converted(grid, spec, names)
+    columns = guessed_columns(path, spec, grid, [name for name in names if name not in ready])
+    return ready | {name: column.site_column() for name, column in columns.items()}
+
+
+def guessed_columns(path: Path, spec: DataSpec, grid: Grid, names: Collection[str]) -> dict[str, Column]:
+    """Some columns with all their rows. Their cells are not checked yet."""
+    return _settled({name: _column(path, name, grid, spec) for name in names}, spec)
 
 
 def _in_header(spec: DataSpec) -> Collection[str]:
     """The names by which the header is found. A site's own table need not have all that the course names."""
     if not isinstance(spec, SiteSpec):
         return spec.underived(name for _, name in _wanted(spec) if name not in calendar_columns(spec))
+    if spec.own.dictionary:  # or a course could choose another header, or another sheet
+        return spec.own.dictionary
     sure = (name for setting, name in _wanted(spec) if setting not in ("data.drop", "data.categories"))
     return dict.fromkeys(own for name in spec.underived(sure) for own in spec.own.sources(name))
 
@@ -399,7 +448,10 @@ def _wanted(spec: DataSpec) -> list[tuple[str, str]]:
     return [(setting, name) for setting, name in (*used, ("data.text", spec.text), *named) if name]
 
 
-def _columns(path: Path, grid: Grid, spec: DataSpec) -> tuple[dict[str, Column], DataRecord]:
+def _columns(
+    path: Path, grid: Grid, spec: DataSpec, unread: Collection[str] = ()
+) -> tuple[dict[str, Column], DataRecord]:
+    """`unread`: columns that are neither converted nor dropped."""
     for setting, name in _wanted(spec):
         if name not in grid.columns:
             there = ", ".join(list(grid.columns)[:_NAMED])
@@ -414,10 +466,13 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> tuple[dict[str, Column],
     used = {spec.text_column, spec.group, person, *spec.label_columns}  # the only ones with texts
     left_out = set(spec.drop) - {person, spec.timeline or None}
     kept = [name for name in grid.columns if (name in used if spec.text_column else name not in left_out)]
-    columns = {name: _column(path, name, grid, spec) for name in kept}
+    columns = {name: _column(path, name, grid, spec) for name in kept if name not in unread}
+    is_open = bool(unread) and spec.cell_uses is None and any(_is_open(each, spec) for each in columns.values())
+    witnesses = [name for name in kept if is_open and name in unread and _may_witness(grid, name)]
     why = ("the course says so", "data.drop")
     why = ("the model takes one column", "data.text" if spec.text else "data.smiles") if spec.text_column else why
-    changes = [*without(grid, [name for name in grid.columns if name not in columns], *why).changes]
+    dropped = [name for name in grid.columns if name not in columns and name not in unread]
+    changes = [*without(grid, dropped, *why).changes]
     changes += (column.missing_texts() for column in columns.values())
     unfilled = (spec.label, person, spec.group if spec.is_apart else person)
     needed = [column for name, column in columns.items() if spec.missing == "drop" or name in unfilled]
@@ -430,9 +485,21 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> tuple[dict[str, Column],
             whole &= column.cells.is_not_null()
         if not whole.all():
             columns = {name: column.filter(whole) for name, column in columns.items()}
-    if not columns or not len(next(iter(columns.values())).lines):
+    if not kept or not len(next(iter(columns.values())).lines if columns else grid.lines):
         raise ConfigError(f"{path} has no rows to learn from; check the file and data.missing")
-    return _settled(columns, spec), DataRecord(len(grid.all_lines)).plus(changes)
+    settled = _settled({name: _column(path, name, grid, spec) for name in witnesses} | columns, spec)
+    return {name: settled[name] for name in columns}, DataRecord(len(grid.all_lines)).plus(changes)
+
+
+def _is_open(column: Column, spec: DataSpec) -> bool:
+    """Whether other columns decide the decimal mark or the order of dates of this one."""
+    if column.numerals is not None:
+        return not spec.decimal and column.numerals.is_open
+    return column.dates is not None and not spec.dates and column.dates.unclear is not None
+
+
+def _may_witness(grid: Grid, name: str) -> bool:
+    return has_cells(grid.columns[name]) and not grid.declared.get(name, GUESSED).is_computed
 
 
 def _settled(columns: Mapping[str, Column], spec: DataSpec) -> dict[str, Column]:
@@ -447,7 +514,9 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
     if spec.cell_uses is not None and not (name and name == spec.text_column):
         return _cellwise_column(path, name, grid, spec)
     raw = grid.columns[name]
-    if raw.dtype.is_nested() or raw.dtype in (pl.Binary, pl.Object):
+    fault = grid.declared.get(name, GUESSED).fault
+    require(not fault, fault)
+    if not has_cells(raw):
         raise ConfigError(
             f"{path}: column {name!r} has {raw.dtype} in its cells; put a number or a text in each, or list it in "
             "data.drop"
@@ -591,6 +660,12 @@ def _fraction(column: Column) -> int | None:
     if numbers.has_nulls() or not (numbers % 1 != 0).any():
         return None
     return int((column.cells == values.filter(numbers % 1 != 0)[0]).arg_true()[0])
+
+
+def is_total(cells: pl.Series) -> bool:
+    """Whether the last cell of a column of texts marks a row of totals."""
+    last = str(cells[-1] or "") if len(cells) else ""
+    return last.strip(" :").casefold() in _TOTALS and int((cells == last).sum()) == 1
 
 
 def is_of_names(values: int, rows: int) -> bool:

@@ -89,6 +89,13 @@ class Numerals:
         return replace(self, cells=self.cells.filter(kept), plain=self.plain.filter(kept), stored=stored)
 
     @property
+    def is_open(self) -> bool:
+        """Whether other columns decide what a cell such as 1.250 means."""
+        if self.decimal:
+            return self.decimal == "?"
+        return bool(self.written.str.contains(_EITHER).any()) and _decimal(self.written) == "?"
+
+    @property
     def unclear(self) -> int | None:
         """The row of a cell that could mean one number or a thousand times as much, if the table does not decide."""
         rows = self.written.str.contains(_EITHER).arg_true().head(1).to_list() if self.decimal == "?" else []
@@ -232,7 +239,7 @@ def point_notes(columns: Mapping[str, Numerals]) -> tuple[str, ...]:
 
     In files with commas between the cells, a point stands before decimals. In files with semicolons, a comma may do so.
     """
-    told = {name: _decimal(column.written) for name, column in columns.items()}
+    told = {name: column.decimal or _decimal(column.written) for name, column in columns.items()}
     name = next((name for name, mark in told.items() if mark == "?"), None)
     if name is None or not {"", "?"}.issuperset(told.values()):
         return ()

@@ -16,10 +16,10 @@ from p2pfl.data.column_rule import ColumnRule
 from p2pfl.data.names import in_order, is_number
 from p2pfl.data.site_column import Counts, Numbers, SiteColumn
 from p2pfl.data.tables.cells import Grid
-from p2pfl.data.tables.declared import GUESSED, stored_as
-from p2pfl.data.tables.typed import plain_types
 from p2pfl.data.tables.dates import NO_DATES, fixed_days
+from p2pfl.data.tables.declared import GUESSED, stored_as
 from p2pfl.data.tables.numerals import GAPS, fixed_numbers
+from p2pfl.data.tables.typed import plain_types
 
 __all__ = ["RuledCells", "has_cells", "missing_texts", "read_by_rule", "ruled_grid", "why_unreadable"]
 
@@ -46,8 +46,8 @@ def missing_texts(rule: ColumnRule, of_table: Sequence[str]) -> set[str]:
     """All texts that mean a missing value in a column, in small letters. `of_table` replaces the usual ones."""
     levels = {level.lower() for level in rule.levels}
     usual = {*_USUAL, *{"number": GAPS, "date": NO_DATES}.get(rule.type, ())}
-    if rule.type not in ("category", "text") or (levels and levels <= _FLAGS):  # otherwise a level, as in None, Mild, Severe
-        usual.add("none")
+    if rule.type not in ("category", "text") or (levels and levels <= _FLAGS):
+        usual.add("none")  # otherwise a level, as in None, Mild, Severe
     common = {class_name(text.strip()).lower() for text in of_table} or usual
     return (common - levels) | {class_name(text.strip()).lower() for text in rule.missing_values}
 
@@ -124,7 +124,7 @@ def _texts(raw: pl.Series, missing: Collection[str]) -> pl.Series:
 
 
 def _categories(texts: pl.Series, rule: ColumnRule, in_file: Mapping[str, float], *, is_coded: bool) -> SiteColumn:
-    """`in_file`: the file's code for each of its labels; `is_coded`: whether its cells are numbers, and so no labels."""
+    """`in_file`: the file's code for each of its labels; `is_coded`: whether its cells are numbers, not labels."""
     names = {text: normalize("NFC", text) for text in _different(texts)}
     if rule.type == "category":  # 1.0 is called 1, unless it is a level of its own
         names = {text: name if name in rule.levels else class_name(name) for text, name in names.items()}

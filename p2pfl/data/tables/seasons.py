@@ -35,6 +35,8 @@ def with_calendar(path: Path, grid: Grid, spec: DataSpec) -> Grid:
         found = matches([own.get(name, name)], grid.columns).get(own.get(name, name))
         if found is None:
             raise ConfigError(f"data.calendar has {name!r}, but {path} has no such column; add it, with dates")
+        if spec.cell_uses is None and found in grid.declared and (fault := grid.declared[found].fault):
+            raise ConfigError(fault)
         days = _days(path, name, grid.columns[found].cast(pl.String).str.strip_chars(), spec)
         for part, places in date_parts(np.nan_to_num(days // 1).astype(np.int64)).items():
             cells = pl.Series(PARTS[part]).gather(places).set(pl.Series(np.isnan(days)), None)

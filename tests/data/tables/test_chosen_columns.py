@@ -1,12 +1,13 @@
 """A question converts only the columns that it reads."""
 
+from dataclasses import replace
+
 import pytest
 
 from p2pfl.app.course.building.site_tables import site_tables
 from p2pfl.app.course.config import from_mapping
 from p2pfl.data.specs import OwnExport, SiteSpec
 from p2pfl.errors import ConfigError
-from dataclasses import replace
 
 
 def table(tmp_path, text, formula="y ~ x", own=None, **data):

@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pfl.app.course.building.cell_uses import with_cell_uses
 from p2pfl.app.course.building.data_function import returned_by, takes_seat
-from p2pfl.app.course.building.derived_tables import course_table
+from p2pfl.app.course.building.derived_tables import course_table, role_columns
 from p2pfl.app.course.config import Config
 from p2pfl.data.changes import outside_subset
 from p2pfl.data.dealing import Integers, RowKeys, deal_rows
@@ -21,12 +21,12 @@ from p2pfl.data.expressions.uses import column_uses
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.id_names import FEWEST_PATIENTS
 from p2pfl.data.names import matches
-from p2pfl.data.site_table import SiteTable
+from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table, names_function
 from p2pfl.errors import require
 from p2pfl.text import name_key
 
-__all__ = ["reading_spec", "site_tables", "whole_table"]
+__all__ = ["columns_read", "reading_spec", "site_tables", "whole_table"]
 
 _NAMED = 3  # natural ids in the name of a site
 _MADE_UP_STRATA = (
@@ -46,6 +46,7 @@ def site_tables(
     spec, wanted = config.data, [each for each in holders if seat in (None, each)]
     if not wanted:
         return {}
+    names = columns_read(config)
     if config.partition.scheme == "own" and (seat is not None or data is not None or _is_apart(spec)):
         by_seat = data is None or (isinstance(data, Mapping) and all(each in data for each in wanted))
         require(by_seat, f"partition.scheme is 'own', so data must be a dict with a data frame for the seats {wanted}")
@@ -54,12 +55,12 @@ def site_tables(
         require(len(files) in (0, len(holders)), f"{several}; change topology.n, or name one file for each")
         sources = zip(wanted, files or [spec.source.replace("{seat}", str(each)) for each in wanted], strict=True)
         spec = SiteSpec.of(spec)  # a site need not have the columns that the course drops
-        tables = {
-            each: whole_table(replace(spec, source=own), _frame(own, config.seed, each) if data is None else data[each])
-            for each, own in sources
-        }
+        tables = {}
+        for each, own in sources:
+            frame = _frame(own, config.seed, each) if data is None else data[each]
+            tables[each] = whole_table(replace(spec, source=own), frame, names)
     else:
-        whole = whole_table(spec, _frame(spec.source, config.seed, None) if data is None else data)
+        whole = whole_table(spec, _frame(spec.source, config.seed, None) if data is None else data, names)
         dealt = dict(zip(holders, _dealt(config, whole, len(holders)), strict=True))
         tables = {each: dealt[each] for each in wanted}
     is_person = spec.person and spec.person == spec.group
@@ -108,10 +109,31 @@ def reading_spec(spec: DataSpec) -> DataSpec:
     return whole
 
 
-def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
-    """All rows of a file or a frame, without the subset and the derived columns of the course."""
-    from p2pfl.data.tables.cells import frame_grid  # noqa: PLC0415 - as above
-    from p2pfl.data.tables.features import person_keys, persons_of, read_recorded, take_timeline  # noqa: PLC0415 - loads polars
+def columns_read(config: Config[Any]) -> tuple[str, ...] | None:
+    """The columns that a course reads; None if it takes all that it does not drop."""
+    spec = config.data
+    if not spec.use:
+        return None
+    dealt_by = [spec.label] * (config.partition.scheme in ("dirichlet", "classes"))
+    # The derived ones are there, so that a column of the same name is noticed.
+    return tuple(dict.fromkeys((*spec.use, *role_columns(config), *dealt_by, *spec.inputs, *spec.derive)))
+
+
+def _computing_only(spec: DataSpec, names: Collection[str] | None) -> DataSpec:
+    """The settings without the site's own expressions that have nothing to do with these columns."""
+    if names is None or not isinstance(spec, SiteSpec):
+        return spec
+    own = spec.own
+    keys = {*map(name_key, (*names, spec.person, spec.group, spec.timeline, *spec.calendar, *spec.categories))}
+    # One that reads a wanted column stays, because it hides that column.
+    needed = (name for name in own.computed if keys.intersection(map(name_key, (name, *own.sources(name)))))
+    return replace(spec, own=replace(own, computed={name: own.computed[name] for name in needed}))
+
+
+def whole_table(spec: DataSpec, frame: Any, names: Collection[str] | None = None) -> SiteTable:
+    """All rows of a file or a frame, without the subset and the derived columns. `names`: see `columns_read`."""
+    from p2pfl.data.tables.cells import frame_grid  # noqa: PLC0415 - loads polars
+    from p2pfl.data.tables.features import person_keys, persons_of, read_chosen, take_timeline  # noqa: PLC0415 - as above
     from p2pfl.data.tables.warnings import category_notes  # noqa: PLC0415 - as above
 
     if isinstance(frame, SiteTable):  # it has been read already
@@ -122,8 +144,10 @@ def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
             is_table(path), f"data.source is {spec.source!r}, but this course reads a table; name a file, as a .csv"
         )
         require(path.is_file(), f"data.source: there is no file {path}; the path is relative to {Path.cwd()}")
-    whole = reading_spec(spec)
-    columns, record, notes = read_recorded(path, whole, grid=None if frame is None else frame_grid(path, frame))
+    whole = _computing_only(reading_spec(spec), names)
+    read, record, notes = read_chosen(path, whole, None if frame is None else frame_grid(path, frame), names)
+    ready = {name: each for name, each in read.items() if isinstance(each, SiteColumn)}
+    columns = {name: each for name, each in read.items() if not isinstance(each, SiteColumn)}
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
         del columns[spec.person]
     timeline, listed = take_timeline(columns, spec), calendar_columns(spec) | spec.categories
@@ -135,6 +159,8 @@ def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
             notes += columns[name].warnings(column.cells[~np.isnan(column.cells)])
         elif column.values and name not in listed and name != spec.group:
             notes += (*category_notes(name, column.values), *alike_notes(ColumnRead(name, "categories", column.values)))
+    found |= ready
+    found = {name: found[name] for name in read if name in found}
     keys = None if persons is None else persons.view(np.uint64)
     patients = None
     if spec.groups_patients:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -15,7 +15,7 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 from typing import Any
 
-from p2pfl.data.grammar import MAX_LENGTH, NUMBER, Phrase, check_depth, phrase_of
+from p2pfl.data.grammar import MAX_LENGTH, NUMBER, Syntax, check_depth, phrase_of
 from p2pfl.data.names import listed
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import name_key
@@ -55,8 +55,10 @@ _INSTEAD = {
     "poly": "write x + I(x^2), which gives the same fit",
     "scale": f"{_OF_ALL_ROWS} I((x - 61.5) / 9.8)",
     **dict.fromkeys(("mean", "median", "sd", "quantile", "min", "max"), f"{_OF_ALL_ROWS} it in its place"),
-    **dict.fromkeys(("ordered", "as.ordered"), "write factor(x), which gives the same fit"),
-    **dict.fromkeys(("as.character", "droplevels"), "write factor(x)"),
+    "ordered": "write factor(x), which gives the same fit",
+    "as.ordered": "write factor(x), which gives the same fit",
+    "as.character": "write factor(x)",
+    "droplevels": "write factor(x)",
     "between": "write x >= low & x <= high",
     "xor": "write (a) != (b)",
     "complete.cases": "write !is.na(a) & !is.na(b)",
@@ -64,7 +66,7 @@ _INSTEAD = {
     "cbind": "give each trial a row, or name the share of successes and set course.weight",
     "c": "a list belongs after %in%, as in x %in% c(1, 2)",
 }
-_MAX_KNOTS, _MAX_ITEMS, _MAX_DERIVED = 20, 1000, 200
+_MAX_KNOTS, _MAX_ITEMS, _MAX_LISTED, _MAX_DERIVED = 20, 1000, 10_000, 200
 _LIKE = "age >= 18 & sex == 'f'"
 
 
@@ -129,10 +131,18 @@ def parse(text: str, *, subset: bool = False) -> Expression:
     >>> parse("ph.ecog > 1 & `body mass` / m^2 < 30").columns
     ['ph.ecog', 'body mass', 'm']
     """
-    return _Reader(subset=subset).read(phrase_of(text, _LIKE), 0)
+    found = _Reader(subset=subset).read(phrase_of(text, _LIKE), 0)
+    _check_lists([found])
+    return found
 
 
-def expression_of(factor: Phrase) -> Expression:
+def _check_lists(expressions: Iterable[Expression]) -> None:
+    """Each listed value costs a pass over the rows, and 1:1000 makes many of them from a short text."""
+    count = sum(len(part.value or ()) for each in expressions for part in each.parts() if part.kind == "list")
+    require(count <= _MAX_LISTED, f"lists more than {_MAX_LISTED:,} values; compare with < and > in their place")
+
+
+def expression_of(factor: Syntax) -> Expression:
     """Read a factor of a formula. Raises ConfigError with a sentence for `blaming`."""
     return _Reader(in_formula=True).read(factor, 0)
 
@@ -144,7 +154,7 @@ class _Reader:
     subset: bool = False
     in_formula: bool = False
 
-    def read(self, phrase: Phrase, depth: int) -> Expression:
+    def read(self, phrase: Syntax, depth: int) -> Expression:
         check_depth(depth)
         phrase = phrase.bare()
         if phrase.kind == "word":
@@ -163,7 +173,7 @@ class _Reader:
         require(not has_factor or found.kind in _TAKING_FACTORS, f"{as_numbers}; use the column itself, or ifelse()")
         return found
 
-    def _choice(self, phrase: Phrase, depth: int) -> Expression:
+    def _choice(self, phrase: Syntax, depth: int) -> Expression:
         """The third argument is the result of `in` for a missing cell. R's %in% is never missing."""
         x, among = phrase.parts
         values = _items(among)
@@ -172,13 +182,14 @@ class _Reader:
         arguments = self.read(x, depth + 1), Expression("list", value=known), Expression("constant", value=of_missing)
         return Expression("NotIn" if phrase.kind == "not-in" else "In", arguments, text=phrase.text)
 
-    def _call(self, phrase: Phrase, depth: int) -> Expression:
+    def _call(self, phrase: Syntax, depth: int) -> Expression:
         name = _SYNONYMS.get(phrase.function, phrase.function)
         is_outer = self.in_formula and not depth
         known = FUNCTIONS | _OF_FORMULAS if is_outer else FUNCTIONS
         fix = _INSTEAD.get(name, f"choose from {', '.join(known)}")
         require(name in known, f"has the function {name[:40]!r}, which is not allowed; {fix}")
-        second = next((each for each in phrase.parts[1:2] if each.keyword in ("", "breaks")), phrase)
+        unnamed = [each for each in phrase.parts if not each.keyword]
+        second = next((each for each in phrase.parts if each.keyword == "breaks"), (*unnamed, phrase, phrase)[1])
         has_brackets = name in _WITH_BRACKETS and second.bare().kind in ("[", "(")
         given = _arguments(phrase, _WITH_BRACKETS[name] if has_brackets else known[name])
         x = self._value(given, known[name].split()[0], depth)
@@ -209,7 +220,7 @@ class _Reader:
                 fixed = [self._value(given, key.rstrip("?"), depth) for key in known[name].split()[1:]]
         return Expression(name, (x, *fixed), text=phrase.text)
 
-    def _value(self, given: Mapping[str, Phrase], key: str, depth: int) -> Expression:
+    def _value(self, given: Mapping[str, Syntax], key: str, depth: int) -> Expression:
         """An argument. NA is missing only where a result is expected, since it is also the name of sodium."""
         if key not in given:
             return Expression("constant")
@@ -222,7 +233,7 @@ def _unwrapped(expression: Expression) -> Expression:
     return _unwrapped(expression.arguments[0]) if expression.kind == "I" else expression
 
 
-def _arguments(call: Phrase, parameters: str) -> dict[str, Phrase]:
+def _arguments(call: Syntax, parameters: str) -> dict[str, Syntax]:
     """The arguments by name. As in R, those without a name fill the parameters that are left."""
     names = [each.rstrip("?") for each in parameters.split()]
     given = {each.keyword: each for each in call.parts if each.keyword}
@@ -249,7 +260,7 @@ def _leaf(word: str) -> Expression:
     return Expression(kind, value=_CONSTANTS.get(word.lower(), word), text=word)
 
 
-def _constant(phrase: Phrase) -> Any:
+def _constant(phrase: Syntax) -> Any:
     """A number, a text or None, where no column can be meant."""
     phrase = phrase.bare()
     is_negated = phrase.kind == "-" and len(phrase.parts) == 1
@@ -264,13 +275,11 @@ def _constant(phrase: Phrase) -> Any:
     return -1 * value
 
 
-def _items(phrase: Phrase) -> tuple[Any, ...]:
+def _items(phrase: Syntax) -> tuple[Any, ...]:
     """The constants of c(1, 2), [1, 2], 1:3 or seq(0, 9, 3). As in R, a single one is a list too."""
     phrase = phrase.bare()
     if phrase.kind in ("[", "(") or phrase.function == "c":
-        found = tuple(item for each in phrase.parts for item in _items(each))
-        require(len(found) <= 2 * _MAX_ITEMS, f"has a list of more than {2 * _MAX_ITEMS:,} values; shorten it")
-        return found
+        return tuple(item for each in phrase.parts for item in _items(each))
     if phrase.kind == ":":
         first, last = map(_constant, phrase.parts)
         step = None
@@ -288,7 +297,7 @@ def _items(phrase: Phrase) -> tuple[Any, ...]:
     return tuple(nearer(first + at * step, last) for at in range(int((last - first) / step + 1e-10) + 1))
 
 
-def _pairs(phrase: Phrase) -> tuple[Any, ...]:
+def _pairs(phrase: Syntax) -> tuple[Any, ...]:
     are_pairs = phrase.kind == "{" and all(each.kind == ":" for each in phrase.parts)
     require(are_pairs, f"has {phrase.text[:60]!r} in place of a list; write it like {{1: 'm', 2: 'f'}}")
     return tuple(_constant(each) for pair in phrase.parts for each in pair.parts)
@@ -299,7 +308,7 @@ def _labels(values: tuple[Any, ...], count: int) -> Expression:
     return Expression("list", value=tuple(each if isinstance(each, str) else f"{each:.15g}" for each in values))
 
 
-def _levels(given: Mapping[str, Phrase]) -> list[Expression]:
+def _levels(given: Mapping[str, Syntax]) -> list[Expression]:
     """The levels of `factor` and their labels; none if they are the values that occur."""
     if "levels" not in given:
         require("labels" not in given, "has labels for values that each site would find itself; add levels = c(0, 1)")
@@ -310,7 +319,7 @@ def _levels(given: Mapping[str, Phrase]) -> list[Expression]:
     return [Expression("list", value=levels), _labels(labels, len(levels))]
 
 
-def _bands(given: Mapping[str, Phrase]) -> list[Expression]:
+def _bands(given: Mapping[str, Syntax]) -> list[Expression]:
     """The breaks of R's `cut`, its labels, and whether bands include their right end, and the outermost both ends."""
     breaks = _items(given["breaks"])
     odd = f"has odd breaks in cut; give 2 to {_MAX_KNOTS} rising numbers, as in c(-Inf, 50, 65, Inf)"
@@ -330,7 +339,7 @@ def _bands(given: Mapping[str, Phrase]) -> list[Expression]:
     return [Expression("list", value=breaks), labels, *flags]
 
 
-def _spline(call: Phrase, x: Expression, given: Mapping[str, Phrase], *, is_outer: bool) -> Expression:
+def _spline(call: Syntax, x: Expression, given: Mapping[str, Syntax], *, is_outer: bool) -> Expression:
     """`ns` or `bs`, with the arguments x, knots, bounds, the degree of `bs`, and the column."""
     name = call.function
     df, degree, column = (_constant(given[key]) if key in given else None for key in ("df", "degree", "column"))
@@ -384,6 +393,8 @@ def in_sequence(derive: Mapping[str, str]) -> dict[str, Expression]:
     for name in sorted(derive):
         with blaming(f"data.derive: {name[:60]!r}"):
             found[name] = parse(derive[name])
+    with blaming("data.derive"):
+        _check_lists(found.values())
     needs = {name: [spelt[key] for key in map(name_key, each.columns) if key in spelt] for name, each in found.items()}
     try:
         return {name: found[name] for name in TopologicalSorter(needs).static_order()}

@@ -11,7 +11,7 @@ from itertools import accumulate
 
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["MAX_LENGTH", "NUMBER", "Phrase", "check_depth", "phrase_of", "words_of"]
+__all__ = ["MAX_LENGTH", "NUMBER", "Syntax", "check_depth", "phrase_of", "words_of"]
 
 MAX_LENGTH = 20_000
 NUMBER = r"(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?L?"
@@ -20,8 +20,10 @@ _TOKEN = re.compile(rf"(?P<word>{_WORD})|(?P<sign>[<>=!]=|\*\*|%(?:in|/)?%|[-+*/
 _MAX_TOKENS, _MAX_BRACKETS, _MAX_DEPTH = 2500, 20, 120
 _SPLIT = "shorten it, or give its parts names in data.derive"
 _SYNONYMS = {"and": "&", "or": "|", "not": "!", "in": "in", "**": "^"}
-_LEVELS = ("~", "|", "&", "!", "== != < <= > >= in not-in", "+ -", "* /", "%in% %% %/%", ":", "sign", "^")
-_PRECEDENCE = {sign: level for level, signs in enumerate(_LEVELS) for sign in signs.split()}
+_PRECEDENCE = {
+    "~": 0, "|": 1, "&": 2, "!": 3, "==": 4, "!=": 4, "<": 4, "<=": 4, ">": 4, ">=": 4, "in": 4, "not-in": 4,
+    "+": 5, "-": 5, "*": 6, "/": 6, "%in%": 7, "%%": 7, "%/%": 7, ":": 8, "sign": 9, "^": 10,
+}  # fmt: skip
 _CLOSING = {"(": ")", "[": "]", "{": "}"}
 _FIXES = {
     "=": "compare with ==",
@@ -34,19 +36,19 @@ _FIXES = {
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Phrase:
+class Syntax:
     """A word, or some phrases that an operator, a function or a bracket holds together."""
 
     kind: str
     """An operator, an opening bracket, "word" or "call"."""
     text: str
     """As it was written."""
-    parts: tuple[Phrase, ...] = ()
+    parts: tuple[Syntax, ...] = ()
     function: str = ""
     keyword: str = ""
     """Of an argument: the name before its =."""
 
-    def bare(self) -> Phrase:
+    def bare(self) -> Syntax:
         """The phrase without the round brackets that only group it."""
         groups = self.kind == "(" and len(self.parts) == 1 and not self.text[:-1].rstrip().endswith(",")
         return self.parts[0].bare() if groups else self
@@ -62,7 +64,7 @@ def check_depth(depth: int) -> None:
     require(depth <= _MAX_DEPTH, f"has more than {_MAX_DEPTH} operations within each other; {_SPLIT}")
 
 
-def phrase_of(text: str, like: str, most: int = _MAX_TOKENS) -> Phrase:
+def phrase_of(text: str, like: str, most: int = _MAX_TOKENS) -> Syntax:
     """The structure of a text with at most so many words and signs. Raises ConfigError, with `like` as an example.
 
     >>> [each.text for each in phrase_of("-a^2 + b %in% 1:3", "").parts]
@@ -89,7 +91,7 @@ class _Parser:
         self._like = like
         self._at = 0
 
-    def whole(self) -> Phrase:
+    def whole(self) -> Syntax:
         found = self._phrase(0, 0)
         if self._at < len(self._tokens):
             raise self._stumble()
@@ -114,7 +116,7 @@ class _Parser:
             return "not-in"
         return sign if sign in _PRECEDENCE and sign not in ("!", "sign") else ""
 
-    def _phrase(self, lowest: int, depth: int) -> Phrase:
+    def _phrase(self, lowest: int, depth: int) -> Syntax:
         """Read on until an operator has a precedence below `lowest`."""
         check_depth(depth)
         start = self._at
@@ -125,29 +127,29 @@ class _Parser:
             if level == _PRECEDENCE["=="] == _PRECEDENCE.get(left.kind):
                 raise ConfigError(f"has {self._since(start)[:60]!r}, which compares twice; write a < x & x < b")
             earlier = left.parts if left.kind == sign and sign in ("&", "|") else (left,)
-            left = Phrase(sign, self._since(start), (*earlier, right))
+            left = Syntax(sign, self._since(start), (*earlier, right))
         return left
 
-    def _operand(self, depth: int) -> Phrase:
+    def _operand(self, depth: int) -> Syntax:
         start = self._at
         sign = self._next()
         if sign in ("!", "-", "+"):
             self._at += 1
             inner = self._phrase(_PRECEDENCE["!" if sign == "!" else "sign"], depth + 1)
-            return Phrase(sign, self._since(start), (inner,))
+            return Syntax(sign, self._since(start), (inner,))
         if sign in _CLOSING:
             items = self._items(depth, named=False)
-            return Phrase(sign, self._since(start), items)
+            return Syntax(sign, self._since(start), items)
         if not sign or self._tokens[start].lastgroup != "word":
             raise self._stumble()
         word = self._tokens[start][0]
         self._at += 1
         if self._next() != "(":
-            return Phrase("word", word)
+            return Syntax("word", word)
         items = self._items(depth, named=True)
-        return Phrase("call", self._since(start), items, function=word.rpartition("::")[2])
+        return Syntax("call", self._since(start), items, function=word.rpartition("::")[2])
 
-    def _items(self, depth: int, *, named: bool) -> tuple[Phrase, ...]:
+    def _items(self, depth: int, *, named: bool) -> tuple[Syntax, ...]:
         """The phrases between two brackets."""
         closing = _CLOSING[self._next()]
         self._at += 1

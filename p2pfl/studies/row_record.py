@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from p2pfl.app.course.building.derived_tables import course_table
 from p2pfl.app.course.config import Config
-from p2pfl.data.expression_syntax import in_sequence
+from p2pfl.data.expression_syntax import Expression, in_sequence
 from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.names import matches
 from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
@@ -31,6 +31,8 @@ __all__ = ["RowRecord", "RowSets", "row_sets"]
 
 _Mask = NDArray[np.bool_]
 _MAX_SETS = 5000  # of one job
+_NEARLY_IDENTICAL = ("abs", "coalesce", "pmax", "pmin", "Mod", "FloorDiv", "round", "trunc", "floor", "ceiling")
+"""Functions that can leave all but a few cells as they are."""
 _NEARLY_ALL = 0.99  # of the squared deviations of a column
 
 
@@ -169,16 +171,26 @@ def _masks(
         yield f"the rows that have {name}", (known := rows & ~np.isnan(column.cells))
         yield from _cells(name, known, [groups[name]])
         yield from _cells(f"{settings.by} that have {name}", known, by)
-    for names in (*read_formula(settings.formula).interactions, settings.strata):
+    formula = read_formula(settings.formula)
+    for name, spline in formula.splines.items():
+        yield from _beyond_knots(spline.call, used.numbers(name), rows, least)
+    for names in (*formula.interactions, settings.strata):
         yield from _cells(":".join(names), rows, [groups[name] for name in matches(names, groups).values()])
     for part in (part for each in in_sequence(config.data.derive).values() for part in each.parts()):
         if part.arguments and (found := parts.get(part.text)) is not None:
             name, known = part.text[:80], rows & ~np.isnan(found.cells)
             yield from _cells(name, known, [_groups(found)])
             yield f"the rows that decide {name}", _deciding(found.cells, known, least)
-            for given in part.arguments if part.kind in ("abs", "coalesce", "pmax", "pmin") else ():
+            for given in part.arguments if part.kind in _NEARLY_IDENTICAL else ():
                 if given.text in parts:
                     yield f"the rows that {name} changes", known & (found.cells != parts[given.text].cells)
+
+
+def _beyond_knots(spline: Expression, x: Numbers, rows: _Mask, least: int) -> Iterator[tuple[str, _Mask]]:
+    """The few rows that decide a spline's end. Its columns are unknown while the course names only some knots."""
+    for knot in (*(spline.arguments[1].value or ()), *(spline.arguments[2].value or ())):
+        for side in (np.maximum(x, knot), np.minimum(x, knot)):
+            yield f"the rows that decide {spline.text[:80]}", _deciding(side, rows, least)
 
 
 def _groups(column: SiteColumn) -> Counts:

@@ -20,6 +20,8 @@ COLUMNS = {
     "ill": SiteColumn(1.0 * (ROWS % 3 == 0)),
 }
 
+LIKE_R = ("1", "0 + sex", "ns(age, df = 3)", "ns(age, knots = 50)", "I(age > 60):n", "I(age %in% 30:60)")
+
 
 def sets(formula="ill ~ age", persons=None, course=None, **data):
     config = from_mapping({"course": course or {"name": "glm", "formula": formula}, "data": data})
@@ -29,7 +31,14 @@ def sets(formula="ill ~ age", persons=None, course=None, **data):
 def test_ordinary_questions_need_nobody(tmp_path):
     record = RowRecord(tmp_path, 10)
     for where in ("", "age >= 40", "sex == 'f'"):
-        for terms in ("age", "sex * age", "log(age) + m", "ns(age, knots=[50], bounds=[20, 80])", "I(age > 60) * sex"):
+        for terms in (
+            "age",
+            "sex * age",
+            "log(age) + m",
+            "ns(age, knots=[50], bounds=[20, 80])",
+            "I(age > 60) * sex",
+            *LIKE_R,
+        ):
             job = sets(f"ill ~ {terms}", where=where)
             assert not record.objection(job)
             record.add(job)
@@ -51,6 +60,18 @@ def test_ordinary_questions_need_nobody(tmp_path):
         ("I(n >= 200) * I(n <= 200)", ""),
         ("sex", "sex == 'f' or n == 5"),
         ("bs(n, knots=[600], bounds=[0, 602])", ""),
+        ("bs(n, knots = 600)", ""),
+        ("bs(n, df = 3, Boundary.knots = c(600, 602))", ""),
+        ("ns(age + 0.001 * (n == 5), df = 2)", ""),
+        ("I(n %% 601)", ""),
+        ("I(n %in% c(5, 6)):age", ""),
+        ("is.na(kg)", ""),
+        ("factor(n > 600)", ""),
+        ("factor(n, levels = 1:9)", ""),
+        ("cut(n, c(-1, 599, 700))", ""),
+        ("cut(n, c(2, 200, 700))", ""),
+        ("age + kg - kg", ""),
+        ("1", "!(n %in% 5)"),
     ],
 )
 def test_a_question_about_few_persons_needs_one_approval(tmp_path, terms, where):

@@ -34,9 +34,8 @@ def with_formula(course: Any, data: DataSpec) -> tuple[Any, DataSpec]:
     elif formula.is_empty:
         fix = "add a column after the ~" + ", or use kaplan-meier" * bool(times)
         require(formula.has_intercept and not times, f"course.formula has no term to estimate; {fix}")
-    has_sites = getattr(course, "site_intercepts", False)
     lacks = "course.formula has no intercept, but course.site_intercepts is set; leave out + 0 or - 1"
-    require(formula.has_intercept or not has_sites, lacks)
+    require(formula.has_intercept or not given.site_intercepts, lacks)
     for role in ("offset", "cluster"):
         require(len(roles[role]) < 2, f"course.formula has {role}() twice; keep one")
     said: dict[str, Any] = {"entry": "".join(times[:-1]), "offset": "".join(roles["offset"])}

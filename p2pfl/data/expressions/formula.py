@@ -12,7 +12,7 @@ from itertools import product
 from math import prod
 
 from p2pfl.data.expression_syntax import Expression, blaming, expression_of, parse, spline_width
-from p2pfl.data.grammar import Phrase, phrase_of, words_of
+from p2pfl.data.grammar import Syntax, phrase_of, words_of
 from p2pfl.data.names import listed, places_of
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import name_key
@@ -115,7 +115,7 @@ def _limited(terms: Iterable[frozenset[Factor]]) -> _Terms:
     return list(found)
 
 
-def _expression(phrase: Phrase) -> Expression:
+def _expression(phrase: Syntax) -> Expression:
     """A factor or the outcome. Any name is that of a column here, and {a + b} is arithmetic."""
     phrase = phrase.bare()
     if phrase.kind == "{" and len(phrase.parts) == 1:
@@ -149,7 +149,7 @@ class _Expansion:
         self.factors: dict[Factor, str] = {}  # in the order of the text, each with its role
         self.spellings: dict[str, tuple[str, list[str]]] = {}
 
-    def whole(self, tree: Phrase) -> Formula:
+    def whole(self, tree: Syntax) -> Formula:
         has_sides = tree.kind == "~" and tree.parts[0].kind != "~"
         require(has_sides, f"needs an outcome, one ~ and terms; write it like {_LIKE}")
         formula = self.formula
@@ -173,7 +173,7 @@ class _Expansion:
         require(not formula.takes_all or not (formula.terms or formula.removed), beside_dot)
         return formula
 
-    def terms(self, phrase: Phrase, *, is_added: bool | None) -> _Terms:
+    def terms(self, phrase: Syntax, *, is_added: bool | None) -> _Terms:
         """`is_added`: whether the phrase is added to the model or taken from it; None within a product."""
         is_grouped = phrase.kind == "("
         phrase = phrase.bare()
@@ -201,7 +201,7 @@ class _Expansion:
         products = _limited(one | other for one in left for other in right)
         return products if sign == ":" else _limited((*left, *right, *products))
 
-    def power(self, phrase: Phrase) -> _Terms:
+    def power(self, phrase: Syntax) -> _Terms:
         found = base = self.terms(phrase.parts[0], is_added=None)
         power = _expression(phrase.parts[1]).value
         odd = f"has a power that makes no interactions of 2 to {_MAX_ORDER} factors; write (a + b)^2, or I(x^2)"
@@ -210,7 +210,7 @@ class _Expansion:
             found = _limited(one | other for one in base for other in found)
         return found
 
-    def single(self, phrase: Phrase, *, is_added: bool | None) -> _Terms:
+    def single(self, phrase: Syntax, *, is_added: bool | None) -> _Terms:
         if phrase.text == ".":
             require(bool(is_added), "has . in a product or after a minus; name the terms")
             self.formula.takes_all = True
@@ -219,7 +219,7 @@ class _Expansion:
             fix = "write a * b, which gives the same fit" if phrase.function != "c" else "write I(x %in% c(1, 2))"
             raise ConfigError(f"has {phrase.function}() as a term; {fix}")
         if phrase.function == "strata" and len(phrase.parts) > 1:
-            own = (Phrase("call", phrase.text, (each,), function="strata") for each in phrase.parts)
+            own = (Syntax("call", phrase.text, (each,), function="strata") for each in phrase.parts)
             return [frozenset([self.factor(_expression(each))]) for each in own]
         found = _expression(phrase)
         if found.kind != "constant" or found.value not in (0, 1):
@@ -260,7 +260,8 @@ class _Expansion:
 
     def column(self, given: Expression, use: str = "", name: str = "") -> str:
         """The name of the column with these values. A column has only one `use`."""
-        require(bool(given.columns), f"has {given.text[:40]!r}, which reads no column; leave it out")
+        fix = "leave it out, or put arithmetic into I()"
+        require(bool(given.columns), f"has {given.text[:40]!r}, which reads no column; {fix}")
         text = "" if given.kind == "column" else parse(given.text).text
         name = name or text or given.value
         meaning = [use, *_meaning(text)]

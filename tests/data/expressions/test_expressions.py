@@ -44,6 +44,7 @@ def values(text, rows=(0, 1, 2, 3)):
         ("recode(sex, {'f': -1})", [-1, None, None, None]),
         ("coalesce(sex, 'it''s')", ["f", "M", "M", "it's"]),
         ("cut(a, [1, 2])", ["[1,2)", "[2,inf)", None, "(-inf,1)"]),
+        ("cut(breaks=[1], x=a)", ["[1,inf)", "[1,inf)", None, "(-inf,1)"]),
         ("day - '1970-01-03'", [-2, 363, -3, None]),
         ("year(pmin(day + 0, '2000-01-01'))", [1970, 1971, 1969, None]),
         ("day + 1e30 * b", [0, None, -1, None]),
@@ -83,6 +84,7 @@ def test_a_mix_of_kinds_is_an_error_even_without_rows(text):
         "__import__('os')", "a.__class__()", "read_csv('/a.csv')", "../a.csv", "mean(a)", "a[0]", "(lambda: 1)()",
         "a in (select 1)", "(" * 500 + "a" + ")" * 500, "-" * 2000 + "a", "a+" * 1200 + "a", "a^" * 1200 + "a", "1e999",
         "a" * 10**6, "log(*a)", "log(**a)", "abs(a, x=a)", "f'{a}'", "a = 1", "a; b", "ID > 3", "`i d` > 3", "C(a)",
+        "a %in% 1:1e9", " | ".join(["a %in% 1:999"] * 11), "a %in% seq(0, 1, 0)",
     ],
     ids=lambda text: text[:20],
 )  # fmt: skip

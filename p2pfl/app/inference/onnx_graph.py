@@ -15,7 +15,7 @@ import onnxruntime
 from onnx import TensorProto, helper, numpy_helper
 
 from p2pfl.app.inference.raw_table import CYCLE, Cells, RawColumn, RawTable
-from p2pfl.data.names import value_key
+from p2pfl.data.names import told_apart, value_key
 
 __all__ = ["INNER", "ML", "OPSET", "OnnxGraph", "run_onnx"]
 
@@ -142,11 +142,13 @@ def _any_of(values: Iterable[str], flags: str = "i") -> str:
 
 
 def _places(graph: OnnxGraph, texts: str, column: RawColumn, missing: str, empty: float) -> str:
-    """The place of each text among the categories; after the last for any other. An equal one wins over a similar."""
+    """The place of each text among the categories; after the last for any other. It matches as `places_of` does."""
+    apart = told_apart(column.categories)
     found, seen = graph.add("Where", graph.fits(texts, missing), empty, len(column.categories)), set()
     for place, value in enumerate(column.categories):
         key = value_key(value)
-        pattern = _any_of([value], "") if key in seen else _any_of([value, *filter(None, [key]), f'"{key}"'])
+        is_exact = key in seen or key in apart
+        pattern = _any_of([value], "") if is_exact else _any_of([value, *filter(None, [key]), f'"{key}"'])
         found = graph.add("Where", graph.fits(texts, pattern), place, found)
         seen.add(key)
     return found

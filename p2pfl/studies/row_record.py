@@ -176,7 +176,14 @@ def _masks(
         yield from _beyond_knots(spline.call, used.numbers(name), rows, least)
     for names in (*formula.interactions, settings.strata):
         yield from _cells(":".join(names), rows, [groups[name] for name in matches(names, groups).values()])
-    for part in (part for each in in_sequence(config.data.derive).values() for part in each.parts()):
+    yield from _of_parts(config.data.derive, parts, rows, least)
+
+
+def _of_parts(
+    derive: Mapping[str, str], parts: dict[str, SiteColumn], rows: _Mask, least: int
+) -> Iterator[tuple[str, _Mask]]:
+    """The sets behind each step of the derived columns."""
+    for part in (part for each in in_sequence(derive).values() for part in each.parts()):
         if part.arguments and (found := parts.get(part.text)) is not None:
             name, known = part.text[:80], rows & ~np.isnan(found.cells)
             yield from _cells(name, known, [_groups(found)])

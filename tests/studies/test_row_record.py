@@ -20,7 +20,10 @@ COLUMNS = {
     "ill": SiteColumn(1.0 * (ROWS % 3 == 0)),
 }
 
-LIKE_R = ("1", "0 + sex", "ns(age, df = 3)", "ns(age, knots = 50)", "I(age > 60):n", "I(age %in% 30:60)")
+ORDINARY = (
+    "age", "sex * age", "log(age) + m", "ns(age, knots=[50], bounds=[20, 80])", "I(age > 60) * sex", "1", "0 + sex",
+    "ns(age, df = 3)", "ns(age, knots = 50)", "I(age > 60):n", "I(age %in% 30:60)",
+)  # fmt: skip
 
 
 def sets(formula="ill ~ age", persons=None, course=None, **data):
@@ -31,14 +34,7 @@ def sets(formula="ill ~ age", persons=None, course=None, **data):
 def test_ordinary_questions_need_nobody(tmp_path):
     record = RowRecord(tmp_path, 10)
     for where in ("", "age >= 40", "sex == 'f'"):
-        for terms in (
-            "age",
-            "sex * age",
-            "log(age) + m",
-            "ns(age, knots=[50], bounds=[20, 80])",
-            "I(age > 60) * sex",
-            *LIKE_R,
-        ):
+        for terms in ORDINARY:
             job = sets(f"ill ~ {terms}", where=where)
             assert not record.objection(job)
             record.add(job)

@@ -16,7 +16,7 @@ __all__ = ["RowChanges", "compared"]
 
 _Keys = NDArray[np.uint64]
 _Mask = NDArray[np.bool_]
-_MIX = np.uint64(0x9E3779B97F4A7C15)
+_MIX = 0x9E3779B97F4A7C15
 _PASSES = 12  # each finds the rows that have changed in the same columns
 
 
@@ -28,6 +28,8 @@ class RowChanges:
     """The old number of each row; -1 for a new row."""
     edited: dict[str, _Mask]
     """For each column with changed cells: the rows that have them."""
+    renamed: dict[str, str]
+    """The old name of each column that has a new one."""
     removed: int
     added: int
     corrected: int
@@ -42,8 +44,12 @@ def compared(
     before = {mine: old[name] for name, mine in matches(old, new).items()}
     sizes = [len(next(iter(each.values())).cells) if each else 0 for each in (old, new)]
     keys = {name: (_keys(before[name], name == person), _keys(new[name], name == person)) for name in before}
-    former = np.arange(sizes[1]) if is_same_file else _aligned(keys, person, *sizes)
+    former = np.arange(sizes[1]) if is_same_file else _aligned(keys or _by_place(old, new), person, *sizes)
     kept = former >= 0
+    renamed = _renamed(old, new, former)
+    for name, was_called in renamed.items():
+        before[name] = old[was_called]
+        keys[name] = _keys(before[name], name == person), _keys(new[name], name == person)
     edited, is_corrected = {}, np.zeros(sizes[1], bool)
     for name, (was, now) in keys.items():
         differs = was[former[kept]] != now[kept]
@@ -59,7 +65,26 @@ def compared(
     if person in keys:
         was, now = keys[person]
         persons = len(np.union1d(was[gone], now[~kept | is_corrected]))
-    return RowChanges(former, edited, len(gone), added, corrected, persons)
+    return RowChanges(former, edited, renamed, len(gone), added, corrected, persons)
+
+
+def _by_place(old: Mapping[str, SiteColumn], new: Mapping[str, SiteColumn]) -> dict[str, tuple[_Keys, _Keys]]:
+    """The keys of two tables that share no name of a column, as after a translation of the header."""
+    return {name: (_keys(was, False), _keys(new[name], False)) for was, name in zip(old.values(), new, strict=False)}
+
+
+def _renamed(old: Mapping[str, SiteColumn], new: Mapping[str, SiteColumn], former: Counts) -> dict[str, str]:
+    """For each new column, the lost one that agrees with it in most rows, if there is one."""
+    common, kept = matches(old, new), former >= 0
+    lost = {name: _keys(column, False)[former[kept]] for name, column in old.items() if name not in common}
+    found = {}
+    for name in (name for name in new if name not in common.values()):
+        cells = _keys(new[name], False)[kept]
+        agreeing = {was: int((keys == cells).sum()) for was, keys in lost.items()}
+        if agreeing and 2 * max(agreeing.values()) > len(cells):
+            found[name] = max(agreeing, key=agreeing.__getitem__)
+            del lost[found[name]]
+    return found
 
 
 def _are_equal(old: NDArray[np.float64], new: NDArray[np.float64]) -> _Mask:

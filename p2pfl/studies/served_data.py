@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Any
@@ -58,6 +58,8 @@ class _Version(msgspec.Struct, frozen=True):
     """Releases before 0.5.0 had none."""
     edits: dict[str, dict[int, bytes]] = {}
     """By column and version: the places whose cell has changed, as a bitmap."""
+    first_names: dict[str, str] = {}
+    """For each renamed column, its first name. `edits` and the record of rows know it by that."""
 
 
 class ServedData:
@@ -171,12 +173,15 @@ class ServedData:
         places[former >= 0] = np.array(kept.places, np.int64)[former[former >= 0]]
         size = kept.size + int((former < 0).sum())
         edits = {name: dict(each) for name, each in kept.edits.items()}
+        firsts = dict(kept.first_names)
+        for name, was in changes.renamed.items() if changes else ():
+            firsts[name_key(name)] = _first_name(was, kept.first_names)
         for name, rows in changes.edited.items() if changes else ():
             bitmap = _bitmap(places, rows, size)
-            edits.setdefault(name_key(name), {})[number] = bitmap.to_bytes(-(-bitmap.bit_length() // 8))
+            edits.setdefault(_first_name(name, firsts), {})[number] = bitmap.to_bytes(-(-bitmap.bit_length() // 8))
         file, person = str(new.file.relative_to(self.folder)), self._person(new.dictionary)
         self._store(
-            new, _Version(number, file, self.rules.export, person, places.tolist(), size, new.dictionary, edits)
+            new, _Version(number, file, self.rules.export, person, places.tolist(), size, new.dictionary, edits, firsts)
         )
         if shows:
             self._show(new.dictionary)
@@ -294,7 +299,7 @@ class ServedData:
             sets[_bitmap(places, chosen > 0, kept.size)] = name
         persons = np.full(-(-kept.size // 8) * 8, -1)
         persons[len(persons) - 1 - places] = found.persons
-        columns = frozenset(map(name_key, self._own_columns(config)))
+        columns = frozenset(_first_name(name, kept.first_names) for name in self._own_columns(config))
         edits = {
             key: {number: int.from_bytes(rows) for number, rows in kept.edits[key].items()}
             for key in sorted(columns & kept.edits.keys())
@@ -344,6 +349,10 @@ def _bitmap(places: Counts, chosen: NDArray[np.bool_], size: int) -> int:
     bits = np.zeros(size, bool)
     bits[places[chosen]] = True
     return int.from_bytes(np.packbits(bits, bitorder="little").tobytes(), "little")
+
+
+def _first_name(column: str, first_names: Mapping[str, str]) -> str:
+    return first_names.get(name_key(column), name_key(column))
 
 
 def _misfit(old: FrozenTable, new: FrozenTable) -> str:

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -156,14 +157,18 @@ def test_a_job_cannot_change_the_reading(tmp_path: Path, data: dict[str, Any], s
     assert site.data.differing_setting(*site.courses("ill ~ age + kg + sex + seen", **data)) == setting
 
 
-def test_a_training_reads_by_the_dictionary(tmp_path: Path) -> None:
-    site = Site(tmp_path, with_cell(ROWS, 0, "kg", "-99").select("kg", "ill", arm=pl.int_range(200) % 2))
+@pytest.mark.parametrize("uses", [None, {}], ids=["exact", "noise"])
+def test_a_training_reads_by_the_dictionary(tmp_path: Path, uses: Any) -> None:
+    rows = ROWS.select("kg", "ill", arm=pl.int_range(200) % 2, ward=pl.int_range(200) // 100)
+    site = Site(tmp_path, with_cell(rows, 0, "kg", "-99"))
+    site.correct("ward", '{ type = "category", levels = [0, 1] }')
     site.correct("kg", '{ type = "number", missing_values = ["-99"] }')
     site.correct("arm", '{ type = "category", levels = ["placebo", "drug"], codes = [0, 1] }')
     site.publish()
     course = from_mapping({"course": {"name": "fedavg"}, "data": {"source": "./a", "label": "ill", "missing": "drop"}})
-    table = features.read_csv(site.data.file, SiteSpec.of(site.data.localised(course, 0).data))
-    assert (len(table.x), {*table.features}) == (199, {"kg", "arm=placebo", "arm=drug"})
+    spec = replace(SiteSpec.of(site.data.localised(course, 0).data), uses=uses, labels=("0", "1"))
+    table = features.read_csv(site.data.file, spec)
+    assert (len(table.x), {*table.features}) == (199, {"kg", "arm=placebo", "arm=drug", "ward=0", "ward=1"})
 
 
 def test_saving_again_changes_no_row(tmp_path: Path) -> None:
@@ -195,6 +200,14 @@ def test_corrected_cells_hold_the_questions_that_read_them(tmp_path: Path, count
     assert not site.waits("ill ~ age")
     assert site.waits("ill ~ kg") == waits
     assert not site.waits("ill ~ kg")
+
+
+@pytest.mark.parametrize("renamed", [["kg"], ROWS.columns])
+def test_a_new_name_hides_no_correction(tmp_path: Path, renamed: list[str]) -> None:
+    site = Site(tmp_path)
+    assert not site.waits("ill ~ kg")
+    site.publish(with_cell(ROWS, 0, "kg", "70.25").rename({name: f"{name}_new" for name in renamed}))
+    assert site.waits(f"{site.data.offer().columns[3]} ~ kg_new")
 
 
 def test_a_change_of_the_dictionary_is_a_change_of_the_data(tmp_path: Path) -> None:

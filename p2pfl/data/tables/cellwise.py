@@ -80,6 +80,8 @@ def use_of(grid: Grid, name: str, spec: DataSpec) -> ColumnUse:
 def _unlisted_use(grid: Grid, name: str, spec: DataSpec) -> ColumnUse:
     """The use of a column of which the course says nothing. It has numbers, unless many cells and most are texts."""
     use = ColumnUse("quantity")
+    if (declared := grid.declared.get(name, GUESSED)).is_computed:  # an expression or a dictionary has said it
+        return ColumnUse("text") if declared.kind == "categories" else use
     written = _written(grid, name, use, spec)
     if labels := written.declared.labels:
         named = written.texts.cast(pl.Float64).is_in(list(labels)).sum()

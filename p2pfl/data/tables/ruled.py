@@ -24,10 +24,10 @@ from p2pfl.data.tables.typed import plain_types
 __all__ = ["RuledCells", "has_cells", "missing_texts", "read_by_rule", "ruled_grid", "why_unreadable"]
 
 _USUAL = ("?", "na", "n/a", "nan", "null")
-_TRUTHS = dict.fromkeys(("true", "t", "yes", "y", "1"), 1.0) | dict.fromkeys(("false", "f", "no", "n", "0"), 0.0)
+_TRUTHS = {"true": 1.0, "t": 1.0, "yes": 1.0, "y": 1.0, "1": 1.0, "false": 0.0, "f": 0.0, "no": 0.0, "n": 0.0, "0": 0.0}
 _FLAGS = {"true", "false", "yes", "no"}
 _NAMED = 5  # lines in one sentence
-_GREATEST = float(np.finfo(np.float32).max)
+_GREATEST = 3.4028234663852886e38  # of float32
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -87,7 +87,8 @@ def ruled_grid(path: Path, grid: Grid, rules: Mapping[str, ColumnRule], read: Ma
     """The table with the columns that `read_by_rule` has read. They are typed, so no setting changes them again."""
     columns, declared, changes = dict(grid.columns), dict(grid.declared), list(grid.changes)
     for name, cells in read.items():
-        typed, said = stored_as(name, cells.column)
+        is_empty = rules[name].type in ("category", "text") and cells.column.values is None
+        typed, said = stored_as(name, replace(cells.column, values=()) if is_empty else cells.column)
         columns[name] = plain_types(typed)
         fault = why_unreadable(path, grid, name, rules[name], cells)
         declared[name] = replace(said, converted=cells.column, fault=fault)
@@ -103,7 +104,7 @@ def why_unreadable(path: Path, grid: Grid, name: str, rule: ColumnRule, cells: R
         return ""
     first = cells.texts.slice(int(rows[0]), 1)
     problem = {"number": "is not a number", "date": "is not a date", "truth": "is neither true nor false"}
-    cure = "correct the cell, or add its text to the column's missing_values"
+    cure = "correct the cell, or the column's missing_values or type"
     why = problem.get(rule.type, "is none of the levels or codes")
     if rule.type == "number" and any(np.isfinite(fixed_numbers(first, mark, rule.unit, None)) for mark in ".,"):
         if not np.abs(fixed_numbers(first, rule.decimal, rule.unit, None)) > _GREATEST:

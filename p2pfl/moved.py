@@ -257,7 +257,6 @@ MOVED = {
     "data.schema:DataKind": "data.schema:DataSchema",
     "data.tables.features:column_names": "data.tables.cells:column_names",
     "data.tables:column_names": "data.tables.cells:column_names",
-    "data.tables.survey:{is_id,person_column}": "data.tables.ids:*",
     "data.tables:{Column,Table,read_columns,read_csv,read_texts,repeated}": "data.tables.features:*",
     "link.websocket:WebSocketTransport": ":WebSocketTransport",
     "privacy.encoding:Encoding": "privacy.fixed_grid:Encoding",

@@ -7,6 +7,7 @@ from typing import Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config
+from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.data.expressions.uses import ColumnUse
 from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.specs import SiteSpec, calendar_columns
@@ -33,7 +34,7 @@ def listed_uses(config: Config[Any], kind: DataSchema | None = None) -> dict[str
     if spec.timeline:
         is_date = "-" in spec.test_from[1:]
         uses[spec.timeline] = ColumnUse("date" if is_date else "number" if spec.test_from else "quantity")
-    if not ALGORITHMS[config.course.name].of_tables and spec.label_columns:
+    if kind_of_algorithm(ALGORITHMS[config.course.name]).has_label_setting and spec.label_columns:
         if spec.task == "regression":
             uses |= dict.fromkeys(spec.label_columns, ColumnUse("quantity"))
         elif spec.has_classes and not spec.targets:

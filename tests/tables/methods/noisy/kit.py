@@ -57,7 +57,7 @@ def setup_of(name, frame, data=None, epsilon=1.0, family="star", **settings):
 
 def answers_of(setup, seed=0, journal=None):
     """The method, and the side of each site, with noise that follows from the seed."""
-    method = setup.roles(0, Inline())[0].method
+    method = setup.roles(min(setup.tables), Inline())[0].method
     account = lambda seat: Account(PrivacyLedger(""), setup.budgets.plan(seat))  # noqa: E731
     source = lambda seat: Keyed(f"{seed} {seat}".encode().ljust(32))  # noqa: E731
     return method, [

@@ -1,0 +1,279 @@
+"""One person with any cells in a file changes nothing that another row adds, in every course with an epsilon."""
+
+import asyncio
+import csv
+import io
+import json
+import random
+import zipfile
+from xml.sax.saxutils import escape
+
+import msgspec
+import numpy as np
+import pandas as pd
+import pytest
+
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.building.notes import data_notes
+from p2pfl.app.course.config import from_mapping
+from p2pfl.data.tables import cells
+from p2pfl.privacy.noisy_sums import bounded_sums
+from p2pfl.tables.sums.noisy import _person_weights
+from p2pfl.tables.vertical.grove import Grove
+from p2pfl.tables.vertical.public_bins import public_cuts
+from tests.tables.methods.noisy import kit
+
+pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+
+ROWS = 60
+NASTY = [
+    *("", " ", "NA", "None", "-", "?", "inf", "-1e99", "nan", "Total", "positive", "yes", "TRUE", "maybe", "AA", "aa"),
+    *("F", "Ｆ", "zürich", "Genève", "7", "1.0", "2,5", "0.25", "1.234,5", "1,234.5", "3 lb", "$5", "5 %", "(4)", "<5"),
+    *("13/01/2024", "01/13/2024", "2024-02-30", "2024-01-31", "2011-12", "24-01-02", "0000-00-00", '="007"', 'a, "b"'),
+    *("two\nlines", "a;b|c\td", "age", 7, 0.5, -3, 1e30, 2**60 + 1),
+]
+
+
+class Duration(float):
+    """A cell of Excel, in days."""
+
+
+def patient(row):
+    """Most columns are on an edge: a single cell could settle their kind, their decimal mark or their order."""
+    return {
+        "id": 2**60 + row // 2,
+        "age": 20 + row,
+        "dose": f"{1 + row % 3}.{100 + row}" if row % 2 else 1 + (101 + 2 * row) / 1000,
+        "cost": f"{1 + row % 3},{100 + row}",
+        "kg": f"{50 + row} kg",
+        "seen": f"{1 + row % 12:02}/{1 + row % 5:02}/2024",
+        "lap": Duration((1 + row) / 24),
+        "test": "negative",
+        "tied": "x" if row % 2 else str(row),
+        "gene": ["Aa", "b"][row % 2],
+        "other": ["aA", "c", "B"][row % 3],
+        "smokes": ["yes", "no", "None"][row % 3],
+        "town": ["Zürich", "Bern"][row % 4 == 0],
+        "sex": "fm"[row % 2],
+        "y": ["no", "yes"][row % 3 == 0],
+    }
+
+
+DERIVE = {
+    "tested": "coalesce(test, '1') == 'yes'",
+    "late": "seen > '2024-03-01'",
+    "big": "tied > 30",
+    "same": "gene == other",
+    "hetero": "gene == 'aa'",
+    "unknown": "is_missing(smokes)",
+    "quits": "smokes != 'yes'",
+    "both": "interaction(other, sex) == 'aa.f'",
+}
+RANGES = {"age": [0, 100], "dose": [0, 4000], "cost": [0, 4000], "kg": [0, 200], "seen": [19000, 21000]}
+RANGES |= {"lap": [0, 3e5]} | {name: [0, 1] for name in DERIVE}
+DATA = {
+    "label": "y",
+    "labels": ["no", "yes"],
+    "ranges": RANGES,
+    "categories": {"sex": ["f", "m"], "town": ["Zürich", "Bern"]},
+    "derive": DERIVE,
+    "use": [*RANGES, "sex", "town"],
+}
+SETTINGS = [
+    {"missing_values": ["negative"]},
+    {"decimal": ",", "person": "id"},
+    {"dates": "day-first", "where": "age > 25 and sex != 'x'"},
+    {"calendar": ["seen"], "missing_values": ["7", "none"], "person": "id"},
+]
+
+
+def as_text(path, rows, separator):
+    """The last row comes from a program that writes Windows-1252."""
+
+    def line(values):
+        csv.writer(text := io.StringIO(), delimiter=separator, lineterminator="\n").writerow(values)
+        return text.getvalue()
+
+    *lines, last = map(line, [rows[0], *(row.values() for row in rows)])
+    path.write_bytes("".join(lines).encode() + last.encode("cp1252" if len(rows) > ROWS else "utf-8", "replace"))
+
+
+def as_excel(path, rows):
+    def cell(value):
+        if isinstance(value, str):
+            return f'<c t="inlineStr"><is><t>{escape(value)}</t></is></c>'
+        return f'<c s="{int(isinstance(value, Duration))}"><v>{value}</v></c>'
+
+    lines = [rows[0], *([str(v) if k == "id" else v for k, v in row.items()] for row in rows)]
+    data = "".join(f"<row>{''.join(map(cell, line))}</row>" for line in lines)
+    kinds = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
+    link = f'<Relationships><Relationship Id="a" Type="{kinds}/%s" Target="%s"/></Relationships>'
+    with zipfile.ZipFile(path, "w") as book:
+        book.writestr("_rels/.rels", link % ("officeDocument", "xl/workbook.xml"))
+        book.writestr("xl/_rels/workbook.xml.rels", link % ("worksheet", "/xl/sheet.xml"))
+        sheets = '<sheets><sheet name="data" r:id="a"/></sheets>'
+        book.writestr("xl/workbook.xml", f'<workbook xmlns:r="{kinds}">{sheets}</workbook>')
+        formats = '<cellXfs><xf numFmtId="0"/><xf numFmtId="45"/></cellXfs>'
+        book.writestr("xl/styles.xml", f"<styleSheet>{formats}</styleSheet>")
+        book.writestr("xl/sheet.xml", f"<worksheet><sheetData>{data}</sheetData></worksheet>")
+
+
+def as_spss(path, rows):
+    """Sex and smoking are labelled numbers, and the town is a labelled text. Any other cell has no label."""
+    pyreadstat = pytest.importorskip("pyreadstat")
+    frame = pd.DataFrame(rows, dtype=object).astype(str)
+    labels = {"sex": {1: "f", 2: "m"}, "smokes": {0: "no", 1: "yes", 9: "None"}, "town": {"Z": "Zürich", "B": "Bern"}}
+    for name, named in labels.items():
+        frame[name] = frame[name].map({label: code for code, label in named.items()}).fillna("X" if name == "town" else 5)
+    pyreadstat.write_sav(frame, path, variable_value_labels=labels)
+
+
+WRITERS = {
+    "commas.csv": lambda path, rows: as_text(path, rows, ","),
+    "semicolons.csv": lambda path, rows: as_text(path, rows, ";"),
+    "rows.jsonl": lambda path, rows: path.write_text("\n".join(map(json.dumps, rows))),
+    "book.xlsx": as_excel,
+    "coded.sav": as_spss,
+}
+
+
+def strangers(count, seed):
+    """Persons of one row each, with nasty cells in most columns."""
+    draws = random.Random(seed)
+    for _ in range(count):
+        row = {name: draws.choice(NASTY) if draws.random() < 0.8 else cell for name, cell in patient(3).items()}
+        row["id"] = draws.choice([0.5, "new", "", 12])
+        row["y"] = draws.choice(["yes", "yes", row["y"]])
+        yield row | ({"lap": Duration(45_000)} if draws.random() < 0.5 else {})
+
+
+@pytest.fixture(autouse=True)
+def without_trial(monkeypatch):
+    """The files are sound, and a process for each would take most of the time."""
+    monkeypatch.setattr(cells, "read_on_trial", lambda path, kind: [])
+
+
+def site(path, rows, tables, seat=1):
+    WRITERS[path.name](path, rows)
+    return prepare(from_mapping(tables | {"data": tables["data"] | {"source": str(path)}}), seat)
+
+
+def sums_of(method, question, table):
+    posed, weights = msgspec.msgpack.decode(question.content), _person_weights(table)
+    with np.errstate(all="ignore"):
+        terms = method.terms(question.history, posed[0], table)
+    return np.concatenate([*bounded_sums(terms, weights * (method.held_out(table) == posed[2])).values()])
+
+
+async def questions_of(setup):
+    """The first questions of a run in which all sites have the rows of this one."""
+    method, (answers,) = kit.answers_of(setup)
+    found = [method.start()]
+    while len(found) < 4:
+        question = method.advance(found[-1].state, await kit.total_of([answers] * kit.SITES, found[-1]))
+        if isinstance(question, bytes):
+            break
+        found.append(question)
+    return method.method, found
+
+
+@pytest.mark.parametrize("file", WRITERS)
+@pytest.mark.parametrize(("name", "settings"), [*zip(["statistics", "boost", "kmeans", "glm"], SETTINGS, strict=True)])
+def test_no_noisy_sum_moves_by_more_than_its_bound(tmp_path, file, name, settings):
+    data = DATA | settings | ({"use": ["age", "dose", "town", "tested", "hetero"]} if name == "glm" else {})
+    tables = kit.tables_of(name, data, 50.0, **({"rounds": 2} if name == "boost" else {}))
+    rows = [*map(patient, range(ROWS))]
+    before = site(tmp_path / file, rows, tables)
+    method, questions = asyncio.run(questions_of(before))
+    asked = [(question, sums_of(method, question, before.tables[1])) for question in questions]
+    for stranger in strangers(6, file + name):
+        table = site(tmp_path / file, [*rows, stranger], tables).tables[1]
+        for question, sums in asked:
+            assert np.linalg.norm(sums_of(method, question, table) - sums) <= 1 + 1e-9, stranger
+        others = table.take(table.origins < ROWS)
+        for feature in method.columns.features:  # a sum has bins, and would miss a small change
+            one, other = (feature.cells(each.columns[feature.name]) for each in (before.tables[1], others))
+            np.testing.assert_array_equal(one, other, f"{feature.name} with {stranger}")
+
+
+@pytest.mark.parametrize("file", WRITERS)
+@pytest.mark.parametrize("settings", [SETTINGS[0] | {"missing": "fill"}, SETTINGS[1] | {"use": ["age", "dose", "sex"]}])
+def test_no_other_example_of_dp_sgd_changes(tmp_path, file, settings):
+    """The number of records is public here, so the stranger takes the place of another person."""
+    tables = {"course": {"name": "fedavg"}, "topology": {"n": 2}, "model": {"name": "logistic"}}
+    tables |= {"partition": {"scheme": "own"}, "privacy": {"mode": "ldp", "unit": "example", "epsilon": 1.0}}
+    ranges = {name: RANGES[name] for name in settings.get("use", RANGES) if name in RANGES}
+    tables["data"] = DATA | settings | {"ranges": ranges}
+
+    def examples(last):
+        shard = site(tmp_path / file, [*map(patient, range(ROWS)), last], tables).shards[1]
+        data, others = shard.dataset, shard.indices[shard.indices < ROWS]
+        return data.features, data.classes, shard.stated, others.tolist(), data.x[others].tolist(), data.y[others].tolist()
+
+    before = examples(patient(ROWS))
+    assert len(before[3]) > ROWS / 2
+    for stranger in strangers(5, file):
+        assert examples(stranger) == before, stranger
+
+
+def test_no_other_bin_of_a_passive_party_changes(tmp_path):
+    data = DATA | {"use": ["age", "kg", "dose", "sex"], "derive": {}}
+    tables = {"course": {"name": "vertical-boost", "send": "bins", "column_epsilon": 1.0}, "topology": {"n": 2}}
+    tables |= {"partition": {"scheme": "columns", "columns": {"1": ["kg", "dose", "sex"]}}, "data": data}
+
+    def bins(last):
+        setup = site(tmp_path / "commas.csv", [*map(patient, range(ROWS)), last], tables)
+        table, settings = setup.shards[1].dataset, setup.config.course
+        grove = Grove(table, settings, public_cuts(table, setup.config.data, settings.bins))
+        grove.begin(np.arange(ROWS + 1), ROWS + 1, np.ones(len(table.features), bool), 10)
+        return grove.codes[:ROWS].tolist(), grove.cuts.tolist(), grove.has_missing
+
+    before = bins(patient(ROWS))
+    assert len({row[1] for row in before[0]}) > 3
+    for stranger in strangers(10, 0):
+        assert bins(stranger | {"y": "no"}) == before, stranger
+
+
+def read(tmp_path, text, data):
+    (path := tmp_path / "t.csv").write_text(text + text.partition("\n")[2] * 10)
+    return prepare(from_mapping(kit.tables_of("statistics", data | {"source": str(path)})), 1)
+
+
+@pytest.mark.parametrize(
+    ("separator", "written", "settings", "expected"),
+    [
+        (",", ['"1,250"', "3.125", '"$1,000.50"', "12 kg", "5 %", "(4)", "yes"], {}, [1250, 3.125, 1000.5, 12, 5, -4, 1]),
+        (";", ["1,250", "81,5", "1.234,5", "0.125", "1.250"], {}, [1.25, 81.5, 1234.5, 0.125, 1.25]),
+        (";", ["1.250", "0.125", "2,5"], {"decimal": ","}, [1250, 0.125, 2.5]),
+        ("\t", ["1,250", "<5", "inf", "n.a.", "2"], {}, [np.nan, np.nan, np.nan, np.nan, 2]),
+        (",", ["1970-01-03", "01.02.1970", "13/01/1970", "01/13/1970", "01/02/1970"], {}, [2, 31, 12, 12, np.nan]),
+        (",", ["01/02/1970", "5 Jan 1970"], {"dates": "month-first"}, [1, 4]),
+    ],
+)
+def test_a_cell_is_read_as_it_is_written(tmp_path, separator, written, settings, expected):
+    text = "".join(f"{cell}{separator}a\n" for cell in ["x", *written])
+    table = read(tmp_path, text, {"ranges": {"x": [0, 9]}} | settings).tables[1]
+    np.testing.assert_array_equal(table.numbers("x")[: len(expected)], expected)
+
+
+def test_expressions_mean_the_same_as_without_noise(tmp_path):
+    text = "start,end,stage,ill,sex\n2024-01-01,2024-03-01,1,1,Male\n2023-05-05,2023-05-06,3,0,FEMALE\n,,,,\t\n"
+    derive = {
+        "a": "end - start > 30 and end > '2024-01-31'",
+        "b": "year(start) + (stage > 2)",
+        "c": "ill == 'yes'",
+        "d": "recode(sex, {'male': 1, 'female': 2})",
+        "e": "ifelse(stage %in% c(1, 2), ill, 7)",
+    }
+    data = {"derive": derive, "ranges": {name: [0, 9] for name in derive}, "categories": {"stage": ["1", "2"]}}
+    noisy = read(tmp_path, text, data)
+    plain = {"course": {"name": "statistics"}, "partition": {"scheme": "own"}, "topology": {"n": 4}}
+    exact = prepare(from_mapping(plain | {"data": data | {"source": str(tmp_path / "t.csv")}}), 1)
+    for name in derive:
+        np.testing.assert_array_equal(noisy.tables[1].numbers(name), exact.tables[1].numbers(name))
+
+
+def test_only_the_sites_user_hears_of_a_cell_that_does_not_fit(tmp_path):
+    setup = read(tmp_path, "x,seen\n1,01/02/2024\nsecret,01/03/2024\n", {"ranges": {"x": [0, 9], "seen": [0, 9]}})
+    notes = " ".join(data_notes(setup))
+    assert "'secret'" in notes and "data.dates" in notes

@@ -14,13 +14,15 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from p2pfl.text import name_key
 
 __all__ = [
-    "code_name", "coded_differently", "columns_of", "in_order", "is_number", "lacking", "listed", "matches",
-    "names_codes", "one_spelling", "places_of", "told_apart", "value_key",
+    "FLAG_WORDS", "code_name", "coded_differently", "columns_of", "in_order", "is_number", "lacking", "listed",
+    "matches", "names_codes", "one_spelling", "places_of", "told_apart", "value_key",
 ]  # fmt: skip
 
 _SHOWN = 8  # names in a sentence
 _FLAGS = ("0 1", "1 2", "-1 1", "no yes", "n y", "false true", "f t", "f m", "m w", "female male", "negative positive")
 _TRUTHS = ("false", "true", "no", "yes")
+FLAG_WORDS = frozenset({"0", "1", "no", "yes", "n", "y", "false", "true", "f", "t", "m", "female", "male"})
+"""The keys of values by which people write a column of two values."""
 _WHOLE = re.compile(r"([+-]?\d+)[.,]0{0,2}")
 
 

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.changes import DataRecord
+from p2pfl.data.expressions.inputs import ExpressionInputs
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import matches
 from p2pfl.data.site_column import Counts, Numbers, SiteColumn
@@ -42,6 +43,8 @@ class SiteTable:
     """The time of each row, if the latest are held out."""
     patients: RowUnits | None = field(default=None, kw_only=True)
     """The patient of each row, if data.group names them. They are held out whole, but only `persons` are counted."""
+    inputs: ExpressionInputs | None = field(default=None, kw_only=True)
+    """The columns that the course's expressions have read, for sites to compare; None in a course with noise."""
     taken: Counts | None = field(default=None, kw_only=True)
     """The `origins`, unless the table has all rows."""
     stated: int = field(default=0, kw_only=True)

@@ -124,7 +124,9 @@ def as_spss(path, rows):
     frame = pd.DataFrame(rows, dtype=object).astype(str)
     labels = {"sex": {1: "f", 2: "m"}, "smokes": {0: "no", 1: "yes", 9: "None"}, "town": {"Z": "Zürich", "B": "Bern"}}
     for name, named in labels.items():
-        frame[name] = frame[name].map({label: code for code, label in named.items()}).fillna("X" if name == "town" else 5)
+        frame[name] = (
+            frame[name].map({label: code for code, label in named.items()}).fillna("X" if name == "town" else 5)
+        )
     pyreadstat.write_sav(frame, path, variable_value_labels=labels)
 
 
@@ -208,7 +210,14 @@ def test_no_other_example_of_dp_sgd_changes(tmp_path, file, settings):
     def examples(last):
         shard = site(tmp_path / file, [*map(patient, range(ROWS)), last], tables).shards[1]
         data, others = shard.dataset, shard.indices[shard.indices < ROWS]
-        return data.features, data.classes, shard.stated, others.tolist(), data.x[others].tolist(), data.y[others].tolist()
+        return (
+            data.features,
+            data.classes,
+            shard.stated,
+            others.tolist(),
+            data.x[others].tolist(),
+            data.y[others].tolist(),
+        )
 
     before = examples(patient(ROWS))
     assert len(before[3]) > ROWS / 2
@@ -242,7 +251,12 @@ def read(tmp_path, text, data):
 @pytest.mark.parametrize(
     ("separator", "written", "settings", "expected"),
     [
-        (",", ['"1,250"', "3.125", '"$1,000.50"', "12 kg", "5 %", "(4)", "yes"], {}, [1250, 3.125, 1000.5, 12, 5, -4, 1]),
+        (
+            ",",
+            ['"1,250"', "3.125", '"$1,000.50"', "12 kg", "5 %", "(4)", "yes"],
+            {},
+            [1250, 3.125, 1000.5, 12, 5, -4, 1],
+        ),
         (";", ["1,250", "81,5", "1.234,5", "0.125", "1.250"], {}, [1.25, 81.5, 1234.5, 0.125, 1.25]),
         (";", ["1.250", "0.125", "2,5"], {"decimal": ","}, [1250, 0.125, 2.5]),
         ("\t", ["1,250", "<5", "inf", "n.a.", "2"], {}, [np.nan, np.nan, np.nan, np.nan, 2]),

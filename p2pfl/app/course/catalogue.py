@@ -175,8 +175,8 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "glm": _tables("glm", "coefficients", noisy=True, revision=2),
     "cox": _tables("cox", "hazards", revision=2),
     "kaplan-meier": _tables("kaplan_meier", "curves", noisy=True, revision=2),
-    "kmeans": _tables("kmeans", "clusters", noisy=True),
-    "statistics": _tables("statistics", "summary", noisy=True),
+    "kmeans": _tables("kmeans", "clusters", noisy=True, revision=2),
+    "statistics": _tables("statistics", "summary", noisy=True, revision=2),
 }
 
 

@@ -92,10 +92,18 @@ def _of_constant(value: object) -> _Kind:
     return _Kind() if value is None else _Kind({"number"})
 
 
+def _is_bare_factor(expression: Expression) -> bool:
+    return expression.kind == "factor" and len(expression.arguments) == 1
+
+
 class _Inference:
     def __init__(self) -> None:
         self.kinds: dict[str, _Kind] = {}
+        self.derived: dict[str, Expression] = {}
         self.sought: dict[str, list[str | float]] = {}
+
+    def _is_derived(self, expression: Expression) -> bool:
+        return expression.kind == "column" and name_key(expression.value) in self.derived
 
     def of_column(self, name: str) -> _Kind:
         key = name_key(name)
@@ -155,8 +163,8 @@ class _Inference:
         return _common([self.of(default), *map(_of_constant, codes.value[1::2])])
 
     def _seek(self, column: Expression, among: Expression) -> None:
-        while column.kind in ("I", "coalesce"):
-            column = column.arguments[0]
+        while column.kind in ("I", "coalesce", "relevel") or self._is_derived(column) or _is_bare_factor(column):
+            column = column.arguments[0] if column.arguments else self.derived[name_key(column.value)]
         if column.kind == "column" and among.kind in ("constant", "list"):
             values = among.value if among.kind == "list" else [among.value]
             self.sought.setdefault(name_key(column.value), []).extend(each for each in values if each is not None)
@@ -177,6 +185,7 @@ def column_uses(
         inference.kinds[key] = _Kind({use.kind} - {"any"}, [*use.texts], [*use.listed], {key})
     for name, expression in in_sequence(derive).items():
         made = inference.of(expression)
+        inference.derived[name_key(name)] = expression
         _common([inference.of_column(name), made]).columns.discard(name_key(name))
     if where:
         inference.of(parse(where, subset=True)).root.marks.add("quantity")

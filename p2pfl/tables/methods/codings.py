@@ -6,25 +6,25 @@ that are too rare to be named, are compared by a masked count of the sites that 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from difflib import get_close_matches
 from itertools import combinations
 
 import numpy as np
 
-from p2pfl.data.names import lacking, listed, value_key
+from p2pfl.data.expressions.comparison import absence_notes, check_inputs, check_units, difference_notes
+from p2pfl.data.names import FLAG_WORDS, lacking, listed, value_key
 from p2pfl.data.site_table import Counts, SiteColumn, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.tables.methods.levels import is_truth_coded
 from p2pfl.tables.methods.questions import AskedColumn, SiteNames
 from p2pfl.text import name_key
 
-__all__ = ["check_coding", "check_column_names", "check_named_values", "codings_of"]
+__all__ = ["check_coding", "check_column_names", "check_named_values", "codings_of", "compared_inputs"]
 
 _OF_CODING = "\2"
 """The prefix of a column's `_coding` in a sum."""
-_FLAG_WORDS = {"0", "1", "no", "yes", "n", "y", "false", "true", "f", "t", "m", "female", "male"}
 
 
 def check_column_names(sites: Sequence[tuple[str, Sequence[str]]]) -> None:
@@ -56,9 +56,29 @@ def check_named_values(sites: Sequence[SiteNames], label: str) -> None:
         named = [{*map(value_key, each.values)} for each in versions]
         for one, other in combinations(named, 2) if max(map(len, named)) == 2 else ():
             usual = len(one | other) == 4 and max(named.count(one), named.count(other)) > 1
-            if not one & other and (usual or (len(one | other) > 2 and one | other <= _FLAG_WORDS)):
+            if not one & other and (usual or (len(one | other) > 2 and one | other <= FLAG_WORDS)):
                 how = f"one has {listed(sorted(one))}, and another {listed(sorted(other))}"
                 raise _refusal(versions[0].name, how, label=versions[0].name == label)
+
+
+def compared_inputs(sites: Sequence[SiteNames], *, is_dealt: bool) -> list[str]:
+    """Notes on the columns that expressions read. Raises CourseError if sites have other codings or units.
+
+    `is_dealt`: whether all rows come from one table, whose parts differ only by chance.
+    """
+    inputs = [site.inputs for site in sites]
+    notes = []
+    if not is_dealt:
+        check_inputs(inputs, CourseError)
+        units = defaultdict(list)
+        for column in (column for site in sites for column in site.columns):
+            units[name_key(column.name)].append(column)
+        for versions in units.values():
+            check_units(versions[0].name, (each.unit for each in versions), CourseError)
+        notes += difference_notes(inputs)
+    if all(inputs):  # an earlier release tells none
+        notes += absence_notes(inputs, max(site.min_rows for site in sites))
+    return notes
 
 
 def codings_of(columns: Sequence[AskedColumn], table: SiteTable) -> dict[str, list[int]]:

@@ -1,7 +1,8 @@
 """The first round of each method that learns from tables. The sites agree on their columns, by these questions:
 
     columns     each site names its columns; only those that all have are used
-    names       each site names the categories that `min_rows` of its rows share
+    names       each site names the categories that `min_rows` of its rows share, also in the columns that
+                expressions read; see codings.py
     screening   two sums that find extreme values; see screening.py
     rare cells  for a regression with interactions, or with a site that forbids single rows: two sums; see rare_cells.py
     counts      a sum: missing cells, totals, counts of categories and of codings; see codings.py
@@ -35,7 +36,13 @@ from p2pfl.sums.protocols.exact import Summand, Total
 from p2pfl.tables.columns.design import Design, Feature, is_stratum
 from p2pfl.tables.columns.distribution import even_cuts
 from p2pfl.tables.columns.persons import PERSON, persons_in
-from p2pfl.tables.methods.codings import check_coding, check_column_names, check_named_values, codings_of
+from p2pfl.tables.methods.codings import (
+    check_coding,
+    check_column_names,
+    check_named_values,
+    codings_of,
+    compared_inputs,
+)
 from p2pfl.tables.methods.levels import check_event
 from p2pfl.tables.methods.publishing import ColumnTotals, cells_and_shares
 from p2pfl.tables.methods.questions import AskedColumn, Enquiry, SiteNames, names_of, summand_of
@@ -314,6 +321,7 @@ class PreparedMethod:
         return _question(prepared)
 
     def _take_names(self, prepared: _Prepared, known: KnownTotals, told: Sequence[UnmaskedAnswer]) -> None:
+        known.notes += compared_inputs([decoded(each, SiteNames) for each in told], is_dealt=self.is_dealt)
         take_names(known, told)
         asked, features = known.asked, set(prepared.features)
         check_width(sum(len(each.values or [each.name]) for each in asked.columns if each.name in features))

@@ -11,6 +11,7 @@ import numpy as np
 from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
+from p2pfl.data.expressions.inputs import InputColumn
 from p2pfl.data.names import matches, one_spelling, places_of, value_key
 from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.errors import CourseError
@@ -115,6 +116,7 @@ class NamedColumn(Struct, kw_only=True):
     """The code of each label that enough persons share, also in a column of numbers."""
     apart: _Names = []
     """The keys of the named values that the site also has in another spelling."""
+    unit: Annotated[str, Meta(max_length=200)] = ""
     has_numbers: bool = False
     """Of a column of numbers: whether enough persons have one without a label."""
 
@@ -128,6 +130,8 @@ class SiteNames(Struct, kw_only=True):
     """Whether it knows the stages of screening.py and rare_cells.py. Earlier releases do not."""
     graded: bool = False
     """Whether it knows cells and times that follow the quantiles, and the counts of codings.py. The same holds."""
+    inputs: Annotated[tuple[InputColumn, ...], Meta(max_length=2500)] = ()
+    """The columns that the expressions of the course read."""
 
 
 def names_of(
@@ -151,11 +155,14 @@ def names_of(
             if name in agreed:
                 _add_values(found, column.as_categories(), table.persons, least)
         columns.append(found)
-    return SiteNames(min_rows=least, columns=columns, screens=True, graded=True)
+    inputs = () if table.inputs is None or named == [] else table.inputs.described(least)
+    return SiteNames(min_rows=least, columns=columns, screens=True, graded=True, inputs=inputs)
 
 
 def _add_labels(named: NamedColumn, column: SiteColumn, persons: Persons, least: int) -> None:
-    """Tell the labels of a column of numbers."""
+    """Tell the unit and the labels of a column of numbers."""
+    if column.unit and persons_in(persons, ~np.isnan(column.cells)) >= max(1, least):
+        named.unit = column.unit
     is_labelled = np.isin(column.cells, list(column.labels))
     named.has_numbers = persons_in(persons, ~is_labelled & ~np.isnan(column.cells)) >= max(1, least)
     if column.labels:

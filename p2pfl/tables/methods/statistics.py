@@ -23,6 +23,7 @@ from p2pfl.data.names import matches
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.sums.protocols.exact import Summand, Total
+from p2pfl.tables.methods.codings import compared_inputs
 from p2pfl.tables.methods.noisy.statistics import NoisyStatistics
 from p2pfl.tables.methods.publishing import (
     cells_and_shares,
@@ -81,6 +82,8 @@ class Describing:
     """The method `statistics`; see TableMethod."""
 
     settings: StatisticsSettings
+    is_dealt: bool = False
+    """See PreparedMethod."""
     result = Statistics
 
     def check(self, table: SiteTable) -> None:
@@ -120,6 +123,7 @@ class Describing:
             if known.result is not None:
                 return msgspec.json.encode(_with_sites(known.result, total))
             if known.agreed:
+                known.notes += compared_inputs([decoded(each, SiteNames) for each in total], is_dealt=self.is_dealt)
                 take_names(known, total, self.settings.by, self.settings.cuts)
             else:
                 sites = [[column.name for column in decoded(each, SiteNames).columns] for each in total]
@@ -199,7 +203,7 @@ def _with_sites(result: Statistics, told: Sequence[UnmaskedAnswer]) -> Statistic
 
 
 STATISTICS = table_algorithm(
-    "statistics", StatisticsSettings, lambda context: Describing(context.settings), NoisyStatistics
+    "statistics", StatisticsSettings, lambda context: Describing(context.settings, context.is_dealt), NoisyStatistics
 )
 """Describes the columns of all sites before anybody trains: counts, missing cells, means, quantiles, bins and
 correlations, also by group and by site. Small cells are hidden."""

@@ -74,8 +74,9 @@ def named_values(method: TableMethod, table: SiteTable, min_rows: int) -> list[t
     except CourseError:  # the course would end before any value is named
         return []
     assert isinstance(second, Question), "no method ends with the names of columns"
-    columns = decoded(UnmaskedAnswer("", method.tell(second.content, table, min_rows)), SiteNames).columns
-    return [(each.name, str(value)) for each in columns for value in (*(each.values or each.codes), *each.usual)]
+    told = decoded(UnmaskedAnswer("", method.tell(second.content, table, min_rows)), SiteNames)
+    found = [(each.name, str(value)) for each in told.columns for value in (*(each.values or each.codes), *each.usual)]
+    return list(dict.fromkeys((*found, *((each.name, value) for each in told.inputs for value in each.named))))
 
 
 def check_width(terms: int) -> None:

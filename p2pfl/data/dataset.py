@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_map
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.dealing import largest_remainder
 from p2pfl.data.described import ColumnRead
+from p2pfl.data.expressions.inputs import ExpressionInputs
 from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.data.on_disk import changed
 from p2pfl.data.scaling import Scaling
@@ -124,6 +125,7 @@ class Dataset:
     split: str = "the test part of the source"  # a few words for the rows that are held out
     origin: Origin | None = None  # set by a reader, until the parts are chosen
     record: DataRecord = field(default_factory=DataRecord)  # of a table: what was changed as it was read
+    expression_inputs: ExpressionInputs | None = field(default=None, kw_only=True)  # of a table
     stated: int = 0  # the training records before any was left out for its content; 0: not counted
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:

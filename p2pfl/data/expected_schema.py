@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from p2pfl.data.changes import DataChange, as_other, is_mostly_other
+from p2pfl.data.expressions.comparison import check_inputs, difference_notes
+from p2pfl.data.expressions.inputs import InputColumn
 from p2pfl.data.names import coded_differently, columns_of, lacking, listed, matches, places_of
 from p2pfl.data.schema import DataSchema, FieldKind, is_withheld, level_of
 from p2pfl.data.withheld import matched
@@ -47,6 +49,12 @@ class ExpectedSchema:
         """Raise ConfigError with a line for each difference that keeps these data out."""
         if found := list(self._differences(dataset, whose)):
             raise ConfigError("\n".join(found))
+        check_inputs(self._inputs(dataset))
+
+    def _inputs(self, dataset: Dataset) -> list[tuple[InputColumn, ...]]:
+        """The columns that expressions read, at both sites; none if the other site has told nothing of them."""
+        own = dataset.expression_inputs
+        return [self.kind.inputs, own.described(_OFTEN)] if self.kind.inputs and own is not None else []
 
     def fit(self, dataset: Dataset, whose: str) -> Dataset:
         """The same examples with the features, classes and scale of this kind. Raises ConfigError; see `check`.
@@ -55,6 +63,7 @@ class ExpectedSchema:
         """
         kind, notes = matched(self.kind, dataset)
         replace(self, kind=kind).check(dataset, whose)
+        notes += difference_notes(self._inputs(dataset))
         own = set(places_of(dataset.classes, kind.classes))
         if kind.rows and (others := [name for place, name in enumerate(kind.classes) if place not in own]):
             notes.append(f"only other sites have the classes {listed(others)}; write classes that mean the same alike")

@@ -8,9 +8,10 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
+from p2pfl.data.expressions.inputs import InputColumn
 from p2pfl.data.scaling import Scaling
 from p2pfl.errors import require
 
@@ -89,6 +90,8 @@ class DataSchema:
     """The tensors of an example, if the examples are in a store."""
     task: str = ""
     """The name of a built-in task, if it does not follow from the other values."""
+    inputs: tuple[InputColumn, ...] = field(default=(), kw_only=True)
+    """The columns that data.derive and data.where read at the site that has described its data."""
 
     @property
     def is_one_tensor(self) -> bool:

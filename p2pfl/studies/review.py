@@ -13,6 +13,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.site.rules import Breach, breaches, refuse
 from p2pfl.app.site.terms_page import terms_page
+from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.node.node import Node
 from p2pfl.studies.federation import Federation
@@ -158,4 +159,15 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
         objections.append(objection)
     facts = replace(facts, reads_later=facts.rows is None)
     lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
+    if terms.flow == "tables" and not course.privacy.plain:
+        lines += _misfit_lines(data.table(local.config))
     return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets, lifts)
+
+
+def _misfit_lines(table: SiteTable) -> list[str]:
+    """Terms that tell the site's own user of cells that a job with noise cannot use. They are stored, so quote none."""
+    misfits = (each for each in table.record.changes if each.kind == "read_as_missing" and each.setting)
+    return [
+        f"  - Only this site sees this: {each.count} of the cells of {each.column} do not fit the job."
+        for each in misfits
+    ]

@@ -14,9 +14,13 @@ import pandas as pd
 import pytest
 
 from p2pfl.app.course.build import prepare
+from p2pfl.app.course.building.cell_uses import with_cell_uses
+from p2pfl.app.course.building.derived_tables import course_table
 from p2pfl.app.course.building.notes import data_notes
+from p2pfl.app.course.building.site_tables import whole_table
 from p2pfl.app.course.config import from_mapping
 from p2pfl.data.tables import cells
+from p2pfl.errors import ConfigError
 from p2pfl.privacy.noisy_sums import bounded_sums
 from p2pfl.tables.sums.noisy import _person_weights
 from p2pfl.tables.vertical.grove import Grove
@@ -26,6 +30,7 @@ from tests.tables.methods.noisy import kit
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 
 ROWS = 60
+EXPRESSIONS = 1500
 NASTY = [
     *("", " ", "NA", "None", "-", "?", "inf", "-1e99", "nan", "Total", "positive", "yes", "TRUE", "maybe", "AA", "aa"),
     *("F", "Ｆ", "zürich", "Genève", "7", "1.0", "2,5", "0.25", "1.234,5", "1,234.5", "3 lb", "$5", "5 %", "(4)", "<5"),
@@ -223,6 +228,55 @@ def test_no_other_example_of_dp_sgd_changes(tmp_path, file, settings):
     assert len(before[3]) > ROWS / 2
     for stranger in strangers(5, file):
         assert examples(stranger) == before, stranger
+
+
+FORMS = [
+    *("({} == {})", "({} != {})", "({} > {})", "({} + {})", "({} - {})", "({} & {})", "(!{})", "is.na({})", "year({})"),
+    *(
+        "coalesce({}, {})",
+        "ifelse({}, {}, {})",
+        "pmax({}, {})",
+        "factor({})",
+        "interaction({}, {})",
+        "cut({}, [1, 30])",
+    ),
+    *("({} %in% c('f', 'yes'))", "({} %in% c(1, 5))", "recode({}, {{'m': 'x', 'aa': 'AA'}}, {})", "as.numeric({})"),
+    *("recode({}, {{1: 2}}, {})", "factor({}, levels=c('f', 'm'))", "relevel(factor({}), ref='f')", "as.Date({})"),
+]
+LEAVES = [*list(patient(0))[1:], "sex", "smokes", "1", "5", "'5'", "'yes'", "'f'", "'aa'", "'2024-03-01'", "null"]
+
+
+def expression(draws, depth):
+    if depth == 0 or draws.random() < 0.2:
+        return draws.choice(LEAVES)
+    return draws.choice(FORMS).format(*(expression(draws, depth - 1) for _ in range(3)))
+
+
+@pytest.mark.parametrize("file", ["commas.csv", "coded.sav"])
+def test_no_expression_fails_or_changes_because_of_one_person(tmp_path, file):
+    rows, draws, answered = [*map(patient, range(12))], random.Random(file), 0
+    grids = []
+    for last in ([], *([each] for each in strangers(2, 1))):
+        WRITERS[file](tmp_path / file, [*rows, *last])
+        grids.append(cells.read_grid(tmp_path / file))
+
+    def outcome(grid, data):
+        try:
+            config = with_cell_uses(from_mapping(kit.tables_of("statistics", data)))
+            column = course_table(config, whole_table(config.data, grid, config.data.inputs)).columns["z"]
+        except ConfigError as error:
+            return str(error)
+        if "z" in data.get("categories", ()):
+            return column.places(data["categories"]["z"])[: len(rows)].tolist()
+        return "texts" if column.values is not None else np.nan_to_num(column.cells[: len(rows)], nan=-0.125).tolist()
+
+    for _ in range(EXPRESSIONS):
+        listing = draws.choice([{"ranges": {"z": [0, 1]}}, {"categories": {"z": ["1", "f", "Aa", "AA", "yes"]}}])
+        data = {"derive": {"z": expression(draws, draws.choice([1, 2, 2, 3]))}} | listing
+        first, *others = (outcome(grid, data) for grid in grids)
+        assert others == [first] * len(others), data
+        answered += isinstance(first, list)
+    assert answered > EXPRESSIONS / 3
 
 
 def test_no_other_bin_of_a_passive_party_changes(tmp_path):

@@ -36,6 +36,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import counted
 from p2pfl.compute.inline import Inline
 from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.expressions.inputs import InputColumn
 from p2pfl.data.names import matches
 from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport, SiteSpec, calendar_columns, is_table
@@ -199,7 +200,15 @@ class SiteData:
                 f"note: {counted(len(values), 'value')} of {where} must not leave this site (see min_rows), so others "
                 f"get placeholders; if they may leave, list all values in data.{setting}"
             )
-        return withhold(told_kind(setup.config, setup.dataset), withheld)
+        return replace(withhold(told_kind(setup.config, setup.dataset), withheld), inputs=self._inputs(setup))
+
+    def _inputs(self, setup: Setup) -> tuple[InputColumn, ...]:
+        """The columns that expressions read, as far as the policy lets them leave. Noise would not cover them."""
+        inputs = setup.dataset.expression_inputs
+        is_noisy = self.options.require == "noise" or not setup.config.privacy.plain
+        if inputs is None or is_noisy or setup.config.partition.scheme != "own":
+            return ()
+        return inputs.described(self.options.rows)
 
     def _hides_values(self, setup: Setup, seat: int) -> bool:
         """Whether noise protects this host's data. The noise of a course does not cover a server's test examples."""
@@ -225,7 +234,8 @@ class SiteData:
         kind = withhold(told_kind(config, dataset), withheld)
         values = (*(f"{label}={name}" for name in kind.classes), *(name for name in kind.features if "=" in name))
         named, hidden = tuple(filterfalse(is_withheld, values)), tuple(filter(is_withheld, values))
-        facts = replace(facts, describes=True, values=named, withheld=hidden)
+        named += tuple(f"{column.name}={value}" for column in self._inputs(setup) for value in column.named)
+        facts = replace(facts, describes=True, values=tuple(dict.fromkeys(named)), withheld=hidden)
         adds = self.is_raw(setup) and (seat in setup.shards or not hides_statistics(config))
         if adds or ((kind.scaling or kind.label_scale) and not config.data.ranges):
             facts = replace(facts, scaling_rows=dataset.train.units)

@@ -9,16 +9,18 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.data.expression_syntax import Expression
+from p2pfl.data.expressions.operands import as_numbers
 from p2pfl.data.expressions.uses import DATE, ColumnUse, column_uses
 from p2pfl.data.expressions.values import Evaluator
-from p2pfl.data.names import is_number
+from p2pfl.data.names import is_number, places_of
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 from p2pfl.text import name_key
 
 __all__ = ["CellwiseEvaluator", "evaluator_of"]
 
+_WITH_LISTS = ("In", "NotIn", "recode", "factor")
 _TRUTHS = {"true": "1", "yes": "1", "false": "0", "no": "0"}
 
 
@@ -60,10 +62,46 @@ class CellwiseEvaluator(Evaluator):
     def _apply(self, expression: Expression, given: Sequence[SiteColumn]) -> SiteColumn:
         if expression.kind in ("year", "as.Date"):
             given = [replace(given[0], date=True)]
+        elif expression.kind in _WITH_LISTS:
+            expression, given = _with_listed_codes(expression, given)
+        elif expression.kind != "interaction":
+            given = self._with_codes(expression, given)
         found = super()._apply(expression, given)
         if expression.kind == "interaction":  # it is no number, even if no row has a value
             found = replace(found, values=(*(found.values or ()), ""))
         return replace(found, date=False)
+
+    def _with_codes(self, expression: Expression, given: Sequence[SiteColumn]) -> list[SiteColumn]:
+        """The operands as numbers, if one is labelled. As categories, it would have only the values that occur."""
+        first = int(expression.kind == "ifelse")  # its test meets no other operand
+        labels = next((each.labels for each in given[first:] if each.labels), None)
+        found = list(given)
+        arguments = [each for each in expression.arguments if each.kind != "list"]
+        for at in range(first, len(given)) if labels and expression.kind != "relevel" else ():
+            if arguments[at].kind == "constant" and isinstance(text := arguments[at].value, str):
+                found[at] = self._constant(_code(text, labels or {}))
+            found[at] = as_numbers(found[at])
+        return found
+
+
+def _with_listed_codes(expression: Expression, given: Sequence[SiteColumn]) -> tuple[Expression, list[SiteColumn]]:
+    """The expression with codes in place of the labels in its list, and its operands with codes too."""
+    if len(expression.arguments) < 2:
+        return expression, list(given)
+    x, among, *rest = expression.arguments
+    is_result = [expression.kind == "recode" and at % 2 == 1 for at in range(len(among.value))]
+    pairs = zip(among.value, is_result, strict=True)
+    values = tuple(_code(value, given[result].labels) if isinstance(value, str) else value for value, result in pairs)
+    return replace(expression, arguments=(x, replace(among, value=values), *rest)), [each.as_codes() for each in given]
+
+
+def _code(text: str, labels: Mapping[float, str]) -> float | str:
+    """The code of a label, or else the text itself. Raises ConfigError if the labels leave it open."""
+    places = places_of(labels.values(), [text])
+    codes = [code for code, place in zip(labels, places, strict=True) if place == 0]
+    is_clear = len(codes) == 1 or not labels or (not codes and is_number(text))
+    require(is_clear, f"has {text[:40]!r}, which is not the label of one code; write the code")
+    return float(codes[0]) if codes else float(text) if labels else text
 
 
 def evaluator_of(

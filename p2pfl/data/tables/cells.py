@@ -26,6 +26,7 @@ import numpy.typing as npt
 import polars as pl
 
 from p2pfl.data.changes import DataChange
+from p2pfl.data.expressions.inputs import ExpressionInputs
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
 from p2pfl.data.names import is_number, matches
 from p2pfl.data.specs import is_json
@@ -86,6 +87,9 @@ class Grid:
     """The lines before `take`."""
     declared: Mapping[str, Declared] = field(default_factory=dict)
     """All that the file or frame says about its columns besides their cells. Text files and Excel say nothing."""
+
+    inputs: ExpressionInputs | None = None
+    """The columns that data.derive and data.where have read, for sites to compare."""
 
     @property
     def all_lines(self) -> npt.NDArray[np.int64]:
@@ -217,7 +221,7 @@ def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequen
     frame, stored = unmerged(content, sheet, with_numbers(book, name, frame), layout.above)
     grid = _grid(path, frame.slice(layout.above), np.arange(layout.above, len(frame)) + 1, layout, notes)
     masks = {layout.names[place]: mask.gather(grid.lines - 1) for place, mask in stored.items()}
-    return replace(grid, stored=masks)
+    return replace(grid, stored=masks, separator="")
 
 
 def _of_text(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:

@@ -103,6 +103,7 @@ def _written(grid: Grid, name: str, use: ColumnUse, spec: DataSpec) -> _Written:
         raw = pl.Series(name, dtype=pl.String).extend_constant(None, len(raw))
     if declared.labels:  # a file shows codes or labels, depending on whether each cell has a label
         raw = declared.as_numbers(raw)[0]
+        declared = replace(declared, labels=declared.codebook or declared.labels)
     stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
     if raw.dtype.is_numeric() and not spec.missing_values:  # no usual text for a missing value is a number
         return _Written(raw.fill_nan(None).cast(pl.String), stored, declared)

@@ -37,6 +37,8 @@ class Declared:
     """The categories in their order, if they have one."""
     labels: Mapping[float, str] = field(default_factory=dict)
     """The value labels by code. The cells are the labels if the kind is categories, and otherwise the codes."""
+    codebook: Mapping[float, str] = field(default_factory=dict, kw_only=True)
+    """All value labels, if `labels` lacks some whose code does not occur."""
     text_labels: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     """The labels of a column of texts that keeps its codes, because not each has a label of its own."""
     unit: str = ""
@@ -150,7 +152,8 @@ def labelled(cells: pl.Series, labels: Mapping[float, str]) -> tuple[pl.Series, 
         return cells, Declared("numbers", labels=labels)
     own = {code: label for code, label in labels.items() if code in codes or label not in names}
     levels = tuple(dict.fromkeys(own[code] for code in sorted(own)))
-    return cells.replace_strict(codes, names, return_dtype=pl.Enum(names)), Declared("categories", levels, own)
+    declared = Declared("categories", levels, own, codebook=labels)
+    return cells.replace_strict(codes, names, return_dtype=pl.Enum(names)), declared
 
 
 def hides_numbers(cells: pl.Series, numerals: Numerals, raw: pl.Series) -> bool:

@@ -19,6 +19,7 @@ from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.saved import Arrays
 from p2pfl.data.changes import DataChange, DataRecord, as_other
 from p2pfl.data.described import ColumnRead, alike_notes
+from p2pfl.data.expressions.inputs import ExpressionInputs
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.limits import require_features
 from p2pfl.data.names import coded_differently, in_order, listed, matches, value_key
@@ -84,6 +85,7 @@ class Table:
     all_lines: npt.NDArray[np.int64] | None = None  # also those of the rows that were left out
     timeline: RowUnits | None = None
     record: DataRecord = field(default_factory=DataRecord)
+    inputs: ExpressionInputs | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -222,6 +224,7 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     gone = [each.column for each in grid.changes if each.kind == "column_dropped" and each.column is not None]
     told = {name: ColumnRead(name, "dropped") for name in (*grid.columns, *gone)}
     every = grid.all_lines
+    inputs = grid.inputs
     del grid  # frees the memory of each column once it is encoded
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
         told[spec.person] = ColumnRead(columns.pop(spec.person).name, "person")
@@ -258,7 +261,7 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     starts = accumulate((len(each.features) for each in encoded), initial=0)
     gaps = {start: each.gaps for start, each in zip(starts, encoded, strict=False) if each.gaps is not None}
     table = Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons)
-    return replace(table, all_lines=every, timeline=timeline, record=record)
+    return replace(table, all_lines=every, timeline=timeline, record=record, inputs=inputs)
 
 
 def persons_of(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.int64] | None:

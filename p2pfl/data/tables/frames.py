@@ -42,7 +42,7 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
     groups, persons = (None if ids is None else torch.from_numpy(ids) for ids in (table.groups, table.persons))
     dataset = undivided(path.stem, torch.from_numpy(table.x), torch.from_numpy(table.y), table.classes)
     dataset = replace(dataset, groups=groups, group_names=table.group_names, persons=persons)
-    dataset = replace(dataset, features=table.features, row_units=table.timeline)
+    dataset = replace(dataset, features=table.features, row_units=table.timeline, expression_inputs=table.inputs)
     if train and table.lines is not None:  # rows with missing values may have been dropped
         size = int((table.lines <= train).sum())
         dataset = replace(dataset, train_indices=torch.arange(size), test_indices=torch.arange(size, len(dataset.x)))

@@ -9,6 +9,7 @@ from pathlib import Path
 from p2pfl.data.changes import DataChange, outside_subset
 from p2pfl.data.expression_syntax import blaming, parse
 from p2pfl.data.expressions.cellwise import CellwiseEvaluator
+from p2pfl.data.expressions.inputs import ExpressionInputs
 from p2pfl.data.expressions.uses import ColumnUse, column_uses
 from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.names import columns_of, lacking, listed, matches
@@ -130,9 +131,18 @@ def with_derived(grid: Grid, spec: DataSpec, read: ReadColumns) -> Grid:
     spec.check_new_names(grid.columns)
     uses = None if spec.cell_uses is None else column_uses(spec.derive, spec.where, spec.cell_uses)
     evaluator, grid = _evaluator(grid, spec.inputs, read, spec, uses)
-    grid = _with(grid, evaluator.derive(spec.derive))
+    grid = _with(_with_inputs(grid, spec, evaluator.columns), evaluator.derive(spec.derive))
     kept = evaluator.chosen(spec.where)
     return replace(grid.take(kept), changes=(*grid.changes, outside_subset(int((~kept).sum()))))
+
+
+def _with_inputs(grid: Grid, spec: DataSpec, columns: Mapping[str, SiteColumn]) -> Grid:
+    """The table with the columns that the expressions read."""
+    persons = None
+    for name in matches([spec.person] if spec.person else [], grid.columns).values():
+        ids = grid.columns[name].cast(str).str.strip_chars().str.to_lowercase().fill_null("")
+        persons = ids.rank("dense").to_numpy()
+    return replace(grid, inputs=ExpressionInputs.of(spec, columns, persons))
 
 
 def _evaluator(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from p2pfl.app.course.building.cell_uses import with_cell_uses
 from p2pfl.app.course.config import Config
 from p2pfl.data.changes import outside_subset
 from p2pfl.data.expressions.cellwise import evaluator_of
@@ -30,6 +31,7 @@ def course_table(config: Config[Any], table: SiteTable, parts: dict[str, SiteCol
 
     `parts` gets the values in these rows of every part of an expression, by its text.
     """
+    config = with_cell_uses(config)
     spec, formula = config.data, read_formula(config.shape.settings.formula if config.shape.is_built_in else "")
     spec.check_new_names(table.columns)
     evaluator = evaluator_of(spec, table.columns, len(table), None if parts is None else parts.__setitem__)

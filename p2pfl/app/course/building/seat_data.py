@@ -19,11 +19,13 @@ from p2pfl.app.course.building.seats import AlreadyRead, has_source, pools, sour
 from p2pfl.app.course.config import Config, seat_tables
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
+from p2pfl.data.expressions.comparison import absence_notes, check_inputs, difference_notes
 from p2pfl.data.graphs.linked import propagated, settle
 from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, names_function
 from p2pfl.errors import ConfigError, require
+from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.rounds.open_seats import OpenSeats
 
 __all__ = ["SeatData", "is_divided", "read_seats"]
@@ -68,7 +70,7 @@ def _dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | Non
     """Partition one data set, which every host has, among the seats."""
     reading = _reading(config, None if like is None else like.kind)
     dataset, public = set_aside(config.data, load_examples(reading, config.seed, data), config.seed)
-    dataset = standardised_alone(config, dataset)
+    dataset = standardised_alone(config, _compared(config, {0: dataset}, is_host=False)[0])
     places = own_places(config.partition, dataset, len(seats), config.seed)
     dataset = scaled_alone(config, dataset if like is None else like.fit(dataset, "this host"))
     if uses_graph(config, dataset):
@@ -93,6 +95,7 @@ def read_seats(
     if seat is None and is_divided(config, data):
         return _divided(config, holders)
     datasets = _read(config, holders, seat, like, data)
+    datasets = _compared(config, datasets, is_host=seat is not None)
     first = next(iter(datasets.values()))
     together = pools(config, len(holders), first)
     if together and like is not None and like.outline:
@@ -110,6 +113,23 @@ def read_seats(
     else:
         datasets = {at: propagated(dataset, config.data.hops) for at, dataset in datasets.items()}
     return _of_parts(config, next(iter(datasets.values())), {at: datasets[at] for at in datasets if at in holders})
+
+
+def _compared(config: Config[Any], datasets: dict[int, Dataset], *, is_host: bool) -> dict[int, Dataset]:
+    """The data with notes on the columns that expressions read. Raises ConfigError if seats code these differently.
+
+    A host has only its own, which `ExpectedSchema` compares with the hub's.
+    """
+    inputs = {at: each.expression_inputs for at, each in datasets.items() if each.expression_inputs is not None}
+    if not inputs:
+        return datasets
+    if is_host or not config.privacy.plain or len(inputs) == 1:
+        notes = {at: each.own_notes() for at, each in inputs.items()}
+    else:
+        sites = [each.described(MIN_ROWS) for each in inputs.values()]
+        check_inputs(sites)
+        notes = {next(iter(inputs)): (*difference_notes(sites), *absence_notes(sites, MIN_ROWS))}
+    return {at: replace(each, notes=(*each.notes, *notes.get(at, ()))) for at, each in datasets.items()}
 
 
 def _of_parts(config: Config[Any], common: Dataset, parts: Mapping[int, Dataset]) -> SeatData:
@@ -184,7 +204,7 @@ def is_divided(config: Config[Any], data: Any) -> bool:
 
 def _divided(config: Config[Any], holders: Sequence[int]) -> SeatData:
     """Divide a single file among the seats at random."""
-    datasets = _read(config, holders[:1], None, None, None)
+    datasets = _compared(config, _read(config, holders[:1], None, None, None), is_host=False)
     (dataset,) = datasets.values()
     like = simulated(config, dataset, [dataset]) if pools(config, len(holders), dataset) else None
     _fit_all(config, datasets, like, alone=True)

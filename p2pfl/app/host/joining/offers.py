@@ -148,6 +148,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
         """The signed bytes. Empty fields are left out, so that a later version can add some."""
         fields = msgspec.to_builtins(replace(self, signature=""))
         fields["data"] = {name: value for name, value in (fields["data"] or {}).items() if value}
+        fields["data"].pop("inputs", None)  # earlier releases could not check the signature; they only cause refusals
         given = {name: value for name, value in fields.items() if value}
         return b"p2pfl course v1\0" + msgspec.json.encode(given, order="sorted")
 

@@ -167,7 +167,5 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
 def _misfit_lines(table: SiteTable) -> list[str]:
     """Terms that tell the site's own user of cells that a job with noise cannot use. They are stored, so quote none."""
     misfits = (each for each in table.record.changes if each.kind == "read_as_missing" and each.setting)
-    return [
-        f"  - Only this site sees this: {each.count} of the cells of {each.column} do not fit the job."
-        for each in misfits
-    ]
+    counts = ", ".join(f"{each.count:,} in {each.column}" for each in misfits)
+    return [f"  - Cells that do not fit the job count as missing, which no other site learns: {counts}."] * bool(counts)

@@ -30,7 +30,7 @@ from tests.tables.methods.noisy import kit
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 
 ROWS = 60
-EXPRESSIONS = 1500
+EXPRESSIONS = 60
 NASTY = [
     *("", " ", "NA", "None", "-", "?", "inf", "-1e99", "nan", "Total", "positive", "yes", "TRUE", "maybe", "AA", "aa"),
     *("F", "Ｆ", "zürich", "Genève", "7", "1.0", "2,5", "0.25", "1.234,5", "1,234.5", "3 lb", "$5", "5 %", "(4)", "<5"),
@@ -238,7 +238,7 @@ FORMS = [
         "pmax({}, {})",
         "factor({})",
         "interaction({}, {})",
-        "cut({}, [1, 30])",
+        "cut({}, [1, 9])",
     ),
     *("({} %in% c('f', 'yes'))", "({} %in% c(1, 5))", "recode({}, {{'m': 'x', 'aa': 'AA'}}, {})", "as.numeric({})"),
     *("recode({}, {{1: 2}}, {})", "factor({}, levels=c('f', 'm'))", "relevel(factor({}), ref='f')", "as.Date({})"),

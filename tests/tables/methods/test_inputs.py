@@ -95,9 +95,8 @@ def test_the_estimate_with_both_codings_is_that_of_r():
     """R: i <- 0:179; man <- i %% 3 == 0; y <- 10 * man + sin(i); coef(summary(lm(y ~ man)))[2, 1:2]"""
     frames = [frame(each, at) for at, each in enumerate([USUAL, USUAL, ("M", "F")])]
     fit = p2pfl.study(data=frames).derive(man="sex %in% c('Male', 'M')").glm("y ~ man")
-    assert (fit.coefficients[1].estimate, fit.coefficients[1].error) == pytest.approx(
-        (9.99590169743, 0.11212026024), rel=1e-7
-    )
+    found = fit.coefficients[1]
+    assert (found.estimate, found.error) == pytest.approx((9.99590169743, 0.11212026024), rel=1e-7)
 
 
 def test_sites_that_may_just_have_other_rows_get_a_note():

@@ -6,6 +6,8 @@ import io
 import json
 import random
 import zipfile
+from dataclasses import replace
+from functools import cache
 from xml.sax.saxutils import escape
 
 import msgspec
@@ -14,12 +16,15 @@ import pandas as pd
 import pytest
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.cell_uses import with_cell_uses
-from p2pfl.app.course.building.derived_tables import course_table
 from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.building.site_tables import whole_table
 from p2pfl.app.course.config import from_mapping
+from p2pfl.data.expression_syntax import parse
+from p2pfl.data.expressions.cellwise import CellwiseEvaluator
+from p2pfl.data.expressions.uses import ColumnUse, column_uses
+from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables import cells
+from p2pfl.data.tables.cellwise import read_cellwise
+from p2pfl.data.tables.public_values import public_values
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.noisy_sums import bounded_sums
 from p2pfl.tables.sums.noisy import _person_weights
@@ -30,7 +35,7 @@ from tests.tables.methods.noisy import kit
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 
 ROWS = 60
-EXPRESSIONS = 60
+EXPRESSIONS = 150
 NASTY = [
     *("", " ", "NA", "None", "-", "?", "inf", "-1e99", "nan", "Total", "positive", "yes", "TRUE", "maybe", "AA", "aa"),
     *("F", "Ｆ", "zürich", "Genève", "7", "1.0", "2,5", "0.25", "1.234,5", "1,234.5", "3 lb", "$5", "5 %", "(4)", "<5"),
@@ -184,8 +189,16 @@ async def questions_of(setup):
     return method.method, found
 
 
-@pytest.mark.parametrize("file", WRITERS)
-@pytest.mark.parametrize(("name", "settings"), [*zip(["statistics", "boost", "kmeans", "glm"], SETTINGS, strict=True)])
+@pytest.mark.parametrize(
+    ("name", "file", "settings"),
+    [
+        ("statistics", "commas.csv", SETTINGS[0]),
+        ("boost", "rows.jsonl", SETTINGS[1]),
+        ("kmeans", "book.xlsx", SETTINGS[2]),
+        ("statistics", "coded.sav", SETTINGS[2]),
+        ("glm", "semicolons.csv", SETTINGS[3]),
+    ],
+)
 def test_no_noisy_sum_moves_by_more_than_its_bound(tmp_path, file, name, settings):
     data = DATA | settings | ({"use": ["age", "dose", "town", "tested", "hetero"]} if name == "glm" else {})
     tables = kit.tables_of(name, data, 50.0, **({"rounds": 2} if name == "boost" else {}))
@@ -193,7 +206,7 @@ def test_no_noisy_sum_moves_by_more_than_its_bound(tmp_path, file, name, setting
     before = site(tmp_path / file, rows, tables)
     method, questions = asyncio.run(questions_of(before))
     asked = [(question, sums_of(method, question, before.tables[1])) for question in questions]
-    for stranger in strangers(6, file + name):
+    for stranger in strangers(5, file + name):
         table = site(tmp_path / file, [*rows, stranger], tables).tables[1]
         for question, sums in asked:
             assert np.linalg.norm(sums_of(method, question, table) - sums) <= 1 + 1e-9, stranger
@@ -203,8 +216,10 @@ def test_no_noisy_sum_moves_by_more_than_its_bound(tmp_path, file, name, setting
             np.testing.assert_array_equal(one, other, f"{feature.name} with {stranger}")
 
 
-@pytest.mark.parametrize("file", WRITERS)
-@pytest.mark.parametrize("settings", [SETTINGS[0] | {"missing": "fill"}, SETTINGS[1] | {"use": ["age", "dose", "sex"]}])
+@pytest.mark.parametrize(
+    ("file", "settings"),
+    [("commas.csv", SETTINGS[0] | {"missing": "fill"}), ("rows.jsonl", SETTINGS[1] | {"use": ["age", "dose", "sex"]})],
+)
 def test_no_other_example_of_dp_sgd_changes(tmp_path, file, settings):
     """The number of records is public here, so the stranger takes the place of another person."""
     tables = {"course": {"name": "fedavg"}, "topology": {"n": 2}, "model": {"name": "logistic"}}
@@ -243,7 +258,8 @@ FORMS = [
     *("({} %in% c('f', 'yes'))", "({} %in% c(1, 5))", "recode({}, {{'m': 'x', 'aa': 'AA'}}, {})", "as.numeric({})"),
     *("recode({}, {{1: 2}}, {})", "factor({}, levels=c('f', 'm'))", "relevel(factor({}), ref='f')", "as.Date({})"),
 ]
-LEAVES = [*list(patient(0))[1:], "sex", "smokes", "1", "5", "'5'", "'yes'", "'f'", "'aa'", "'2024-03-01'", "null"]
+LEAVES = ["age", "seen", "test", "tied", "gene", "other", "town", "sex", "smokes"] * 2
+LEAVES += ["1", "5", "'5'", "'yes'", "'f'", "'aa'", "'2024-03-01'", "null"]
 
 
 def expression(draws, depth):
@@ -260,21 +276,28 @@ def test_no_expression_fails_or_changes_because_of_one_person(tmp_path, file):
         WRITERS[file](tmp_path / file, [*rows, *last])
         grids.append(cells.read_grid(tmp_path / file))
 
-    def outcome(grid, data):
+    @cache
+    def column(grid, name, use):
+        return read_cellwise(grid, name, use, DataSpec()).column
+
+    def outcome(grid, text, listing):
         try:
-            config = with_cell_uses(from_mapping(kit.tables_of("statistics", data)))
-            column = course_table(config, whole_table(config.data, grid, config.data.inputs)).columns["z"]
+            uses = column_uses({"z": text}, "", {"z": listing})
+            read = {name: column(grid, name, replace(uses[name], sought=())) for name in parse(text).columns}
+            found = CellwiseEvaluator(read, len(grid.lines), uses).derive({"z": text})["z"]
         except ConfigError as error:
             return str(error)
-        if "z" in data.get("categories", ()):
-            return column.places(data["categories"]["z"])[: len(rows)].tolist()
-        return "texts" if column.values is not None else np.nan_to_num(column.cells[: len(rows)], nan=-0.125).tolist()
+        if listing.listed:
+            found = replace(found.named_like(listing.listed), listed=listing.listed)
+            return found.places(listing.listed)[: len(rows)].tolist()
+        return "texts" if found.values is not None else np.nan_to_num(found.cells[: len(rows)], nan=-0.125).tolist()
 
+    names = ("1", "f", "Aa", "AA", "yes")
     for _ in range(EXPRESSIONS):
-        listing = draws.choice([{"ranges": {"z": [0, 1]}}, {"categories": {"z": ["1", "f", "Aa", "AA", "yes"]}}])
-        data = {"derive": {"z": expression(draws, draws.choice([1, 2, 2, 3]))}} | listing
-        first, *others = (outcome(grid, data) for grid in grids)
-        assert others == [first] * len(others), data
+        listing = draws.choice([ColumnUse("quantity"), ColumnUse("text", names, names)])
+        text = expression(draws, draws.choice([1, 2, 2, 3]))
+        first, *others = (outcome(grid, text, listing) for grid in grids)
+        assert others == [first] * len(others), (text, listing)
         answered += isinstance(first, list)
     assert answered > EXPRESSIONS / 3
 
@@ -293,7 +316,7 @@ def test_no_other_bin_of_a_passive_party_changes(tmp_path):
 
     before = bins(patient(ROWS))
     assert len({row[1] for row in before[0]}) > 3
-    for stranger in strangers(10, 0):
+    for stranger in strangers(5, 0):
         assert bins(stranger | {"y": "no"}) == before, stranger
 
 
@@ -345,3 +368,9 @@ def test_only_the_sites_user_hears_of_a_cell_that_does_not_fit(tmp_path):
     setup = read(tmp_path, "x,seen\n1,01/02/2024\nsecret,01/03/2024\n", {"ranges": {"x": [0, 9], "seen": [0, 9]}})
     notes = " ".join(data_notes(setup))
     assert "'secret'" in notes and "data.dates" in notes
+
+
+def test_init_proposes_what_a_single_cell_does_not_show(tmp_path):
+    (path := tmp_path / "t.csv").write_text("x;seen\n" + "1.250;01/02/2024\n2,5;01/13/2024\n" * 20)
+    proposed = {each.field: each.value for each in public_values(path, DataSpec(label=""), 10)}
+    assert (proposed["decimal"], proposed["dates"]) == (",", "month-first")

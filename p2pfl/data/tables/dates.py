@@ -167,14 +167,21 @@ def lone_days(cells: pl.Series, order: str) -> tuple[Floats, bool]:
 
     Also returns whether the cells need an order.
     """
+    if not cells.str.contains("[0-9][0-9]").any():  # a quick way out: each date has a year
+        return np.full(len(cells), np.nan), False
     if order:
         return fixed_days(cells, order), False
-    by_day, by_month = (fixed_days(cells, each) for each in ("day-first", "month-first"))
-    is_dotted = cells.str.contains(r"^[0-9]{1,2}\.").fill_null(value=False).to_numpy()
-    may_begin_with_year = cells.str.contains(r"^[0-9]{2}-[0-9]{1,2}-[0-9]{1,2}\b").fill_null(value=False).to_numpy()
+    different = cells.unique(maintain_order=True)
+    places = cells.replace_strict(different, pl.int_range(len(different), eager=True), return_dtype=pl.Int64).to_numpy()
+    parts = _parts(different, has_months=True)
+    readings = _readings(parts, "")[0]
+    by_day, by_month = (readings[each if each in readings else ""] for each in ("day-first", "month-first"))
     days = np.where(np.isnan(by_day), by_month, by_day)
-    is_open = (np.isfinite(by_month) & (days != by_month) & ~is_dotted) | (may_begin_with_year & np.isfinite(days))
-    return np.where(is_open, np.nan, days), bool(is_open.any())
+    mark = parts["mark"].fill_null("").to_numpy()
+    is_short = (parts["third"].str.len_bytes() < 4).fill_null(value=False).to_numpy() & ~_has_fixed_order(parts)
+    may_begin_with_year = is_short & (mark == "-") & np.isfinite(days)
+    is_open = may_begin_with_year | (np.isfinite(by_month) & (days != by_month) & (mark != "."))
+    return np.where(is_open, np.nan, days)[places], bool(is_open.any())
 
 
 def settle_orders(columns: Mapping[str, Dates], given: str) -> dict[str, Dates]:

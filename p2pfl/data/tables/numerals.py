@@ -177,7 +177,7 @@ def lone_numbers(cells: pl.Series, stored: pl.Series | None, point: str, comma: 
     `point` and `comma` are the decimal marks of cells such as 1.250 and 1,250, which show none. Empty: they are NaN.
     """
     units, plain = pl.Series(dtype=pl.String), _floats(cells)
-    is_plain = plain.null_count() == cells.null_count()
+    is_plain = not cells.filter(plain.is_null()).str.contains("[0-9]").any()  # the patterns below need a digit
     if is_plain and point == ".":
         return LoneNumbers(np.where(np.abs(_array(plain)) <= _GREATEST, _array(plain), np.nan), (), is_doubtful=False)
     if not is_plain:

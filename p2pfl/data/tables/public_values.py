@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -20,6 +21,7 @@ __all__ = ["public_values"]
 _Numbers = npt.NDArray[np.float64]
 _Persons = npt.NDArray[np.int64]
 _MAX_DIGITS = 12  # of a range that is written as whole numbers
+_UNCLEAR = r"^[+-]?[1-9]\d{0,2}[.,]\d{3}$"  # 1,250
 _OWN = "They come from this table, without noise, and every site gets them."
 _TEXTBOOK = "Public figures, such as those of a textbook, would reveal nothing."
 
@@ -61,10 +63,23 @@ def public_values(
         Decision(
             "categories", categories, f'The values of at least {min_rows} {unit}; others count as "other".\n{_OWN}'
         ),
+        *_spellings(columns.values(), spec),
         Decision("labels", classes, f"The classes; add those of other sites.\n{_OWN}"),
         Decision("drop", rare and [*spec.drop, *rare], f"No value of {listed(rare)} is that of {min_rows} {unit}."),
     ]
     return [each for each in decisions if each.value or (each.field == "categories" and spec.categories)]
+
+
+def _spellings(columns: Collection[Column], spec: DataSpec) -> Iterator[Decision]:
+    """The settings for cells that only other cells explain. With noise, each is read on its own."""
+    why = "With noise, no cell may decide how others are read. A site whose file differs gives its own."
+    orders = {order for each in columns if each.dates is not None for order in each.dates.readings} - {""}
+    if len(orders) == 1 and not spec.dates:
+        yield Decision("dates", orders.pop(), why)
+    numerals = (each.numerals for each in columns if each.numerals is not None)
+    marks = {each.decimal for each in numerals if each.written.str.contains(_UNCLEAR).any()} & {".", ","}
+    if len(marks) == 1 and not spec.decimal:
+        yield Decision("decimal", marks.pop(), why)
 
 
 def _classes(label: Column, persons: _Persons, least: int, unit: str) -> list[str]:

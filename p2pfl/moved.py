@@ -253,6 +253,7 @@ MOVED = {
     "courses.secagg:Given": "rounds.secure.session:SessionInput",
     "courses.secagg:{Confirm,Confirmation,Enlist,Keys,Mask}": "rounds.secure.messages:*",
     "courses.secagg:{Masked,Reveal,Seeds,Share,Shares}": "rounds.secure.messages:*",
+    "data.expression_syntax:checked_tokens": "data.grammar:checked_tokens",
     "data.likeness:Likeness": "data.expected_schema:ExpectedSchema",
     "data.schema:DataKind": "data.schema:DataSchema",
     "data.tables.features:column_names": "data.tables.cells:column_names",

@@ -11,7 +11,7 @@ from itertools import accumulate
 
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["MAX_LENGTH", "NUMBER", "Syntax", "check_depth", "phrase_of", "words_of"]
+__all__ = ["MAX_LENGTH", "NUMBER", "Syntax", "check_depth", "checked_tokens", "phrase_of", "words_of"]
 
 MAX_LENGTH = 20_000
 NUMBER = r"(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?L?"
@@ -70,6 +70,11 @@ def phrase_of(text: str, like: str, most: int = _MAX_TOKENS) -> Syntax:
     >>> [each.text for each in phrase_of("-a^2 + b %in% 1:3", "").parts]
     ['-a^2', 'b %in% 1:3']
     """
+    return _Parser(text, checked_tokens(text, most), like).whole()
+
+
+def checked_tokens(text: str, most: int = _MAX_TOKENS) -> list[re.Match[str]]:
+    """The words and signs of a text. Raises ConfigError if it is too long or too deep for a parser to see it."""
     require(len(text) <= MAX_LENGTH, f"has more than {MAX_LENGTH:,} characters; {_SPLIT}")
     tokens = list(_TOKEN.finditer(text))
     depths = accumulate((each[0] in _CLOSING) - (each[0] in _CLOSING.values()) for each in tokens)
@@ -79,7 +84,7 @@ def phrase_of(text: str, like: str, most: int = _MAX_TOKENS) -> Syntax:
         fix = _FIXES.get(token[0], "write texts in 'quotes', and odd names in `backticks`")
         is_known = token.lastgroup is not None and not token[0].startswith("__")
         require(is_known, f"has {token[0][:40]!r}, which is not allowed; {fix}")
-    return _Parser(text, tokens, like).whole()
+    return tokens
 
 
 class _Parser:

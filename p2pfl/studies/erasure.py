@@ -6,8 +6,9 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
+from p2pfl.app.runs.reservation import LOG
 from p2pfl.errors import JournalError
-from p2pfl.studies.store import JobRecord
+from p2pfl.studies.store import JobRecord, save
 from p2pfl.studies.training.plan import OUTCOME, PLAN, RUN
 
 __all__ = ["erase", "erase_traces"]
@@ -31,6 +32,8 @@ def erase_traces(records: Iterable[JobRecord]) -> None:
             continue
         erase(record.folder / PLAN)
         erase(record.folder / "training.log")
+        if (log := record.folder / RUN / LOG).exists():
+            save(log, b"")  # a run folder must have one
         if record.state != "done":
             erase(record.folder / OUTCOME)
             erase(record.folder / RUN)

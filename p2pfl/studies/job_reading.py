@@ -57,7 +57,7 @@ def _is_missing(text: str, read: Collection[ColumnRule], job: SiteSpec) -> bool:
 
 def _rules_of(job: SiteSpec, names: Mapping[str, object], read: Collection[str]) -> dict[str, ColumnRule]:
     """The rules for those of the course's columns that come straight from the file."""
-    found = {}
+    found: dict[str, ColumnRule] = {}
     for name in job.underived(names):
         if not matches([name], job.own.computed):
             for mine in matches(job.own.sources(name), job.own.dictionary).values():

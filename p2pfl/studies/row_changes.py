@@ -165,5 +165,5 @@ def _pairs(old: _Keys, new: _Keys) -> tuple[Counts, Counts]:
         repeat = np.empty(len(keys), np.uint64)
         repeat[order] = np.arange(len(keys)) - np.searchsorted(keys[order], keys[order])
         numbered.append(_mixed(keys, repeat))
-    _, was, now = np.intersect1d(*numbered, return_indices=True)
+    _, was, now = np.intersect1d(numbered[0], numbered[1], return_indices=True)
     return was, now

@@ -237,6 +237,10 @@ async def test_a_patient_who_withdraws_leaves_no_trace(tmp_path: Path) -> None:
         assert refused.state == "refused" and "data.missing_values" in refused.reason
         question = {"course": {"name": "glm", "formula": "ill ~ age"}}
         assert (await sites.ask(question)).state == "done"
+        job = sites["north"].store.records[(await sites.ask(question)).id].folder
+        (job / "run").mkdir()
+        for log in ("training.log", "run/log.txt"):  # as a training leaves them
+            (job / log).write_text("note: column 'sex' has 'rare-value'")
         rows[1:].write_csv(tmp_path / "north" / "heart.csv")
         assert (await sites["north"].publish("heart", erase=True)).version == 2
         for file in filter(Path.is_file, (tmp_path / "north").rglob("*")):

@@ -18,7 +18,7 @@ from p2pfl.data.site_column import Counts, Numbers, SiteColumn
 from p2pfl.data.tables.cells import Grid
 from p2pfl.data.tables.dates import NO_DATES, fixed_days
 from p2pfl.data.tables.declared import GUESSED, stored_as
-from p2pfl.data.tables.numerals import GAPS, fixed_numbers
+from p2pfl.data.tables.numerals import GAPS, fixed_numbers, plain_numerals
 from p2pfl.data.tables.typed import plain_types
 
 __all__ = ["RuledCells", "has_cells", "missing_texts", "read_by_rule", "ruled_grid", "why_unreadable"]
@@ -65,12 +65,17 @@ def read_by_rule(grid: Grid, name: str, rule: ColumnRule, of_table: Sequence[str
     missing = missing_texts(rule, of_table)
     if rule.type in ("category", "text") and declared.labels:
         missing = {*map(str.lower, declared.with_counterparts(rule.missing_values))} | missing
-    texts = _texts(raw, missing)
+    plain = plain_numerals(raw) if rule.type == "number" else None
+    texts = _texts(raw, missing) if plain is None else plain.cells
     if rule.type == "number":
         stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
-        numbers = fixed_numbers(texts, rule.decimal, rule.unit, stored)
+        is_plain = rule.decimal == "." or raw.dtype.is_numeric()
+        if plain is not None and is_plain:  # most columns, and much faster
+            numbers = plain.values()[0]
+        else:
+            numbers = fixed_numbers(texts, rule.decimal, rule.unit, stored)
         is_code = np.isin(numbers, [float(text) for text in missing if is_number(text)])
-        texts = texts.set(pl.Series(is_code), None)
+        texts = texts.set(pl.Series(is_code), None) if is_code.any() else texts
         numbers = np.where(is_code | (np.abs(numbers) > _GREATEST), np.nan, numbers)
         column = SiteColumn(numbers, labels=dict(zip(rule.codes, rule.levels, strict=True)), unit=rule.unit)
     elif rule.type == "date":

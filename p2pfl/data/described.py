@@ -37,6 +37,8 @@ class ColumnRead:
     """For categories: the number of rows with each, or of persons if the table names them."""
     date: bool = False
     """For numbers: whether the cells are dates, which are read as days since 1970."""
+    codebook: str = ""
+    """For a label whose codes count as a quantity: a hash of its value labels."""
 
     def describe(self, most: int = 8) -> str:
         """Describes the column's content, with up to `most` of its values.

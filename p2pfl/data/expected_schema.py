@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from p2pfl.data.changes import DataChange, as_other, is_mostly_other
 from p2pfl.data.expressions.comparison import check_inputs, difference_notes
 from p2pfl.data.expressions.inputs import InputColumn
-from p2pfl.data.names import coded_differently, columns_of, lacking, listed, matches, places_of
+from p2pfl.data.names import coded_differently, columns_of, is_number, lacking, listed, matches, places_of
 from p2pfl.data.schema import DataSchema, FieldKind, is_withheld, level_of
 from p2pfl.data.withheld import matched
 from p2pfl.errors import ConfigError, require
@@ -85,6 +85,7 @@ class ExpectedSchema:
         if kind.features and dataset.features:
             yield from self._other_columns(dataset, whose)
             yield from self._other_codes(dataset, whose)
+            yield from self._other_labels(dataset, whose)
         elif kind.shape and not kind.fields and (len(kind.shape) == 1 or kind.scaling is not None or self.outline):
             images = len(kind.shape) == len(dataset.input_shape) == 3  # may have any size that the model accepts
             if dataset.input_shape[: 1 if images else None] != kind.shape[: 1 if images else None]:
@@ -141,6 +142,21 @@ class ExpectedSchema:
             if not any(map(is_withheld, others)) and coded_differently(values, others):
                 differ = f"{whose} has {listed(values)} in {where}, but {self.whose} has {listed(others)}"
                 yield f"{differ}; code it alike, or list all values in {setting} if they mean different things"
+
+    def _other_labels(self, dataset: Dataset, whose: str) -> Iterator[str]:
+        """The label, if its codes mean something else in these data, or if only one side has codes for classes."""
+        label = next((column for column in dataset.columns if column.kind == "label"), None)
+        if label is None:
+            return
+        if label.codebook and self.kind.codebook not in ("", label.codebook):
+            differ = f"the model learns the codes of column {label.name!r}, but {whose} has other value labels for them"
+            yield f"{differ} than {self.whose}; give it the same codes and labels at all sites"
+        others = [name for name in self.kind.classes if not is_withheld(name)]
+        are_numbers = [{*map(is_number, each)} for each in (dataset.classes, others)]
+        if self.outline and are_numbers in ([{True}, {False}], [{False}, {True}]):
+            here = f"{whose} has {listed(dataset.classes)} in label {label.name!r}"
+            mend = "write codes or names at all sites, or list all classes in data.labels"
+            yield f"{here}, but {self.whose} has {listed(others)}; {mend}"
 
     def blank(self) -> Dataset:
         """Two examples of zeros, to build the model of a host without data.
@@ -228,6 +244,7 @@ def kind_of(dataset: Dataset) -> DataSchema:
         tuple(name for name in dataset.dates if name in dataset.features),
         () if dataset.store is None else dataset.store.fields,
         dataset.task,
+        codebook=next((column.codebook for column in dataset.columns if column.codebook), ""),
     )
 
 

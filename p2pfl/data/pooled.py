@@ -158,7 +158,8 @@ def united(outline: DataSchema, sites: Sequence[DataSchema]) -> DataSchema:
         known = guesses(longest, classes)
         classes = [known.get(name, name) for name in longest]
     shape = (len(features),) if features else outline.shape
-    return replace(outline, features=tuple(features), classes=tuple(classes), shape=shape)
+    codebook = next((site.codebook for site in (outline, *sites) if site.codebook), "")
+    return replace(outline, features=tuple(features), classes=tuple(classes), shape=shape, codebook=codebook)
 
 
 def _union(lists: Sequence[Sequence[str]]) -> list[str]:

@@ -92,6 +92,8 @@ class DataSchema:
     """The name of a built-in task, if it does not follow from the other values."""
     inputs: tuple[InputColumn, ...] = field(default=(), kw_only=True)
     """The columns that data.derive and data.where read at the site that has described its data."""
+    codebook: str = field(default="", kw_only=True)
+    """A hash of the label's value labels, if the model learns their codes as a quantity."""
 
     @property
     def is_one_tensor(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -24,7 +25,7 @@ SECONDS = "seconds"
 _TRUTHS = ("False", "True")
 _EXACT = 2**53  # float64 has all whole numbers up to this one
 _FRACTION = re.compile(r"\d+\.\d*[1-9]\d*")
-_PADDED = r"^[+-]?0\d+$"
+_CODED = r"^[+-]?0\d|\d[A-Z]$"  # as in 007 and 614S
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +55,12 @@ class Declared:
     def codes(self) -> dict[str, float]:
         """The code behind each label of a column of categories."""
         return {label: code for code, label in self.labels.items()} if self.kind == "categories" else {}
+
+    @property
+    def labels_hash(self) -> str:
+        """A hash of the value labels, by which sites compare them; empty if there are none."""
+        pairs = sorted((float(code), value_key(label)) for code, label in (self.codebook or self.labels).items())
+        return hashlib.sha256(repr(pairs).encode()).hexdigest()[:16] if pairs else ""
 
     def names_of(self, cells: Sequence[str]) -> set[str]:
         """The names of different cells. `1.0` is called 1, unless that would merge two codes such as 250 and 250.0."""
@@ -162,7 +169,7 @@ def hides_numbers(cells: pl.Series, numerals: Numerals, raw: pl.Series) -> bool:
     A frame that was read from a CSV file has such columns, with `?` or `81,5` in them. `cells`: without missing values.
     """
     texts = raw.str.strip_chars().replace("", None)
-    if texts.cast(pl.Float64, strict=False).null_count() == texts.null_count() or cells.str.contains(_PADDED).any():
+    if texts.cast(pl.Float64, strict=False).null_count() == texts.null_count() or cells.str.contains(_CODED).any():
         return False
     numbers, wrong = numerals.values()
     return wrong is None and len(np.unique(numbers[~np.isnan(numbers)])) == numerals.cells.drop_nulls().n_unique()

@@ -253,7 +253,8 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     x = _side_by_side(encoded, len(lines))
     y, classes = (np.zeros(len(lines), np.float32), ()) if label is None else labels_of(label, spec)
     if label is not None:
-        told[label.name] = ColumnRead(label.name, "label", classes)
+        codebook = "" if classes else label.declared.labels_hash
+        told[label.name] = ColumnRead(label.name, "label", classes, codebook=codebook)
         if len(classes) == 1:
             notes += (f"label {label.name!r} is {classes[0]!r} in all rows, so there is nothing to learn",)
     notes += tuple(note for column in told.values() for note in alike_notes(column))
@@ -557,6 +558,9 @@ def _cellwise_column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Colum
     column = Column(path, name, typed.cast(pl.String), grid.lines, None, grid.columns[name], notes=read.notes)
     if column.raw.dtype.is_nested() or column.raw.dtype in (pl.Binary, pl.Object):
         column = replace(column, raw=column.cells)
+    if use.listed:  # value labels tell which class is the event
+        declared = grid.declared.get(name, GUESSED)
+        column = replace(column, declared=Declared(labels=declared.codebook or declared.labels))
     if read.column.values is not None and len(typed):
         try:
             column.refuse_total()

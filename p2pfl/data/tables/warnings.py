@@ -9,6 +9,8 @@ import numpy as np
 import numpy.typing as npt
 import polars as pl
 
+from p2pfl.data.names import listed
+
 __all__ = ["category_notes", "number_notes"]
 
 Floats = npt.NDArray[np.float64]
@@ -30,9 +32,9 @@ def number_notes(name: str, cells: pl.Series, values: Floats) -> Iterator[str]:
         yield f"column {name!r} has a different number in each row, like an id; if it is one, list it in data.drop"
     if whole and not _PERIOD.search(name) and _numbers_blocks(values):
         yield f"column {name!r} numbers blocks of rows; if each is one person or animal, name it in data.person"
-    if whole and (codes := cells.str.contains(r"^0\d+$")).any():
-        code = cells.filter(codes)[0]
-        yield f"column {name!r} has {code!r}, read as a number; if these are codes, list them in data.categories"
+    if codes := _padded(cells) if whole else _twins(cells.head(_MANY * _FIRST)):
+        read = f"column {name!r} has {listed(codes)}, read as {'a' if whole else 'one'} number"
+        yield f"{read}; if these are codes, list them in data.categories"
     least, greatest = float(values.min()), float(values.max())
     if _DAY.search(name) and _SERIALS[0] < least <= greatest < _SERIALS[1]:
         yield f"column {name!r} is read as numbers; if they are a spreadsheet's dates, format the cells as dates"
@@ -66,6 +68,22 @@ def category_notes(name: str, values: Sequence[str]) -> Iterator[str]:
             f"column {name!r} is read as names, such as {quantities[0]!r}; if these are quantities or dates, write "
             "them as plain numbers or like 2024-01-31"
         )
+
+
+def _padded(cells: pl.Series) -> list[str]:
+    """The first number with a leading zero, if any."""
+    return cells.filter(cells.str.contains(r"^0\d+$")).head(1).to_list()
+
+
+def _twins(cells: pl.Series) -> list[str]:
+    """Two spellings of one fraction, as the codes of diagnoses have them.
+
+    >>> _twins(pl.Series(["250.1", "1", "1.0", "250.10"])), _twins(pl.Series(["1.50", "2.5"]))
+    (['250.1', '250.10'], [])
+    """
+    padded = cells.filter(cells.str.contains(r"\.\d*[1-9]0+$")).unique().sort()
+    found = padded.filter(padded.str.strip_chars_end("0").is_in(cells.implode())).head(1).to_list()
+    return [each for text in found for each in (text.rstrip("0"), text)]
 
 
 def _numbers_rows(name: str, values: Floats) -> bool:

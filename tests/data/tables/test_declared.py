@@ -10,8 +10,10 @@ import polars as pl
 import pyreadstat
 import pytest
 
+from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.new_rows import read_features
 from p2pfl.app.course.building.site_tables import whole_table
+from p2pfl.app.course.config import from_mapping
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.cells import frame_grid, read_grid
 from p2pfl.data.tables.display_formats import with_format
@@ -24,6 +26,12 @@ from tests.tables.methods.test_levels import PAIN, with_labels
 PATH = Path("the table")
 NOON = datetime.datetime(2020, 7, 1, 12)
 DAY = NOON.date()
+
+
+@pytest.fixture(autouse=True)
+def _no_trial(monkeypatch):
+    """Spares a process for each file; see test_trial_read.py."""
+    monkeypatch.setattr("p2pfl.data.tables.cells.read_on_trial", lambda *_: [])
 
 
 def column(cells, **spec):
@@ -58,7 +66,8 @@ def test_other_formats_declare_nothing(parser, formats):
 
 
 @pytest.mark.parametrize(
-    "texts", [["007", "012"], ["1", "2"], ["250.1", "250.10"], ["250.1", "401.9", "V45.0"], ["1,5", "1,50"]]
+    "texts",
+    [["007", "012"], ["1", "2"], ["250.1", "250.10"], ["250.1", "401.9", "V45.0"], ["1,5", "1,50"], ["614S", "615S"]],
 )
 def test_declared_text_stays_text(texts):
     assert list(column(texts).values) == texts
@@ -112,6 +121,38 @@ def test_a_derived_column_is_not_guessed_again():
 def test_a_model_for_a_quantity_learns_the_codes():
     grid = with_labels(pl.DataFrame({"x": [5, 6, 7], "label": [3, 1, 2]}), label=PAIN)
     assert read_csv(PATH, DataSpec(task="regression"), grid).y.tolist() == [3, 1, 2]
+
+
+def prepared(folder, frames, labels, **data):
+    """The data of a course that trains on these files, each with its value labels of y."""
+    files = [str(folder / f"{at}.{'sav' if each else 'csv'}") for at, each in enumerate(labels)]
+    for file, frame, each in zip(files, frames, labels, strict=True):
+        if each:
+            pyreadstat.write_sav(frame, file, variable_value_labels={"y": each})
+        else:
+            frame.to_csv(file, index=False)
+    sites = {"topology": {"n": len(files) + 1}, "partition": {"scheme": "own"}}
+    sites["course"] = {"name": "fedavg"}
+    return prepare(from_mapping({"data": {"files": files, "label": "y", "prepare": "together", **data}, **sites}))
+
+
+def test_sites_that_train_must_mean_the_same_by_the_codes_of_their_label(tmp_path):
+    frames = [pd.DataFrame({"x": np.arange(60) / 7, "y": [1, 2, 3] * 20})] * 3
+    flipped = dict(zip(PAIN, reversed(PAIN.values()), strict=True))
+    prepared(tmp_path, frames, [None, PAIN, PAIN], task="regression")
+    with pytest.raises(ConfigError, match="codes of column 'y'"):
+        prepared(tmp_path, frames, [None, PAIN, flipped], task="regression")
+    assert prepared(tmp_path, frames, [PAIN, PAIN, flipped]).dataset.classes == tuple(PAIN.values())
+    with pytest.raises(ConfigError, match="in label 'y'"):
+        prepared(tmp_path, frames, [PAIN, PAIN, None])
+    assert prepared(tmp_path, frames, [PAIN, PAIN, None], labels=["1", "2", "3"]).dataset.classes == ("1", "2", "3")
+
+
+def test_codes_in_a_text_file_stay_apart_once_they_are_named_as_categories(tmp_path):
+    (path := tmp_path / "t.csv").write_text("icd,label\n250.1,0\n250.10,1\n250,0\n250.0,1\n")
+    assert any("'250.1', '250.10'" in note for note in read_csv(path, DataSpec()).notes)
+    found = read_csv(path, DataSpec(categories={"icd": ()}))
+    assert (len(found.features), found.x.sum(0).tolist()) == (4, [1, 1, 1, 1])
 
 
 def test_frames_for_training_and_testing_keep_the_order_of_their_classes():

@@ -1,5 +1,7 @@
 """One table gives one answer in every format, and in every mix of formats over three sites."""
 
+from unittest.mock import patch
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -33,7 +35,8 @@ def grids(tmp_path_factory):
     frame.loc[::37, "stage"] = None
     frame.loc[::41, "seen"] = None
     folder = tmp_path_factory.mktemp("formats")
-    return {kind: grid_in(kind, frame, folder) for kind in FORMATS}
+    with patch("p2pfl.data.tables.cells.read_on_trial"):  # spares a process for each file
+        return {kind: grid_in(kind, frame, folder) for kind in FORMATS}
 
 
 def fit(grids, kinds, **course):

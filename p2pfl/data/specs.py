@@ -222,6 +222,8 @@ class DataSpec:
     former_split: bool = field(default=False, repr=False)
     """Hold out equal rows, and the two directions of a link, one by one. Runs of releases before 0.4.0 have it, so that
     they resume with their split. It holds only on this host."""
+    former_visits: bool = field(default=False, repr=False, kw_only=True)
+    """Hold out the rows of a patient in `group` one by one. Runs of releases before 0.5.0 have it, in the same way."""
     where: str = field(default="", repr=False, kw_only=True)
     """Tables: only the rows for which this is true are used, as in "age >= 18"; see docs/how-to/data.md."""
     derive: dict[str, str] = field(default_factory=dict, repr=False, kw_only=True)
@@ -326,7 +328,7 @@ class DataSpec:
     @property
     def groups_patients(self) -> bool:
         """Whether `group` names patients, by the name of its column, and nothing else decides what is held out."""
-        return names_patients(self.group) and not (self.person or self.holds_latest or self.former_split)
+        return names_patients(self.group) and not (self.person or self.holds_latest or self.former_visits)
 
     @property
     def is_apart(self) -> bool:

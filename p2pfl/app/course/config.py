@@ -18,7 +18,7 @@ import msgspec
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, FLOWER, entry_of
 from p2pfl.app.course.formula_settings import with_formula, written_where
-from p2pfl.app.course.identity import agreed_hash, as_released, has_former_split, is_local_source, own_table
+from p2pfl.app.course.identity import agreed_hash, as_released, former_splits, is_local_source, own_table
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.references import (
     advice_for_programs,
@@ -288,8 +288,8 @@ def _read(path: Path) -> dict[str, Any]:
         content = path.read_bytes()
         if path.suffix == ".json":
             tables = _with_former_dates(path, msgspec.json.decode(content, type=dict[str, Any]))
-            if path.name == "course.json" and has_former_split(tables):
-                tables["data"]["former_split"] = True
+            if path.name == "course.json" and any((splits := former_splits(tables)).values()):
+                tables["data"] |= splits
             return as_released(tables) if path.name == "course.json" else tables
         return tomllib.loads(decode_text(content))
     except FileNotFoundError:

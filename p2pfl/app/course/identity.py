@@ -24,7 +24,7 @@ from p2pfl.rounds.server.optimizer_settings import DEFAULTS
 
 __all__ = [
     "ADDED", "FORMER", "agreed_hash", "agreed_settings", "as_released", "check_names", "chooses_bounds", "differences",
-    "has_bounds", "has_former_split", "is_local_source", "own_table", "portable", "short_name",
+    "former_splits", "has_bounds", "has_former_split", "is_local_source", "own_table", "portable", "short_name",
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
@@ -64,6 +64,7 @@ ADDED: Mapping[str, Any] = {
         "derive": {},
         "use": (),
         "former_split": False,
+        "former_visits": False,
     },
     "DefendedSettings": {"robust": _NO_RULE},
     "dpsgd": {"personal": "none", "personal_epochs": 0, "pull": 0.1, "secagg": {"packed": False}},
@@ -116,6 +117,7 @@ Those of [course] are listed under their algorithm, or under the shared class th
 MixingSettings, GossipSettings or VerticalSettings. Such an entry covers all algorithms that inherit the field,
 except those that list it with None, because they had it before.
 """
+_FORMER_SPLITS = ("former_split", "former_visits")
 FORMER: Mapping[str, Mapping[str, Any]] = {
     "apfl": {"adapt": True},
     "boost": {"bins": 256, "depth": 6},
@@ -149,7 +151,7 @@ def _idle_fractions(course: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _without_newer(course: Mapping[str, Any]) -> dict[str, Any]:
-    kept = _without(_without(course, ADDED), {"data": {"former_split": True}})
+    kept = _without(_without(course, ADDED), {"data": dict.fromkeys(_FORMER_SPLITS, True)})
     if isinstance(kept.get("course"), Mapping) and (name := kept["course"].get("name")) in CATALOGUE:
         added = ChainMap(*(ADDED.get(owner, {}) for owner in (name, *entry_of(name).bases)))
         kept["course"] = _without(kept["course"], added)
@@ -186,10 +188,19 @@ def as_released(course: dict[str, Any]) -> dict[str, Any]:
     return {**course, "data": {"prepare": "alone", **data}} if isinstance(data, dict) else course
 
 
+def former_splits(stored: Mapping[str, Any]) -> dict[str, bool]:
+    """The settings of [data] with which the course.json of a run keeps its held-out rows.
+
+    A release writes all settings that it has, so one that is absent is newer than the run.
+    """
+    data = stored.get("data")
+    is_written_by_a_run = isinstance(data, dict) and "hops" in data
+    return {name: is_written_by_a_run and bool(stored["data"].get(name, True)) for name in _FORMER_SPLITS}
+
+
 def has_former_split(stored: Mapping[str, Any]) -> bool:
     """Whether the course.json of a run is from before equal rows were held out together, or keeps that split."""
-    data = stored.get("data")
-    return isinstance(data, dict) and "hops" in data and bool(data.get("former_split", True))
+    return former_splits(stored)["former_split"]
 
 
 def own_table(table: Mapping[str, Any], settings: Any) -> dict[str, Any]:

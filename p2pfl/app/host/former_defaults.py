@@ -50,7 +50,8 @@ def with_stored_defaults(
             if (shown := begun if chooses_bounds(to_mapping(config)) else before) != config:
                 changed = differences(to_mapping(shown), to_mapping(config))
                 display.line(f"{path} was begun by an earlier release, whose defaults it keeps: {changed}")
-            return replace(begun, data=replace(begun.data, former_split=stored.data.former_split))
+            data = replace(begun.data, former_split=stored.data.former_split, former_visits=stored.data.former_visits)
+            return replace(begun, data=data)
     return config
 
 

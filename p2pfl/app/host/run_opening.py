@@ -13,7 +13,7 @@ from typing import Any
 from p2pfl.app.course.building.seats import told_kind
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, to_mapping, with_host_trains
-from p2pfl.app.course.identity import has_former_split
+from p2pfl.app.course.identity import former_splits
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
@@ -90,7 +90,8 @@ class RunOpener(Joiner):
             source = source or NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
         data = replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
-        return replace(config, data=replace(data, former_split=before is not None and has_former_split(before.course)))
+        splits: dict[str, Any] = former_splits({} if before is None else before.course)
+        return replace(config, data=replace(data, **splits))
 
     async def prepared(
         self, config: Config[Any], seat: int, like: ExpectedSchema | None, *, describes: bool = False

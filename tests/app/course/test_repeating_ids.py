@@ -10,7 +10,7 @@ import pytest
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.config import course_hash, from_mapping, stored_course, to_mapping
 from p2pfl.compute.inline import Inline
 from p2pfl.tables.sums.method import run_alone
 
@@ -48,9 +48,21 @@ def on_both_sides(setup):
 def test_whole_patients_are_held_out_if_the_course_names_them(name):
     assert not on_both_sides(setup_of(name, visits(), group="patient_id"))
     assert not on_both_sides(setup_of(name, visits(), person="patient_id"))
-    assert on_both_sides(setup_of(name, visits(), group="patient_id", former_split=True))
+    assert on_both_sides(setup_of(name, visits(), group="patient_id", former_visits=True))
     assert on_both_sides(setup_of(name, visits("hospital"), group="hospital"))
     assert on_both_sides(setup_of(name, visits(patients=4), group="patient_id"))
+
+
+def test_a_stored_run_keeps_its_held_out_rows(tmp_path):
+    config = from_mapping({"course": {"name": "fedavg"}, "data": {"source": "t.csv", "group": "patient_id"}})
+    written = to_mapping(config)
+    (tmp_path / "course.json").write_bytes(msgspec.json.encode(written))
+    assert stored_course(tmp_path).data.groups_patients
+    del written["data"]["former_visits"]  # as 0.4.0 wrote it
+    (tmp_path / "course.json").write_bytes(msgspec.json.encode(written))
+    stored = stored_course(tmp_path)
+    assert not stored.data.groups_patients and not stored.data.former_split
+    assert course_hash(stored) == course_hash(config)
 
 
 def test_patients_who_are_the_clients_of_a_training_each_keep_test_rows():

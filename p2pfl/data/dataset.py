@@ -15,8 +15,8 @@ from torch.utils._pytree import tree_map
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.dealing import largest_remainder
 from p2pfl.data.described import ColumnRead
-from p2pfl.data.expressions.inputs import ExpressionInputs
 from p2pfl.data.held_out import RowUnits, held_out
+from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.on_disk import changed
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import FieldKind

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from p2pfl.data.changes import DataChange, as_other, is_mostly_other
-from p2pfl.data.expressions.comparison import check_inputs, difference_notes
-from p2pfl.data.expressions.inputs import InputColumn
+from p2pfl.data.input_columns import InputColumn
+from p2pfl.data.input_comparison import check_inputs, difference_notes
 from p2pfl.data.names import coded_differently, columns_of, is_number, lacking, listed, matches, places_of
 from p2pfl.data.schema import DataSchema, FieldKind, is_withheld, level_of
 from p2pfl.data.withheld import matched

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from p2pfl.data.expressions.inputs import InputColumn
+from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.scaling import Scaling
 from p2pfl.errors import require
 

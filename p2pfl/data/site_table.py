@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.changes import DataRecord
-from p2pfl.data.expressions.inputs import ExpressionInputs
 from p2pfl.data.held_out import RowUnits
+from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.names import matches
 from p2pfl.data.site_column import Counts, Numbers, SiteColumn
 from p2pfl.errors import CourseError

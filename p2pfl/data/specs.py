@@ -16,8 +16,8 @@ from typing import Literal, Self
 
 from p2pfl.bounds import bounded, check_bounds, choose
 from p2pfl.data.column_rule import ColumnRule
+from p2pfl.data.column_uses import ColumnUse
 from p2pfl.data.expression_syntax import blaming, in_sequence, parse
-from p2pfl.data.expressions.uses import ColumnUse
 from p2pfl.data.id_names import names_patients
 from p2pfl.data.names import listed, matches
 from p2pfl.errors import ConfigError, require

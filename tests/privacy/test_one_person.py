@@ -13,14 +13,15 @@ from xml.sax.saxutils import escape
 import msgspec
 import numpy as np
 import pandas as pd
+import polars as pl
 import pytest
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.config import from_mapping
+from p2pfl.data.column_uses import ColumnUse, column_uses
 from p2pfl.data.expression_syntax import parse
 from p2pfl.data.expressions.cellwise import CellwiseEvaluator
-from p2pfl.data.expressions.uses import ColumnUse, column_uses
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables import cells
 from p2pfl.data.tables.cellwise import read_cellwise
@@ -30,6 +31,7 @@ from p2pfl.privacy.noisy_sums import bounded_sums
 from p2pfl.tables.sums.noisy import _person_weights
 from p2pfl.tables.vertical.grove import Grove
 from p2pfl.tables.vertical.public_bins import public_cuts
+from tests.studies.kit import in_memory, usual_frames
 from tests.tables.methods.noisy import kit
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
@@ -374,3 +376,27 @@ def test_init_proposes_what_a_single_cell_does_not_show(tmp_path):
     (path := tmp_path / "t.csv").write_text("x;seen\n" + "1.250;01/02/2024\n2,5;01/13/2024\n" * 20)
     proposed = {each.field: each.value for each in public_values(path, DataSpec(label=""), 10)}
     assert (proposed["decimal"], proposed["dates"]) == (",", "month-first")
+
+
+def test_dp_sgd_says_that_unlisted_values_are_not_covered(tmp_path):
+    tables = {"course": {"name": "fedavg"}, "topology": {"n": 2}, "model": {"name": "logistic"}}
+    tables |= {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 1.0}}
+    data = {"label": "y", "use": ["age", "sex", "town"], "categories": {"sex": ["f", "m"]}}
+    notes = data_notes(site(tmp_path / "commas.csv", [*map(patient, range(ROWS))], tables | {"data": data}))
+    assert [note.split("'")[1] for note in notes if "epsilon does not cover" in note] == ["town", "y"]
+
+
+async def test_a_standing_site_answers_despite_a_cell_and_tells_only_its_user(tmp_path):
+    """One patient of the north has the only cells of two columns, so the dictionary takes both for texts."""
+    data = {"ranges": {"age": [20, 90]}, "derive": {"z": "coalesce(test, '1') == 'yes'"}}
+    data["where"] = "!z and coalesce(note, 1) > 0"
+    course = {"course": {"name": "statistics"}, "privacy": {"mode": "ddp", "unit": "example", "epsilon": 2.0}}
+    frames = usual_frames()
+    frames |= {name: frames[name].with_columns(test=None, note=None) for name in frames.keys() - {"anna"}}
+    last = pl.when(pl.int_range(pl.len()) == 0).then(pl.lit("secret"))
+    frames["north"] = frames["north"].with_columns(test=last, note=last)
+    async with in_memory(tmp_path, frames) as sites:
+        view = await sites.ask(course | {"data": data})
+        assert view.state == "done"
+        terms = {name: " ".join((await sites[name].job(view.id)).terms) for name in ("north", "anna")}
+        assert "1 in note" in terms["north"] and "do not fit" not in terms["anna"] and "secret" not in terms["north"]

@@ -36,7 +36,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import counted
 from p2pfl.compute.inline import Inline
 from p2pfl.data.expected_schema import ExpectedSchema
-from p2pfl.data.expressions.inputs import InputColumn
+from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.names import matches
 from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport, SiteSpec, calendar_columns, is_table

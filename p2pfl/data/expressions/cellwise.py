@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import numpy as np
 
+from p2pfl.data.column_uses import DATE, ColumnUse, column_uses
 from p2pfl.data.expression_syntax import Expression
 from p2pfl.data.expressions.operands import as_numbers
-from p2pfl.data.expressions.uses import DATE, ColumnUse, column_uses
 from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.names import is_number, places_of
 from p2pfl.data.site_column import SiteColumn

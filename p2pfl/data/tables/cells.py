@@ -26,7 +26,7 @@ import numpy.typing as npt
 import polars as pl
 
 from p2pfl.data.changes import DataChange
-from p2pfl.data.expressions.inputs import ExpressionInputs
+from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
 from p2pfl.data.names import is_number, matches
 from p2pfl.data.specs import is_json

@@ -13,7 +13,7 @@ import numpy as np
 import polars as pl
 
 from p2pfl.data.arrays.arrays import class_name
-from p2pfl.data.expressions.uses import ColumnUse
+from p2pfl.data.column_uses import ColumnUse
 from p2pfl.data.names import code_name, in_order, is_number, listed, names_codes, places_of, value_key
 from p2pfl.data.site_column import Numbers, SiteColumn
 from p2pfl.data.specs import DataSpec, SiteSpec
@@ -29,6 +29,7 @@ __all__ = ["LoneCells", "read_cellwise", "use_of"]
 _MISSING = ("?", "na", "n/a", "nan", "null")
 _TRUTHS = {"true": 1.0, "yes": 1.0, "false": 0.0, "no": 0.0}
 _COMMA_MARKS = {";": ",", ",": "."}  # the decimal mark of a cell such as 1,250, by the separator of its file
+_GREATEST = 3.4e38  # a little below that of float32
 _EXACT = 2**53
 _MANY = 10  # cells
 
@@ -54,6 +55,12 @@ class _Written:
 
 def read_cellwise(grid: Grid, name: str, use: ColumnUse, spec: DataSpec) -> LoneCells:
     """Read a column as the course uses it. No cell can make this fail."""
+    raw, declared = grid.columns[name], grid.declared.get(name, GUESSED)
+    is_plain = (raw.dtype == pl.Float64 or raw.dtype.is_integer()) and not spec.missing_values and not use.listed
+    if is_plain and use.kind in ("number", "quantity"):  # a quick way for numbers that the file stores as such
+        cells = raw.cast(pl.Float64).fill_null(np.nan).to_numpy()
+        if not (np.abs(cells) > _GREATEST).any():
+            return LoneCells(SiteColumn(cells, labels=declared.codebook or declared.labels))
     written = _written(grid, name, use, spec)
     # The categories of a labelled column can be told from its codes, but other categories must keep their spelling.
     if use.has_numbers and (not use.listed or written.declared.labels):

@@ -19,8 +19,8 @@ from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.saved import Arrays
 from p2pfl.data.changes import DataChange, DataRecord, as_other
 from p2pfl.data.described import ColumnRead, alike_notes
-from p2pfl.data.expressions.inputs import ExpressionInputs
 from p2pfl.data.held_out import RowUnits
+from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.limits import require_features
 from p2pfl.data.names import coded_differently, in_order, listed, matches, value_key
 from p2pfl.data.persons import persons_by_code
@@ -561,6 +561,10 @@ def _cellwise_column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Colum
     if use.listed:  # value labels tell which class is the event
         declared = grid.declared.get(name, GUESSED)
         column = replace(column, declared=Declared(labels=declared.codebook or declared.labels))
+    if spec.is_apart and read.column.values and not use.listed and name not in (spec.person, spec.group):
+        setting = "data.labels" if name == spec.label else "data.categories"
+        note = f"the values of column {name!r} shape the model, which epsilon does not cover; list them in {setting}"
+        column = replace(column, notes=(*column.notes, note))
     if read.column.values is not None and len(typed):
         try:
             column.refuse_total()

@@ -7,10 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pfl.data.changes import DataChange, outside_subset
+from p2pfl.data.column_uses import ColumnUse, column_uses
 from p2pfl.data.expression_syntax import blaming, parse
 from p2pfl.data.expressions.cellwise import CellwiseEvaluator
-from p2pfl.data.expressions.inputs import ExpressionInputs
-from p2pfl.data.expressions.uses import ColumnUse, column_uses
+from p2pfl.data.expressions.inputs import inputs_of
 from p2pfl.data.expressions.values import Evaluator
 from p2pfl.data.names import columns_of, lacking, listed, matches
 from p2pfl.data.site_column import SiteColumn
@@ -142,7 +142,7 @@ def _with_inputs(grid: Grid, spec: DataSpec, columns: Mapping[str, SiteColumn]) 
     for name in matches([spec.person] if spec.person else [], grid.columns).values():
         ids = grid.columns[name].cast(str).str.strip_chars().str.to_lowercase().fill_null("")
         persons = ids.rank("dense").to_numpy()
-    return replace(grid, inputs=ExpressionInputs.of(spec, columns, persons))
+    return replace(grid, inputs=inputs_of(spec, columns, persons))
 
 
 def _evaluator(

@@ -57,7 +57,7 @@ _UNIT = r"[$€£¥]|US\$|USD|EUR|GBP|CHF"
 _MEASURED = r"^[+-]?\d[\d.,'’\s]*?\s*([\p{L}°µ][\p{L}°µ²³/%.]{0,11})$"  # 12 kg, 90 mg/dl
 _BRACKETS = rf"^(?:{_UNIT})?\s*\(([^()]*\d[^()]*)\)$"
 _FIRST = 200  # cells that are checked first, before all others
-_GREATEST = float(np.finfo(np.float32).max)
+_GREATEST = 3.4028234663852886e38  # of float32
 _ORDINALS = ("st", "nd", "rd", "th")
 
 

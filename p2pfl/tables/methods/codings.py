@@ -13,7 +13,7 @@ from itertools import combinations
 
 import numpy as np
 
-from p2pfl.data.expressions.comparison import absence_notes, check_inputs, check_units, difference_notes
+from p2pfl.data.input_comparison import absence_notes, check_inputs, check_units, difference_notes
 from p2pfl.data.names import FLAG_WORDS, lacking, listed, value_key
 from p2pfl.data.site_table import Counts, SiteColumn, SiteTable
 from p2pfl.errors import CourseError

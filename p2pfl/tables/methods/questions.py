@@ -11,7 +11,7 @@ import numpy as np
 from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
-from p2pfl.data.expressions.inputs import InputColumn
+from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.names import matches, one_spelling, places_of, value_key
 from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.errors import CourseError

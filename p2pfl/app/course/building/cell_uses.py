@@ -8,7 +8,7 @@ from typing import Any
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.kinds import kind_of_algorithm
-from p2pfl.data.expressions.uses import ColumnUse
+from p2pfl.data.column_uses import ColumnUse
 from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.specs import SiteSpec, calendar_columns
 from p2pfl.text import name_key

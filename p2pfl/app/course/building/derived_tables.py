@@ -10,7 +10,7 @@ from p2pfl.app.course.config import Config
 from p2pfl.data.changes import outside_subset
 from p2pfl.data.expressions.cellwise import evaluator_of
 from p2pfl.data.expressions.formula import read_formula
-from p2pfl.data.expressions.inputs import ExpressionInputs
+from p2pfl.data.expressions.inputs import inputs_of
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.errors import require
@@ -65,7 +65,7 @@ def course_table(config: Config[Any], table: SiteTable, parts: dict[str, SiteCol
 
 def _with_inputs(config: Config[Any], table: SiteTable, columns: dict[str, SiteColumn]) -> SiteTable:
     """The table with the course's columns. With noise, only the site's own user hears of those that they come from."""
-    inputs = ExpressionInputs.of(config.data, table.columns, table.persons)
+    inputs = inputs_of(config.data, table.columns, table.persons)
     if inputs is None or config.privacy.plain:
         return replace(table, columns=columns, inputs=inputs)
     return replace(table, columns=columns, notes=(*table.notes, *inputs.own_notes()))

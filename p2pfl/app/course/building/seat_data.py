@@ -19,8 +19,8 @@ from p2pfl.app.course.building.seats import AlreadyRead, has_source, pools, sour
 from p2pfl.app.course.config import Config, seat_tables
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
-from p2pfl.data.expressions.comparison import absence_notes, check_inputs, difference_notes
 from p2pfl.data.graphs.linked import propagated, settle
+from p2pfl.data.input_comparison import absence_notes, check_inputs, difference_notes
 from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, names_function

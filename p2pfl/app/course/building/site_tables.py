@@ -14,10 +14,10 @@ from p2pfl.app.course.building.data_function import returned_by, takes_seat
 from p2pfl.app.course.building.derived_tables import course_table, role_columns
 from p2pfl.app.course.config import Config
 from p2pfl.data.changes import outside_subset
+from p2pfl.data.column_uses import column_uses
 from p2pfl.data.dealing import Integers, RowKeys, deal_rows
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.expressions.cellwise import evaluator_of
-from p2pfl.data.expressions.uses import column_uses
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.id_names import FEWEST_PATIENTS
 from p2pfl.data.names import matches

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import combinations, permutations
 
-from p2pfl.data.expressions.inputs import InputColumn
+from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.names import FLAG_WORDS, coded_differently, listed, places_of, value_key
 from p2pfl.errors import ConfigError
 

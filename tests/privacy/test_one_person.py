@@ -5,6 +5,7 @@ import csv
 import io
 import json
 import random
+import re
 import zipfile
 from dataclasses import replace
 from functools import cache
@@ -383,7 +384,7 @@ def test_dp_sgd_says_that_unlisted_values_are_not_covered(tmp_path):
     tables |= {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 1.0}}
     data = {"label": "y", "use": ["age", "sex", "town"], "categories": {"sex": ["f", "m"]}}
     notes = data_notes(site(tmp_path / "commas.csv", [*map(patient, range(ROWS))], tables | {"data": data}))
-    assert [note.split("'")[1] for note in notes if "epsilon does not cover" in note] == ["town", "y"]
+    assert re.findall(r"column '(\w+)' shape the model", " ".join(notes)) == ["town", "y"]
 
 
 async def test_a_standing_site_answers_despite_a_cell_and_tells_only_its_user(tmp_path):
@@ -396,6 +397,7 @@ async def test_a_standing_site_answers_despite_a_cell_and_tells_only_its_user(tm
     last = pl.when(pl.int_range(pl.len()) == 0).then(pl.lit("secret"))
     frames["north"] = frames["north"].with_columns(test=last, note=last)
     async with in_memory(tmp_path, frames) as sites:
+        await sites.configure("north", policy="example_epsilon_max = 3.0")
         view = await sites.ask(course | {"data": data})
         assert view.state == "done"
         terms = {name: " ".join((await sites[name].job(view.id)).terms) for name in ("north", "anna")}

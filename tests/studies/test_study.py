@@ -59,7 +59,7 @@ def test_weights_from_a_propensity_model_equal_r(treatment):
 
 @pytest.mark.slow
 def test_the_page_leads_to_the_true_hazard_ratio(tmp_path, monkeypatch):
-    page, study = (Path(__file__).parents[3] / "docs/tutorials/studies.md").read_text("utf-8"), p2pfl.study
+    page, study = (Path(__file__).parents[2] / "docs/tutorials/studies.md").read_text("utf-8"), p2pfl.study
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(
         p2pfl, "study", lambda _, **more: study(data=[*map(pd.read_csv, Path().glob("*/*.csv"))], **more)

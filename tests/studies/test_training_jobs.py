@@ -15,7 +15,7 @@ from p2pfl.studies.training.plan import PLAN
 from tests.studies.kit import GLM, SITES, Processes, in_memory
 from tests.studies.training.test_process_group import is_gone
 
-HEART = pl.read_csv(Path(__file__).parents[2] / "published/heart.csv")
+HEART = pl.read_csv(Path(__file__).parents[1] / "published/heart.csv")
 FRAMES = {
     name: HEART.filter(hospital=number).select("ill", "age", "male", "rate", "angina", "depression")
     for name, number in zip(SITES, (0, 1, 3), strict=True)

@@ -74,4 +74,4 @@ def _seconds(numbers: np.typing.NDArray[np.float64], counted: str) -> np.typing.
         days = (np.datetime64("1960", "Y") + periods // 52).astype("datetime64[D]") + periods % 52 * 7
     else:
         days = (np.datetime64("1960-01", "M") + periods * _MONTHS[counted]).astype("datetime64[D]")
-    return (days.astype(np.float64) - _FROM_1960) * _DAY
+    return np.asarray((days.astype(np.float64) - _FROM_1960) * _DAY)

@@ -123,17 +123,17 @@ def test_a_model_for_a_quantity_learns_the_codes():
     assert read_csv(PATH, DataSpec(task="regression"), grid).y.tolist() == [3, 1, 2]
 
 
-def prepared(folder, frames, labels, **data):
+def prepared(folder, frames, codebooks, **data):
     """The data of a course that trains on these files, each with its value labels of y."""
-    files = [str(folder / f"{at}.{'sav' if each else 'csv'}") for at, each in enumerate(labels)]
-    for file, frame, each in zip(files, frames, labels, strict=True):
+    files = [str(folder / f"{at}.{'sav' if each else 'csv'}") for at, each in enumerate(codebooks)]
+    for file, frame, each in zip(files, frames, codebooks, strict=True):
         if each:
             pyreadstat.write_sav(frame, file, variable_value_labels={"y": each})
         else:
             frame.to_csv(file, index=False)
     sites = {"topology": {"n": len(files) + 1}, "partition": {"scheme": "own"}}
     sites["course"] = {"name": "fedavg"}
-    return prepare(from_mapping({"data": {"files": files, "label": "y", "prepare": "together", **data}, **sites}))
+    return prepare(from_mapping({"data": {"files": files, "source": files[0], "label": "y", **data}, **sites}))
 
 
 def test_sites_that_train_must_mean_the_same_by_the_codes_of_their_label(tmp_path):

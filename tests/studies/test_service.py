@@ -366,8 +366,12 @@ async def test_folders_of_the_first_format_go_on(tmp_path: Path) -> None:
     async with in_memory(tmp_path, dict.fromkeys(usual_frames())) as sites:
         done, held = await sites["anna"].jobs()
         assert_pooled_fit(await sites["anna"].result(done.id))
-        await sites["south"].approve(held.id)
-        assert await states(sites, held.id) == {"done"}
+        assert held.state == "refused" and "the job has revision 1" in held.reason
+        assert_pooled_fit(await sites["anna"].result((await sites.ask(GLM)).id))
+        again = await sites.ask(held.course)
+        for name in SITES:
+            await sites[name].approve(again.id)
+        assert await states(sites, again.id) == {"done"}
 
 
 @pytest.mark.slow

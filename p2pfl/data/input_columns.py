@@ -14,7 +14,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from p2pfl.data.column_uses import ColumnUse
-from p2pfl.data.names import code_name, listed
+from p2pfl.data.names import code_name, is_odd_truth, listed
 from p2pfl.data.persons import persons_by_code
 from p2pfl.data.site_column import SiteColumn
 
@@ -42,6 +42,8 @@ class InputColumn:
     codes: Annotated[tuple[tuple[_Text, float], ...], Meta(max_length=_MAX_SOUGHT)] = ()
     """The code behind each label that enough persons have, if the expressions use the codes."""
     unit: _Text = ""
+    has_odd_truths: bool = False
+    """Whether enough persons have a label for yes or no whose code is not 1 or 0."""
     is_listed: bool = False
     """Whether data.categories lists its values, and so says that they mean different things."""
 
@@ -93,6 +95,8 @@ class ExpressionInputs:
         if column.values is None and not column.labels:
             return replace(told, kind="numbers", values=() if use.kind == "any" else self._flags(column, least))
         common = self._common(column.as_categories(), least)
+        odd = (is_odd_truth(label, code) for code, label in column.labels.items() if label in common)
+        told = replace(told, has_odd_truths=any(odd))
         if column.labels and use.has_numbers:
             codes = tuple((label, code) for code, label in column.labels.items() if label in common)[:_MAX_SOUGHT]
             return replace(told, kind="codes", codes=codes, values=self._flags(column.as_codes(), least))

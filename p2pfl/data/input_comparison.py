@@ -31,6 +31,7 @@ def check_inputs(sites: _Sites, error: type[Exception] = ConfigError) -> None:
         check_units(name, [each.unit for each in versions], error)
         for one, other in permutations(dict.fromkeys(versions), 2):
             how = _other_codes(one, other) or _other_flag(one, other, versions) or _other_texts(one, other, versions)
+            how = how or _other_truths(one, other)
             if how:
                 raise error(
                     f"column {name!r}, which an expression reads, is coded differently at the sites: {how}; write "
@@ -55,6 +56,14 @@ def _other_codes(one: InputColumn, other: InputColumn) -> str:
         if place >= 0 and (theirs := other.codes[place][1]) != code:
             return f"{label!r} is {code:g} at one, and {theirs:g} at another"
     return ""
+
+
+def _other_truths(one: InputColumn, other: InputColumn) -> str:
+    """Yes and no against codes such as 1 and 2. Without labels, an expression takes yes for 1."""
+    if one.has_odd_truths and (one.kind, other.kind) in (("codes", "texts"), ("texts", "numbers")):
+        return f"one has codes other than 1 and 0 for yes and no, and another has bare {other.kind}"
+    has_truths = one.kind == "texts" and {*map(value_key, one.values)} in ({"no", "yes"}, {"false", "true"})
+    return _both(one, other) if has_truths and other.kind == "numbers" and {*other.values} == {"1", "2"} else ""
 
 
 def _other_flag(one: InputColumn, other: InputColumn, versions: Sequence[InputColumn]) -> str:

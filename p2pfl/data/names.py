@@ -14,13 +14,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from p2pfl.text import name_key
 
 __all__ = [
-    "FLAG_WORDS", "code_name", "coded_differently", "columns_of", "in_order", "is_number", "lacking", "listed",
-    "matches", "names_codes", "one_spelling", "places_of", "told_apart", "value_key",
+    "FLAG_WORDS", "TRUTHS", "code_name", "coded_differently", "columns_of", "in_order", "is_number", "is_odd_truth",
+    "lacking", "listed", "matches", "names_codes", "one_spelling", "places_of", "told_apart", "value_key",
 ]  # fmt: skip
 
 _SHOWN = 8  # names in a sentence
 _FLAGS = ("0 1", "1 2", "-1 1", "no yes", "n y", "false true", "f t", "f m", "m w", "female male", "negative positive")
-_TRUTHS = ("false", "true", "no", "yes")
+TRUTHS = {"true": 1.0, "yes": 1.0, "false": 0.0, "no": 0.0}
+"""The number that each word for a truth value counts as."""
 FLAG_WORDS = frozenset({"0", "1", "no", "yes", "n", "y", "false", "true", "f", "t", "m", "female", "male"})
 """The keys of values by which people write a column of two values."""
 _WHOLE = re.compile(r"([+-]?\d+)[.,]0{0,2}")
@@ -57,7 +58,7 @@ def told_apart(values: Iterable[str]) -> set[str]:
     {'aa'}
     """
     counts = Counter(map(value_key, set(values)))
-    return {key for key, count in counts.items() if count > 1 and key not in _TRUTHS}
+    return {key for key, count in counts.items() if count > 1 and key not in TRUTHS}
 
 
 def one_spelling(values: Iterable[str], apart: Collection[str]) -> list[str]:
@@ -91,6 +92,11 @@ def code_name(code: float) -> str:
     ('2', '0', '250.1')
     """
     return repr(code + 0).removesuffix(".0")
+
+
+def is_odd_truth(label: str, code: float) -> bool:
+    """Whether a label says yes or no, but its code is not the 1 or 0 that this word counts as."""
+    return TRUTHS.get(label.lower(), code) != code
 
 
 def names_codes(names: Collection[str], labels: Mapping[float, str]) -> bool:

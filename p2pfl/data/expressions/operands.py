@@ -9,13 +9,12 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.data.names import in_order, one_spelling, places_of, told_apart
+from p2pfl.data.names import TRUTHS, in_order, is_odd_truth, one_spelling, places_of, told_apart
 from p2pfl.data.site_column import Numbers, SiteColumn
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["alike", "as_numbers", "as_truths", "check_quantities", "with_labels_of"]
 
-_TRUTHS = {"true": 1.0, "yes": 1.0, "false": 0.0, "no": 0.0}
 _DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 
@@ -23,7 +22,7 @@ def _number(text: str) -> float:
     with suppress(ValueError):
         if _DATE.fullmatch(text):
             return float(np.datetime64(text).astype(int))
-        return float(_TRUTHS.get(text.lower(), text))
+        return float(TRUTHS.get(text.lower(), text))
     raise ConfigError("has texts where it needs numbers; use texts only with other texts, and dates like '2024-01-31'")
 
 
@@ -43,7 +42,7 @@ def as_numbers(column: SiteColumn) -> SiteColumn:
 def as_truths(column: SiteColumn) -> Numbers:
     """The numbers of a column that stands for a condition. Raises ConfigError if its codes contradict its labels."""
     require(
-        all(_TRUTHS.get(label.lower(), code != 0) == (code != 0) for code, label in column.labels.items()),
+        all(TRUTHS.get(label.lower(), code != 0) == (code != 0) for code, label in column.labels.items()),
         "takes a column as true or false whose code for no is not 0; compare it with a label, as in x == 'Yes'",
     )
     return as_numbers(column).cells
@@ -52,9 +51,8 @@ def as_truths(column: SiteColumn) -> Numbers:
 def check_quantities(operands: Sequence[SiteColumn]) -> None:
     """Raise ConfigError if codes would meet a yes or a no that counts as 1 or 0, while they count in another way."""
     if any(each.is_truth or (each.values and not each.labels) for each in operands):
-        labels = (pair for each in operands for pair in each.labels.items())
         require(
-            all(_TRUTHS.get(label.lower(), code) == code for code, label in labels),
+            not any(is_odd_truth(label, code) for each in operands for code, label in each.labels.items()),
             "mixes yes and no with codes other than 1 and 0; write a code, or compare with a label, as in x == 'Yes'",
         )
 

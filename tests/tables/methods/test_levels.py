@@ -157,6 +157,23 @@ def test_numbers_read_codes_and_texts_read_labels(labels, condition):
     assert list(found.values()) == pytest.approx(list(fit([rows(0), rows(1)], "days ~ I(pain == 1)").values()))
 
 
+def test_yes_is_never_taken_for_the_code_1_of_another_site():
+    labels = {1: "No", 2: "Yes"}
+    codes = rows(0).with_columns(smoker=pl.col("drug") + 1)
+    texts, both = spelt(codes, smoker=labels), with_labels(codes, smoker=labels)
+    flipped = with_labels(rows(0).with_columns(smoker="drug"), smoker={0: "Yes", 1: "No"})
+    for sites, constant in [
+        ([both, texts], "1"),
+        ([both, codes], "'Yes'"),
+        ([texts, codes], "'Yes'"),
+        ([flipped, rows(1).with_columns(smoker="drug")], "'Yes'"),
+    ]:
+        with pytest.raises(CourseError, match=r"'smoker'.*coded differently"):
+            fit(sites, f"days ~ I(smoker == {constant})")
+    assert fit([both, codes], "days ~ I(smoker == 1)") == fit([codes, codes], "days ~ I(smoker == 1)")
+    assert fit([both, texts], "days ~ I(smoker == 'Yes')") == fit([texts, texts], "days ~ I(smoker == 'Yes')")
+
+
 def computed(expression, cells):
     table = whole_table(DataSpec(missing="fill"), cells)
     return Evaluator(table.columns, len(table)).value(parse(expression)).cells.tolist()

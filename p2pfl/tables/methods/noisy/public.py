@@ -20,7 +20,6 @@ from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.privacy.noisy_sums import RowTerms
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.tables.columns.design import Design, Feature
-from p2pfl.tables.methods.outcomes import OutcomeSettings
 from p2pfl.tables.models.binned_rows import held_rows
 from p2pfl.text import name_key
 
@@ -40,8 +39,8 @@ class PublicColumns:
     roles: Mapping[str, str] = field(default_factory=dict)
     """As in `Design`. The column of "by" has categories, and the others have numbers."""
     has_features: bool = True
-    event: str = ""
-    """The class that comes last, if there are two."""
+    event: str | None = None
+    """The class that comes last, if there are two. Empty: the last that is listed; None: the method has no event."""
     formula: Formula = field(default_factory=Formula)
 
     def __post_init__(self) -> None:
@@ -187,7 +186,7 @@ class ListedMethod:
                 feature.values is not None or table.columns[own[feature.name]].as_codes().values is None,
                 f"data.ranges has {feature.name!r}, which has texts here; correct them, or list it in data.categories",
             )
-        if isinstance(self.settings, OutcomeSettings) and not self.settings.event:
+        if self.columns.event == "":
             _check_event(self.columns.design.label, table)
 
     def held_out(self, table: SiteTable) -> NDArray[np.bool_]:

@@ -57,7 +57,7 @@ def as_seconds(days: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
     """The durations behind dates that match DURATION, which are given as days since 1970."""
     of_mac, march, zero = np.array(["1904-01-01", "1900-03-01", "1899-12-31"], "datetime64[D]").astype(float)
     origins = np.select([days >= of_mac, days >= march], [of_mac, zero - 1], zero)  # Excel counts a 29 February 1900
-    return np.round((days - origins) * 86_400, 3)
+    return np.asarray(np.round((days - origins) * 86_400, 3))
 
 
 def unmerged(content: bytes, sheet: ExcelSheet, cells: _Cells, above: int) -> _Cells:

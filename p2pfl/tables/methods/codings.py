@@ -67,7 +67,7 @@ def compared_inputs(sites: Sequence[SiteNames], *, is_dealt: bool) -> list[str]:
     `is_dealt`: whether all rows come from one table, whose parts differ only by chance.
     """
     inputs = [site.inputs for site in sites]
-    notes = []
+    notes: list[str] = []
     if not is_dealt:
         check_inputs(inputs, CourseError)
         units = defaultdict(list)

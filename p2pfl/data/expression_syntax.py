@@ -271,8 +271,9 @@ def _constant(phrase: Syntax) -> Any:
     value = of_r[word.text] if word.text in of_r else _leaf(word.text).value
     if not is_negated:
         return value
-    require(isinstance(value, float), odd)
-    return -1 * value
+    if not isinstance(value, float):
+        raise ConfigError(odd)
+    return -value
 
 
 def _items(phrase: Syntax) -> tuple[Any, ...]:

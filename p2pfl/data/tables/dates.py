@@ -150,9 +150,9 @@ def fixed_days(cells: pl.Series, order: str) -> Floats:
     parts = _parts(different, has_months=True)
     readings = _readings(parts, order)[0]
     if order in readings:
-        return readings[order][places]
+        return np.asarray(readings[order][places])
     is_fixed = _has_fixed_order(parts)
-    return np.where(is_fixed, next(iter(readings.values())), np.nan)[places]
+    return np.asarray(np.where(is_fixed, next(iter(readings.values())), np.nan)[places])
 
 
 def declared_dates(moments: pl.Series, cells: pl.Series) -> Dates:
@@ -239,7 +239,7 @@ def _readings(parts: pl.DataFrame, given: str) -> tuple[dict[str, Floats], bool]
 
 def _has_fixed_order(parts: pl.DataFrame) -> npt.NDArray[np.bool_]:
     """The cells that name their month, or begin with a whole year."""
-    return np.isnan(_numbers(parts["second"])) | (_numbers(parts["first"].str.len_bytes()) == 4)
+    return np.logical_or(np.isnan(_numbers(parts["second"])), _numbers(parts["first"].str.len_bytes()) == 4)
 
 
 def _numbers(cells: pl.Series) -> Floats:

@@ -239,7 +239,7 @@ def _readings(parts: pl.DataFrame, given: str) -> tuple[dict[str, Floats], bool]
 
 def _has_fixed_order(parts: pl.DataFrame) -> npt.NDArray[np.bool_]:
     """The cells that name their month, or begin with a whole year."""
-    return np.logical_or(np.isnan(_numbers(parts["second"])), _numbers(parts["first"].str.len_bytes()) == 4)
+    return np.asarray(np.isnan(_numbers(parts["second"])) | (_numbers(parts["first"].str.len_bytes()) == 4))
 
 
 def _numbers(cells: pl.Series) -> Floats:

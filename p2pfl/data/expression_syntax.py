@@ -16,7 +16,7 @@ from itertools import pairwise
 from typing import Any
 
 from p2pfl.data.grammar import MAX_LENGTH, NUMBER, Syntax, check_depth, phrase_of
-from p2pfl.data.names import listed
+from p2pfl.data.names import TRUTHS, listed
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import name_key
 
@@ -168,6 +168,7 @@ class _Reader:
             odd = f"has {phrase.text[:60]!r}, which is not allowed; use arithmetic and single comparisons"
             require(kind is not None, odd)
             found = Expression(str(kind), tuple(self.read(each, depth + 1) for each in phrase.parts), text=phrase.text)
+            _check_order(found)
         has_factor = any(_unwrapped(each).kind in _FACTORS for each in found.arguments)
         as_numbers = f"has {phrase.text[:60]!r}, where R would take the places of a factor's levels, or nothing"
         require(not has_factor or found.kind in _TAKING_FACTORS, f"{as_numbers}; use the column itself, or ifelse()")
@@ -227,6 +228,18 @@ class _Reader:
         if key in ("yes", "no", "default") and re.fullmatch("NA(_(real|integer|character)_)?", given[key].text):
             return Expression("constant", text=given[key].text)
         return self.read(given[key], depth + 1)
+
+
+def _check_order(comparison: Expression) -> None:
+    """R compares ordered factors by their levels, whose order a site with a plain file does not have."""
+    if comparison.kind not in ("Lt", "LtE", "Gt", "GtE"):
+        return
+    for text in (each.value for each in comparison.arguments if each.kind == "constant"):
+        if isinstance(text, str) and not re.search(r"\d|^[+-]?inf$", text.lower()) and text.lower() not in TRUTHS:
+            raise ConfigError(
+                f"has {comparison.text[:60]!r}, but categories have no order here; list the wanted ones, as in "
+                f"x %in% c({text[:40]!r}, 'another')"
+            )
 
 
 def _unwrapped(expression: Expression) -> Expression:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import combinations, permutations
 
 from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.names import FLAG_WORDS, coded_differently, listed, places_of, value_key
 from p2pfl.errors import ConfigError
 
-__all__ = ["absence_notes", "check_inputs", "check_units", "difference_notes"]
+__all__ = ["absence_notes", "check_inputs", "check_units", "difference_notes", "unit_notes"]
 
 _Sites = Sequence[Sequence[InputColumn]]
+_OWN_COLUMN = "--column, or with `computed` in the site.toml of a standing site"
 _SHOWN = 8  # constants in a note
 
 
@@ -35,8 +36,8 @@ def check_inputs(sites: _Sites, error: type[Exception] = ConfigError) -> None:
             if how:
                 raise error(
                     f"column {name!r}, which an expression reads, is coded differently at the sites: {how}; write "
-                    "the same values at all sites, or recode it at one with --column; if they do mean different "
-                    "things, list them all in data.categories"
+                    f"the same values at all sites, or recode it at one with {_OWN_COLUMN}; if they do mean "
+                    "different things, list them all in data.categories"
                 )
 
 
@@ -46,8 +47,17 @@ def check_units(name: str, units: Iterable[str], error: type[Exception]) -> None
     if len(different) > 1:
         raise error(
             f"column {name!r} has different units at the sites, {listed(different)}; write the same at all sites, or "
-            "convert it at one with --column"
+            f"convert it at one with {_OWN_COLUMN}"
         )
+
+
+def unit_notes(name: str, units: Collection[str]) -> list[str]:
+    """A note if only some sites know the unit of a column."""
+    if all(units) or not any(units):
+        return []
+    return [
+        f"column {name!r} is in {max(units)!r} at some sites, and others name no unit; check that theirs is the same"
+    ]
 
 
 def _other_codes(one: InputColumn, other: InputColumn) -> str:
@@ -105,6 +115,7 @@ def difference_notes(sites: _Sites) -> Iterator[str]:
     """Notes on columns that may have another coding at some site, or may just have other rows there."""
     for versions in _by_column(sites):
         name, distinct = versions[0].name, list(dict.fromkeys(versions))
+        yield from unit_notes(name, [each.unit for each in versions if each.kind])
         known = {value_key(value) for each in versions if each.found for value in each.values}
         for one, other in permutations(distinct, 2):
             odd = [value for value in other.values if value_key(value) not in known]

@@ -238,8 +238,8 @@ class ServedData:
             few = f"the versions differ in only {counted(changes.persons, 'person')}"
             cause = few if changes.persons < policy.rows else "a question may cover only a few of the changed rows"
             yield (
-                f"note: {cause}, so an answer before and one after could show their values; such a job will wait for "
-                "your approval"
+                f"note: {cause}, so an answer before and one after could show their values; the first such job will "
+                "wait for your approval, which covers later jobs on the same rows"
             )
 
     def _findings(self) -> list[str]:

@@ -48,7 +48,10 @@ _CATCH_UP_SECONDS = 10.0  # after a start, to hear of results before jobs count 
 _MAX_EXPIRY_SECONDS = 366 * 86400
 _MAX_REASON = 1000
 _DETAILS = "`p2pfl jobs show` at that site has the details"
-_USUAL_CAUSES = " (usual causes: too few rows meet data.where, or a column has texts where numbers are needed)"
+_USUAL_CAUSES = (
+    " (usual causes: too few rows meet data.where, as with a misspelt value; or the job takes a column of texts for "
+    "numbers, so compare it with a label)"
+)
 _CALLS = ("sites", "submit", "jobs", "job", "wait", "result", "approve", "refuse", "cancel", "publish")
 
 

@@ -13,15 +13,15 @@ from itertools import combinations
 
 import numpy as np
 
-from p2pfl.data.input_comparison import absence_notes, check_inputs, check_units, difference_notes
+from p2pfl.data.input_comparison import absence_notes, check_inputs, check_units, difference_notes, unit_notes
 from p2pfl.data.names import FLAG_WORDS, lacking, listed, value_key
 from p2pfl.data.site_table import Counts, SiteColumn, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.tables.methods.levels import is_truth_coded
-from p2pfl.tables.methods.questions import AskedColumn, SiteNames
+from p2pfl.tables.methods.questions import AskedColumn, NamedColumn, SiteNames
 from p2pfl.text import name_key
 
-__all__ = ["check_coding", "check_column_names", "check_named_values", "codings_of", "compared_inputs"]
+__all__ = ["check_coding", "check_column_names", "check_named_values", "codings_of", "compared_inputs", "naming_notes"]
 
 _OF_CODING = "\2"
 """The prefix of a column's `_coding` in a sum."""
@@ -48,17 +48,39 @@ def _refusal(column: str, how: str, *, label: bool) -> CourseError:
     )
 
 
-def check_named_values(sites: Sequence[SiteNames], label: str) -> None:
-    """Raise CourseError if the two values of a column have other names at some site, such as yes/no and Y/N."""
-    for versions in zip(*(site.columns for site in sites), strict=True):
+def _by_name(sites: Sequence[SiteNames]) -> list[list[NamedColumn]]:
+    """Each column in the versions of all sites that have it."""
+    found = defaultdict(list)
+    for column in (column for site in sites for column in site.columns):
+        found[name_key(column.name)].append(column)
+    return list(found.values())
+
+
+def _other_namings(sites: Sequence[SiteNames]) -> dict[str, str]:
+    """The columns whose two values have other names at some site, such as yes/no and Y/N, with words for that."""
+    found: dict[str, str] = {}
+    for versions in _by_name(sites):
         if is_truth_coded(versions):
             continue
         named = [{*map(value_key, each.values)} for each in versions]
         for one, other in combinations(named, 2) if max(map(len, named)) == 2 else ():
             usual = len(one | other) == 4 and max(named.count(one), named.count(other)) > 1
             if not one & other and (usual or (len(one | other) > 2 and one | other <= FLAG_WORDS)):
-                how = f"one has {listed(sorted(one))}, and another {listed(sorted(other))}"
-                raise _refusal(versions[0].name, how, label=versions[0].name == label)
+                found.setdefault(
+                    versions[0].name, f"one has {listed(sorted(one))}, and another {listed(sorted(other))}"
+                )
+    return found
+
+
+def check_named_values(sites: Sequence[SiteNames], label: str) -> None:
+    """Raise CourseError if the two values of a column have other names at some site."""
+    for name, how in _other_namings(sites).items():
+        raise _refusal(name, how, label=name == label)
+
+
+def naming_notes(sites: Sequence[SiteNames]) -> list[str]:
+    """The same as notes, for a description of the data, in which such differences are to be seen."""
+    return [f"column {name!r} seems to be coded differently: {how}" for name, how in _other_namings(sites).items()]
 
 
 def compared_inputs(sites: Sequence[SiteNames], *, is_dealt: bool) -> list[str]:
@@ -70,15 +92,13 @@ def compared_inputs(sites: Sequence[SiteNames], *, is_dealt: bool) -> list[str]:
     notes: list[str] = []
     if not is_dealt:
         check_inputs(inputs, CourseError)
-        units = defaultdict(list)
-        for column in (column for site in sites for column in site.columns):
-            units[name_key(column.name)].append(column)
-        for versions in units.values():
+        for versions in _by_name(sites):
             check_units(versions[0].name, (each.unit for each in versions), CourseError)
+            notes += unit_notes(versions[0].name, [each.unit for each in versions])
         notes += difference_notes(inputs)
     if all(inputs):  # an earlier release tells none
         notes += absence_notes(inputs, max(site.min_rows for site in sites))
-    return notes
+    return list(dict.fromkeys(notes))
 
 
 def codings_of(columns: Sequence[AskedColumn], table: SiteTable) -> dict[str, list[int]]:

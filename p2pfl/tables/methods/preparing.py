@@ -523,6 +523,7 @@ def _check_classes(label: str, counts: Sequence[int], least: int, reading: str) 
     if unnamed > _MAX_UNNAMED * sum(counts) or np.count_nonzero(named) < 2:
         fix = "set data.task to 'regression' if it is a quantity"
         fix = "name a column in which two values occur" if reading in ("classes", "outcomes") else fix
+        fix = "check the spelling of the value that it compares with" if "=" in label or "%in%" in label else fix
         raise CourseError(
             f"data.label is {label!r}, which has too few classes that {max(1, least)} rows of a site share; {fix}, or "
             "list its classes in data.labels"

@@ -23,7 +23,7 @@ from p2pfl.data.names import matches
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.sums.protocols.exact import Summand, Total
-from p2pfl.tables.methods.codings import compared_inputs
+from p2pfl.tables.methods.codings import compared_inputs, naming_notes
 from p2pfl.tables.methods.noisy.statistics import NoisyStatistics
 from p2pfl.tables.methods.publishing import (
     cells_and_shares,
@@ -123,8 +123,11 @@ class Describing:
             if known.result is not None:
                 return msgspec.json.encode(_with_sites(known.result, total))
             if known.agreed:
-                known.notes += compared_inputs([decoded(each, SiteNames) for each in total], is_dealt=self.is_dealt)
+                named = [decoded(each, SiteNames) for each in total]
+                known.notes += compared_inputs(named, is_dealt=self.is_dealt)
                 take_names(known, total, self.settings.by, self.settings.cuts)
+                if not self.is_dealt:
+                    known.notes += naming_notes(named)
             else:
                 sites = [[column.name for column in decoded(each, SiteNames).columns] for each in total]
                 asked.named, known.agreed = list(shared_columns(sites, [])[0]), True

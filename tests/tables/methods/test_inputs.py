@@ -139,6 +139,28 @@ def test_another_unit_is_refused(data):
     assert not notes([*frames[:2], frames[0]], data)
 
 
+@pytest.mark.parametrize("data", [{"use": ["kg"]}, man("kg > 50")], ids=["used", "read"])
+def test_a_unit_that_only_some_sites_name_gets_a_note(data):
+    def told(units):
+        frames = [frame(USUAL).assign(kg=lambda rows, u=unit: rows.age.astype(str) + u) for unit in units]
+        frames = [each if unit else each.astype({"kg": float}) for each, unit in zip(frames, units, strict=True)]
+        return run_alone(*method_and_tables(frames, data)).count(b"name no unit")
+
+    assert told([" kg", " kg", ""]) > 0
+    assert told([" kg"] * 3) == told([""] * 3) == 0
+
+
+def test_statistics_describe_another_coding_with_a_note():
+    assert "coded differently" in notes([USUAL, USUAL, ("M", "F")], {"use": ["sex"]}, "statistics")
+    assert not notes([USUAL] * 3, {"use": ["sex"]}, "statistics")
+
+
+def test_an_order_of_categories_is_refused_before_any_site_is_asked():
+    with pytest.raises(ConfigError, match=r"data\.where.*%in% c\('Moderate'"):
+        course("glm", {"where": "grade >= 'Moderate'"})
+    course("glm", {"where": "day >= '2024-01-31' & smokes > 'no'"})
+
+
 @pytest.mark.parametrize(("expression", "is_refused"), [("sex == 1", True), ("sex == 'Male'", False)])
 def test_other_codes_behind_the_same_labels_matter_only_for_numbers(tmp_path, monkeypatch, expression, is_refused):
     pyreadstat = pytest.importorskip("pyreadstat")

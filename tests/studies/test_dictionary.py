@@ -86,7 +86,8 @@ def test_a_row_of_totals_is_not_published(tmp_path: Path) -> None:
 
 def test_no_job_parses_a_column_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site(tmp_path)
-    monkeypatch.setattr(features, "_column", None)
+    monkeypatch.setattr(features, "column_of", None)
+    monkeypatch.setattr(features, "guessed_columns", None)
     first = site.column("kg")
     site.waits("age ~ sex + seen")
     assert site.column("kg").cells is first.cells

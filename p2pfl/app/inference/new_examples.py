@@ -34,7 +34,8 @@ from p2pfl.data.schema import FieldKind, level_of
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, is_table, names_function
 from p2pfl.data.stores.fields import Fields, Uneven, field_kind
 from p2pfl.data.tables.cells import read_grid
-from p2pfl.data.tables.features import Column, read_columns
+from p2pfl.data.tables.column import Column
+from p2pfl.data.tables.features import read_columns
 from p2pfl.data.tables.ratings import columns_by_role, find_ratings
 from p2pfl.data.tables.smiles import read_unlabelled
 from p2pfl.data.tokens import token_rows

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from p2pfl.data.names import places_of
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.tables.features import MISSING
+from p2pfl.data.tables.guessing import MISSING
 from p2pfl.data.tables.seasons import PARTS, date_parts
 
 __all__ = ["CYCLE", "PROBES", "Cells", "RawColumn", "RawTable"]

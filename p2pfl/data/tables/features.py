@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -17,54 +16,32 @@ import polars as pl
 
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.saved import Arrays
-from p2pfl.data.changes import DataChange, DataRecord, as_other
+from p2pfl.data.changes import DataChange, DataRecord
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.limits import require_features
-from p2pfl.data.names import coded_differently, in_order, listed, matches, value_key
-from p2pfl.data.persons import persons_by_code
+from p2pfl.data.names import matches, value_key
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
 from p2pfl.data.tables.cells import Grid, read_grid
-from p2pfl.data.tables.cellwise import read_cellwise, use_of
-from p2pfl.data.tables.dates import Dates, as_date, dates_of, declared_dates, settle_orders
-from p2pfl.data.tables.declared import GUESSED, Declared, hides_numbers, places_of_cells, stored_as
+from p2pfl.data.tables.column import Column, is_of_names
+from p2pfl.data.tables.declared import GUESSED
+from p2pfl.data.tables.guessing import column_of, guessed_columns, is_categorical, settled_columns
 from p2pfl.data.tables.ids import repeating_id_notes
 from p2pfl.data.tables.matching import fitted, without
-from p2pfl.data.tables.numerals import Numerals, numerals_of, plain_numerals, point_notes, settle_decimals
+from p2pfl.data.tables.numerals import numerals_of, point_notes
+from p2pfl.data.tables.one_hot import encoded_column, side_by_side
 from p2pfl.data.tables.ruled import has_cells, read_by_rule, ruled_grid
 from p2pfl.data.tables.seasons import calendar_columns
-from p2pfl.data.tables.warnings import category_notes, number_notes
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import ConfigError
 
 __all__ = [
-    "MISSING", "Column", "Table", "guessed_columns", "is_of_names", "is_total", "labels_of", "person_keys",
-    "persons_of", "read_chosen", "read_columns", "read_csv", "read_recorded", "read_texts", "repeated", "site_columns",
-    "take_timeline", "texts_of",
+    "Table", "labels_of", "person_keys", "persons_of", "read_chosen", "read_columns", "read_csv", "read_recorded",
+    "read_texts", "repeated", "site_columns", "take_timeline", "texts_of",
 ]  # fmt: skip
 
-MISSING = ("?", "na", "n/a", "nan", "null", "none")
-_FLAG = "(?i)^(true|false|yes|no)$"
-_MENDS = "fill the cell, or set data.missing to drop or fill"
-_FEW = 10  # this many values raise no doubt, however few rows there are
 _NAMED = 40  # columns that an error message lists
-_TOTALS = (
-    "total",
-    "totals",
-    "grand total",
-    "sum",
-    "average",
-    "mean",
-    "summe",
-    "gesamt",
-    "mittelwert",
-    "somme",
-    "totale",
-)
-_BLOCK = 1 << 12  # rows
-_GREATEST = 3.4028234663852886e38  # of float32
-_LARGEST = 1 << 28  # numbers in the one-hot encoding of one column: 1 GiB
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -86,124 +63,6 @@ class Table:
     timeline: RowUnits | None = None
     record: DataRecord = field(default_factory=DataRecord)
     inputs: ExpressionInputs | None = None
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Column:
-    """The cells of one column, with their lines in the file for error messages."""
-
-    path: Path
-    name: str
-    cells: pl.Series  # text; None where missing
-    lines: npt.NDArray[np.int64]  # line number of each cell
-    numerals: Numerals | None  # set if most cells are numbers
-    raw: pl.Series  # as in the file
-    dates: Dates | None = None  # set if most cells are dates
-    declared: Declared = GUESSED
-    is_cellwise: bool = False  # whether it is read for a course with noise, which no cell may stop
-    notes: tuple[str, ...] = ()
-
-    def filter(self, kept: pl.Series) -> Column:
-        """The column with only some of its rows."""
-        numerals = None if self.numerals is None else self.numerals.filter(kept)
-        dates = None if self.dates is None else self.dates.filter(kept)
-        cells, lines, raw = self.cells.filter(kept), self.lines[kept.to_numpy()], self.raw.filter(kept)
-        return replace(self, cells=cells, lines=lines, numerals=numerals, raw=raw, dates=dates)
-
-    def error(self, row: int, problem: str, mend: str) -> ConfigError:
-        return ConfigError(f"{self.path}, line {self.lines[row]}, column {self.name!r} {problem}; {mend}")
-
-    def require(self) -> None:
-        if self.cells.has_nulls():
-            row = int(self.cells.is_null().arg_true()[0])
-            if text := str(self.raw[row] or "").strip():
-                mend = f"{_MENDS}, or list in data.missing_values the texts that count as missing"
-                raise self.error(row, f"is {text!r}, which counts as missing", mend)
-            raise self.error(row, "is empty", _MENDS)
-
-    def numbers(self) -> npt.NDArray[np.float64] | None:
-        """The cells as finite numbers, with NaN for missing ones; None if most are neither numbers nor dates."""
-        if self.numerals is None:
-            return None if self.dates is None else self._days(self.dates)
-        if (row := self.numerals.unclear) is not None:
-            mend = "set data.decimal to '.' or ',', the mark that comes before the decimals"
-            raise self.error(row, f"is {self.cells[row]!r}, which may have decimals or thousands", mend)
-        values, row = self.numerals.values()
-        if row is not None:
-            mend = "correct the line, or list the values of the column in data.categories if they are names"
-            raise self.error(row, f"is {self.cells[row]!r}, which is not a number", mend)
-        within = len(values) and values.min() >= -_GREATEST and values.max() <= _GREATEST  # false with a NaN, too
-        if not within and (huge := np.abs(values) > _GREATEST).any():
-            row = int(np.flatnonzero(huge)[0])
-            raise self.error(row, f"is {self.cells[row]}", "give a finite number or leave the cell empty")
-        return values
-
-    def _days(self, dates: Dates) -> npt.NDArray[np.float64]:
-        if (row := dates.unclear) is not None:
-            mend = f"set data.dates to {' or '.join(map(repr, dates.readings))}"
-            raise self.error(row, f"is {self.cells[row]!r}, whose day and month cannot be told apart", mend)
-        values, row = dates.values()
-        if row is not None:
-            mend = "correct the line, or list the text in data.missing_values if it means a missing value"
-            raise self.error(row, f"is {self.cells[row]!r}, which is not a date like the others", mend)
-        return values
-
-    def codes(self, names: Sequence[str], setting: str = "") -> npt.NDArray[np.int64]:
-        """The place of each cell in `names`, whatever its letter case; -1 if it is missing.
-
-        Another value raises ConfigError if the `setting` that lists the names is given, and otherwise gets -1, too.
-        """
-        cells = self.cells.unique().drop_nulls().to_list()
-        known = dict(zip(cells, places_of_cells(cells, names), strict=True))
-        if setting and -1 in known.values():
-            row = int(self.cells.is_in([cell for cell, place in known.items() if place < 0]).arg_true()[0])
-            problem = f"is {self.cells[row]!r}, which {setting} does not list"
-            raise self.error(row, problem, "add it there, or correct the cell")
-        found = self.cells.replace_strict(list(known), list(known.values()), default=-1, return_dtype=pl.Int64)
-        return found.fill_null(-1).to_numpy(writable=True)
-
-    def seen(self) -> tuple[str, ...]:
-        """The values that occur, sorted as numbers if all are numbers, otherwise as text."""
-        return tuple(in_order(self.declared.names_of(self.cells.unique().drop_nulls().to_list())))
-
-    def refuse_total(self) -> None:
-        """Raise ConfigError if the last cell marks a row of totals."""
-        if not self.is_cellwise and is_total(self.cells):
-            mend = "remove the line, or list the values of the column in data.categories"
-            raise self.error(len(self.cells) - 1, f"is {self.cells[-1]!r}, which looks like a total", mend)
-
-    def site_column(self, listed: Sequence[str] = ()) -> SiteColumn:
-        """The cells as numbers, or else as categories. `listed`: those that the course lists."""
-        if (numbers := self.numbers()) is not None:
-            unit = "" if self.numerals is None else self.numerals.unit
-            return self.declared.applied_to(SiteColumn(numbers, date=self.dates is not None, unit=unit))
-        values = self.declared.in_order(self.seen())
-        if not values and not listed:  # an empty column takes the kind of the other sites
-            return SiteColumn(np.full(len(self.cells), np.nan))
-        codes = self.codes(values)
-        return self.declared.applied_to(SiteColumn(np.where(codes < 0, np.nan, codes), values, tuple(listed)))
-
-    def missing_texts(self) -> DataChange:
-        """The record of the cells that have a text, but count as missing."""
-        gaps = self.raw.filter(self.cells.is_null()) if self.cells.has_nulls() else self.raw.head(0)
-        texts = gaps.drop_nulls().cast(pl.String).str.strip_chars()
-        texts = texts.filter(texts != "")
-        reason = f"the text is {listed(texts.unique().sort().to_list())}"
-        return DataChange("read_as_missing", self.name, len(texts), reason, "data.missing_values")
-
-    def warnings(self, values: npt.NDArray[np.float64]) -> tuple[str, ...]:
-        """Notes on numbers and dates that may not mean what they are read as. `values`: those that are not missing."""
-        if self.dates is not None:
-            return tuple(self.dates.notes(self.name))
-        if self.numerals is None or not len(values):
-            return ()
-        unit = f"column {self.name!r} is read without its unit, {self.numerals.unit!r}; all hosts must have the same"
-        return (*number_notes(self.name, self.cells, values), *[unit] * bool(self.numerals.unit))
-
-    def other_notes(self, codes: npt.NDArray[np.int64]) -> tuple[str, ...]:
-        """A note on the values that `codes` has found no place for."""
-        other = self.cells.filter(pl.Series(codes < 0)).drop_nulls().unique(maintain_order=True).to_list()
-        return (f"column {self.name!r} has {listed(other)}, which counts as other",) if other else ()
 
 
 _Recorded = tuple[dict[str, Column], DataRecord, tuple[str, ...]]
@@ -244,13 +103,13 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
         column = columns.pop(name)
         if spec.missing != "fill":
             column.require()
-        encoded.append(_encode(column, spec, persons))
+        encoded.append(encoded_column(column, spec, persons))
         told[name] = encoded[-1].told
         notes += encoded[-1].notes
         filled = DataChange("filled", name, told[name].missing, "the value is missing", "data.missing")
         record = record.plus([filled, *encoded[-1].changes])
     require_features(path, len(lines), sum(len(each.features) for each in encoded))
-    x = _side_by_side(encoded, len(lines))
+    x = side_by_side(encoded, len(lines))
     y, classes = (np.zeros(len(lines), np.float32), ()) if label is None else labels_of(label, spec)
     if label is not None:
         codebook = "" if classes else label.declared.labels_hash
@@ -384,7 +243,7 @@ def _refuse_total(path: Path, grid: Grid, spec: DataSpec, unread: Collection[str
 def _recorded(path: Path, grid: Grid, spec: DataSpec, unread: Collection[str] = ()) -> _Recorded:
     """Also leaves out the row names that R and pandas write, unless the course has a use for them."""
     first = next(iter(grid.columns), None)
-    free = first == "" and "" not in (*spec.drop, *spec.categories) and _is_categorical("", spec) is None
+    free = first == "" and "" not in (*spec.drop, *spec.categories) and is_categorical("", spec) is None
     if free and (spec.cell_uses is not None or grid.columns[""].is_unique().all()):
         grid = without(grid, [""], "it has the row names of R or pandas")
     columns, record = _columns(path, grid, spec, unread)
@@ -413,11 +272,6 @@ def site_columns(path: Path, spec: DataSpec, grid: Grid, names: Collection[str])
     ready = _converted(grid, spec, names)
     columns = guessed_columns(path, spec, grid, [name for name in names if name not in ready])
     return ready | {name: column.site_column() for name, column in columns.items()}
-
-
-def guessed_columns(path: Path, spec: DataSpec, grid: Grid, names: Collection[str]) -> dict[str, Column]:
-    """Some columns with all their rows. Their cells are not checked yet."""
-    return _settled({name: _column(path, name, grid, spec) for name in names}, spec)
 
 
 def _in_header(spec: DataSpec) -> Collection[str]:
@@ -470,7 +324,7 @@ def _columns(
     used = {spec.text_column, spec.group, person, *spec.label_columns}  # the only ones with texts
     left_out = set(spec.drop) - {person, spec.timeline or None}
     kept = [name for name in grid.columns if (name in used if spec.text_column else name not in left_out)]
-    columns = {name: _column(path, name, grid, spec) for name in kept if name not in unread}
+    columns = {name: column_of(path, name, grid, spec) for name in kept if name not in unread}
     is_open = bool(unread) and spec.cell_uses is None and any(_is_open(each, spec) for each in columns.values())
     witnesses = [name for name in kept if is_open and name in unread and _may_witness(grid, name)]
     why = ("the course says so", "data.drop")
@@ -491,7 +345,7 @@ def _columns(
             columns = {name: column.filter(whole) for name, column in columns.items()}
     if not kept or not len(next(iter(columns.values())).lines if columns else grid.lines):
         raise ConfigError(f"{path} has no rows to learn from; check the file and data.missing")
-    settled = _settled({name: _column(path, name, grid, spec) for name in witnesses} | columns, spec)
+    settled = settled_columns({name: column_of(path, name, grid, spec) for name in witnesses} | columns, spec)
     return {name: settled[name] for name in columns}, DataRecord(len(grid.all_lines)).plus(changes)
 
 
@@ -504,132 +358,6 @@ def _is_open(column: Column, spec: DataSpec) -> bool:
 
 def _may_witness(grid: Grid, name: str) -> bool:
     return has_cells(grid.columns[name]) and not grid.declared.get(name, GUESSED).is_computed
-
-
-def _settled(columns: Mapping[str, Column], spec: DataSpec) -> dict[str, Column]:
-    """The columns with the decimal mark and the order of dates that they show together."""
-    numerals = {name: column.numerals for name, column in columns.items() if column.numerals is not None}
-    settled = settle_decimals(numerals, spec.decimal)
-    dates = settle_orders({name: each.dates for name, each in columns.items() if each.dates is not None}, spec.dates)
-    return {name: replace(each, numerals=settled.get(name), dates=dates.get(name)) for name, each in columns.items()}
-
-
-def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
-    if spec.cell_uses is not None and not (name and name == spec.text_column):
-        return _cellwise_column(path, name, grid, spec)
-    raw = grid.columns[name]
-    fault = grid.declared.get(name, GUESSED).fault
-    require(not fault, fault)
-    if not has_cells(raw):
-        raise ConfigError(
-            f"{path}: column {name!r} has {raw.dtype} in its cells; put a number or a text in each, or list it in "
-            "data.drop"
-        )
-    known = spec.labels if name and name == spec.label else spec.categories.get(name, ())
-    is_text = bool(name) and name in (spec.text_column, spec.person)
-    named = name in spec.categories or _is_categorical(name, spec) is True
-    declared = grid.declared.get(name, GUESSED)
-    if known or named:
-        raw, declared = declared.as_names(raw, known)
-    elif _needs_numbers(name, spec, declared):
-        raw, declared = declared.as_numbers(raw)
-    column = Column(path, name, raw, grid.lines, None, raw, declared=declared)
-    if declared.is_computed:
-        spec = replace(spec, missing_values=("",))
-    elif declared.labels and spec.missing_values:
-        spec = replace(spec, missing_values=declared.with_counterparts(spec.missing_values))
-    if is_text or known:
-        return replace(column, cells=_cells(raw, spec, known))
-    if declared.kind == "categories":
-        return replace(column, cells=_cells(raw, spec, () if spec.missing_values else MISSING))
-    if raw.dtype in (pl.Date, pl.Datetime) and not named and spec.dates != "categories":
-        cells = _cells(raw, spec, ())
-        return replace(column, cells=cells, dates=declared_dates(raw, cells) if cells.count() else None)
-    return _guessed(column, spec, raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name), named=named)
-
-
-def _cellwise_column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
-    """The column in a course with noise. It is declared in full, so that nothing is left to guess."""
-    use = use_of(grid, name, spec)
-    read = read_cellwise(grid, name, use, replace(spec, missing_values=()) if name == spec.person else spec)
-    typed = stored_as(name, read.column)[0]
-    if name == spec.label and use.listed:
-        typed = typed.set(~typed.is_in(list(use.listed)).fill_null(value=True), None)
-    column = Column(path, name, typed.cast(pl.String), grid.lines, None, grid.columns[name], notes=read.notes)
-    if column.raw.dtype.is_nested() or column.raw.dtype in (pl.Binary, pl.Object):
-        column = replace(column, raw=column.cells)
-    if use.listed:  # value labels tell which class is the event
-        declared = grid.declared.get(name, GUESSED)
-        column = replace(column, declared=Declared(labels=declared.codebook or declared.labels))
-    if spec.is_apart and read.column.values and not use.listed and name not in (spec.person, spec.group):
-        setting = "data.labels" if name == spec.label else "data.categories"
-        note = f"the values of column {name!r} shape the model, which epsilon does not cover; list them in {setting}"
-        column = replace(column, notes=(*column.notes, note))
-    if read.column.values is not None and len(typed):
-        try:
-            column.refuse_total()
-        except ConfigError as error:
-            column = replace(column, notes=(*column.notes, str(error)))
-    elif read.are_dates:
-        column = replace(column, dates=Dates(column.cells, {"": read.column.cells}))
-    elif read.column.values is None:
-        numerals = Numerals(column.cells, typed, "", stored=typed.is_not_null())
-        column = replace(column, numerals=numerals, declared=Declared("numbers", labels=read.column.labels))
-    return replace(column, is_cellwise=True)
-
-
-def _needs_numbers(name: str, spec: DataSpec, declared: Declared) -> bool:
-    """Whether the course takes numbers from a column. Another site's numbers need not be this site's codes."""
-    if name in spec.label_columns and spec.task == "regression":
-        return True
-    return declared.kind == "text" and (name == spec.timeline or _is_categorical(name, spec) is False)
-
-
-def _guessed(column: Column, spec: DataSpec, stored: pl.Series | None, *, named: bool) -> Column:
-    """The column with the numbers or dates that its cells spell. `named`: whether the course has categories in it."""
-    raw = column.raw
-    is_text = column.declared.kind == "text"
-    is_free = not named and not is_text and not _has_digit(spec.missing_values)
-    if is_free and (plain := plain_numerals(raw)) is not None:
-        return replace(column, cells=plain.cells, numerals=plain.with_stored(stored))
-    cells = _cells(raw, spec, ())
-    numerals = numerals_of(cells, gaps=not spec.missing_values)
-    if numerals is not None:
-        numerals = numerals.with_stored(stored)
-    dated = not named and numerals is None and spec.dates != "categories"
-    if dated and (dates := dates_of(cells, spec.dates, gaps=not spec.missing_values)) is not None:
-        return replace(column, cells=dates.cells, dates=dates)
-    if is_text and numerals is not None and cells.count() and not hides_numbers(cells, numerals, raw):
-        numerals = None
-    if numerals is not None and numerals.cells.null_count() > cells.null_count():
-        cells = cells.set(numerals.cells.is_null(), None)
-    elif numerals is None and not spec.missing_values and cells.null_count() > raw.null_count():
-        is_flag = cells.str.contains(_FLAG).all()
-        cells = cells if is_flag else _cells(raw, spec, ["none"])  # a level, as in None, Mild, Severe
-    return replace(column, cells=cells, numerals=None if named else numerals)
-
-
-def _is_categorical(name: str, spec: DataSpec) -> bool | None:
-    """Whether the course has categories in a column, and not numbers; None if only this table can tell."""
-    return spec.categorical.get(name) if isinstance(spec, SiteSpec) else None
-
-
-def _cells(raw: pl.Series, spec: DataSpec, known: Collection[str]) -> pl.Series:
-    """The text of cells without surrounding blanks; None for texts that mean a missing value and are not listed."""
-    words = [class_name(word.strip()) for word in spec.missing_values or MISSING]
-    values = {name.lower() for name in known}
-    missing = "|".join(
-        pl.escape_regex(word) + r"(?:[.,]0+)?" * _has_digit([word]) for word in words if word.lower() not in values
-    )
-    cells = raw.cast(pl.String)
-    if cells.str.contains(rf"^\s|\s$|^$|^(?i:{missing})$").any():
-        cells = cells.str.strip_chars()
-        cells = cells.set(cells.str.contains(f"^(?i:{missing})?$"), None)
-    return cells
-
-
-def _has_digit(words: Sequence[str]) -> bool:
-    return any(re.search(r"\d$", word) for word in words)
 
 
 def _names(cells: pl.Series) -> pl.Series:
@@ -671,96 +399,3 @@ def _fraction(column: Column) -> int | None:
     if numbers.has_nulls() or not (numbers % 1 != 0).any():
         return None
     return int((column.cells == values.filter(numbers % 1 != 0)[0]).arg_true()[0])
-
-
-def is_total(cells: pl.Series) -> bool:
-    """Whether the last cell of a column of texts marks a row of totals."""
-    last = str(cells[-1] or "") if len(cells) else ""
-    return last.strip(" :").casefold() in _TOTALS and int((cells == last).sum()) == 1
-
-
-def is_of_names(values: int, rows: int) -> bool:
-    """Whether a column has nearly as many values as rows, like names, ids and dates."""
-    return values >= _FEW and 2 * values > rows
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class _Encoded:
-    """The features that a column becomes."""
-
-    features: tuple[str, ...]
-    values: npt.NDArray[Any]  # a number for each row; for categories, the index of the feature that is one
-    told: ColumnRead
-    notes: tuple[str, ...] = ()
-    gaps: npt.NDArray[np.bool] | None = None  # the rows of a column of numbers that are filled
-    changes: tuple[DataChange, ...] = ()
-
-
-def _side_by_side(encoded: Sequence[_Encoded], rows: int) -> npt.NDArray[np.float32]:
-    x = np.zeros((rows, sum(len(each.features) for each in encoded)), np.float32)
-    for start in range(0, rows, _BLOCK):  # a block stays in the processor's cache until it has all columns
-        block, place = x[start : start + _BLOCK], 0
-        for each in encoded:
-            values = each.values[start : start + _BLOCK]
-            if each.told.kind == "number":
-                block[:, place] = values
-            else:
-                known = np.flatnonzero(values >= 0)
-                block[known, place + values[known]] = 1
-            place += len(each.features)
-    return x
-
-
-def _one_hot(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | None) -> _Encoded:
-    name, gaps, agreed = column.name, column.cells.null_count(), _is_categorical(column.name, spec)
-    names, known = spec.categories.get(name) or column.seen(), len(column.cells) - gaps
-    if agreed is False:  # the course has numbers here, which is reported with all other differences
-        return _Encoded((), np.full(len(column.cells), -1), ColumnRead(name, "categories", names, gaps))
-    free = name not in spec.categories
-    if (free and not agreed and is_of_names(len(names), known)) or len(names) * known > _LARGEST:
-        raise ConfigError(
-            f"{column.path}: column {name!r} has {len(names)} values in {known} rows, as names and ids do; "
-            "list it in data.drop, set data.group to it if each value has several rows, or list the values in "
-            "data.categories if each should become a feature"
-        )
-    if free:
-        column.refuse_total()
-    if not (free or column.is_cellwise) and len(names) == 2 and coded_differently(seen := column.seen(), names):
-        differ = f"{column.path}: column {name!r} has {listed(seen)}, but data.categories lists {listed(names)}"
-        raise ConfigError(f"{differ}; code it alike, or list all values there if they mean different things")
-    codes = column.codes(names)
-    notes = tuple(category_notes(name, names)) if free else column.other_notes(codes)
-    merged = (as_other(name, int((codes < 0).sum()) - gaps),)
-    told = ColumnRead(name, "categories", names, gaps, rows=tuple(persons_by_code(codes, len(names), persons)))
-    return _Encoded(tuple(f"{name}={each}" for each in names), codes, told, notes, changes=merged)
-
-
-def _public_middle(name: str, spec: DataSpec) -> float:
-    """The number for a missing cell where no other row may have a part in it: the middle of its range, or 0."""
-    own = matches([name], spec.ranges)
-    return sum(spec.ranges[own[name]]) / 2 if own else 0.0
-
-
-def _encode(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | None) -> _Encoded:
-    name, gaps = column.name, column.cells.null_count()
-    may_be_empty = _is_categorical(name, spec) is False  # other sites have the values for it
-    may_be_empty |= column.is_cellwise and (column.numerals is not None or column.dates is not None)
-    if gaps == len(column.cells) and may_be_empty:
-        empty = np.full(gaps, _public_middle(name, spec) if column.is_cellwise else 0.0, np.float32)
-        return _Encoded(
-            (name,), empty, ColumnRead(name, "number", (), gaps), (f"column {name!r} is empty",), np.ones(gaps, bool)
-        )
-    values = column.numbers()
-    if values is None:
-        return _one_hot(column, spec, persons)
-    missing = np.isnan(values) if gaps else np.zeros(0, np.bool_)
-    if gaps and missing.all():
-        raise ConfigError(f"{column.path}: column {name!r} is completely empty; list it in data.drop")
-    there = values[~missing] if gaps else values
-    size = float(np.sqrt(np.dot(there, there) / len(there)))
-    told = ColumnRead(name, "number", (f"{there.min():g}", f"{there.max():g}"), gaps, size)
-    if gaps:
-        values = np.where(missing, _public_middle(name, spec) if column.is_cellwise else there.mean(), values)
-    if column.dates is not None:
-        told = replace(told, values=(as_date(there.min()), as_date(there.max())), date=True)
-    return _Encoded((name,), values.astype(np.float32), told, column.warnings(there), missing if gaps else None)

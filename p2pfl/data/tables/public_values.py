@@ -12,8 +12,9 @@ import numpy.typing as npt
 from p2pfl.data.names import listed, matches
 from p2pfl.data.persons import first_rows, persons_by_code
 from p2pfl.data.specs import DataSpec
+from p2pfl.data.tables.column import Column
 from p2pfl.data.tables.decision import Decision
-from p2pfl.data.tables.features import Column, persons_of, read_columns
+from p2pfl.data.tables.features import persons_of, read_columns
 from p2pfl.errors import require
 
 __all__ = ["public_values"]

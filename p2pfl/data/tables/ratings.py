@@ -21,7 +21,8 @@ import numpy.typing as npt
 
 from p2pfl.data.specs import DataSpec, is_table
 from p2pfl.data.tables.cells import column_names
-from p2pfl.data.tables.features import Column, read_columns
+from p2pfl.data.tables.column import Column
+from p2pfl.data.tables.features import read_columns
 from p2pfl.errors import ConfigError
 
 __all__ = ["Ratings", "columns_by_role", "find_ratings", "read_ratings"]

@@ -18,7 +18,8 @@ from p2pfl.data.described import ColumnRead
 from p2pfl.data.graphs.molecules import Molecules, parse_smiles
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid
-from p2pfl.data.tables.features import Column, labels_of, persons_of, read_columns, read_recorded
+from p2pfl.data.tables.column import Column
+from p2pfl.data.tables.features import labels_of, persons_of, read_columns, read_recorded
 from p2pfl.errors import require
 
 __all__ = ["read_molecules", "read_unlabelled"]

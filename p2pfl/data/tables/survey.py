@@ -16,9 +16,11 @@ from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import listed, matches
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, read_grid
+from p2pfl.data.tables.column import Column, is_of_names
 from p2pfl.data.tables.decision import Decision
 from p2pfl.data.tables.declared import GUESSED
-from p2pfl.data.tables.features import MISSING, Column, is_of_names, read_columns
+from p2pfl.data.tables.features import read_columns
+from p2pfl.data.tables.guessing import MISSING
 from p2pfl.data.tables.ids import is_id, person_column
 from p2pfl.data.tables.numerals import GAPS
 from p2pfl.data.tables.seasons import with_calendar

@@ -19,7 +19,8 @@ from p2pfl.data.names import columns_of, is_number, listed, matches
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, as_polars, column_names, grid_of, read_grid
-from p2pfl.data.tables.features import Column, read_columns, site_columns
+from p2pfl.data.tables.column import Column
+from p2pfl.data.tables.features import read_columns, site_columns
 from p2pfl.data.tables.matching import renamed, with_derived, with_own_columns
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require

@@ -67,7 +67,7 @@ def with_levels(frame: pl.DataFrame, content: bytes) -> tuple[pl.DataFrame, tupl
         return frame, ()
     if find_spec("pyarrow") is None:
         return frame, (f"the categories of {listed(names)} are sorted; to keep their order, run pip install pyarrow",)
-    from pyarrow import parquet  # type: ignore[import-untyped]  # noqa: PLC0415 - optional
+    from pyarrow import parquet  # noqa: PLC0415 - optional
 
     stored = parquet.ParquetFile(io.BytesIO(content)).read(names, use_threads=False)
     for name in names:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pandas as pd
 import polars as pl
 import pyreadstat
+import pytest
 
 from p2pfl.data.tables.cells import Grid, frame_grid, read_grid
 
@@ -24,6 +25,7 @@ def grid_in(kind: str, frame: pd.DataFrame, folder: Path) -> Grid:
         levels = {name: pl.Enum(list(frame[name].cat.categories)) for name in frame.select_dtypes("category")}
         return frame_grid(path, pl.from_pandas(frame).cast(levels))
     if kind == "parquet":
+        pytest.importorskip("pyarrow")
         frame.to_parquet(path)
     elif kind == "csv":
         _in_seconds(frame).to_csv(path, index=False)

@@ -95,6 +95,7 @@ def test_types_of_frames():
 
 
 def test_parquet_without_pyarrow_says_that_the_order_is_lost(tmp_path, monkeypatch):
+    pytest.importorskip("pyarrow")  # to write the file
     pd.DataFrame({"x": pd.Categorical(["b", "a"], ["b", "a"]), "n": pd.Categorical([2, 1])}).to_parquet(tmp_path / "t")
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     grid = read_grid(tmp_path / "t")
@@ -169,6 +170,7 @@ def new_cells(path, values):
 
 
 def test_new_rows_are_read_as_the_model_has_learnt_them(tmp_path):
+    pytest.importorskip("pyarrow")
     codes = pd.DataFrame({"every": [3, 2], "some": [3, 2]})
     pyreadstat.write_sav(codes, path := tmp_path / "t.sav", variable_value_labels={"every": PAIN, "some": {3: "bad"}})
     assert new_cells(path, None) == [[3, 2], [3, 2]]

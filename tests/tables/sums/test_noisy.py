@@ -160,7 +160,6 @@ async def test_no_row_makes_an_answer_fail(name):
         ("boost", {"course": {"rounds": 5000}}, "course.rounds"),
         ("boost", {"data": {"labels": []}}, "data.labels"),
         ("boost", {"data": {"ranges": {}, "categories": {}}}, "data.ranges"),
-        ("boost", {"data": {"ranges": {"arm": [0, 1]}, "categories": {}}}, "data.ranges"),
         ("boost", {"data": {"ranges": {"height": [0, 1]}}}, "height"),
         ("statistics", {"course": {"sites": True}}, "course.sites"),
         ("statistics", {"course": {"by": "y"}}, "data.categories"),
@@ -173,3 +172,11 @@ def test_a_course_that_cannot_keep_its_epsilon_is_refused(name, change, field):
     tables = {key: table | change.get(key, {}) for key, table in tables_of(name, DATA).items()}
     with pytest.raises(ConfigError, match=field):
         prepare(from_mapping(tables), data=dealt(FRAME))
+
+
+def test_texts_in_a_column_with_a_range_are_told_to_the_site_and_refuse_nothing():
+    """A refusal would show whether one person's cell is a text."""
+    tables = tables_of("boost", DATA | {"ranges": {"arm": [0, 1]}, "categories": {}})
+    for table in prepare(from_mapping(tables), data=dealt(FRAME)).tables.values():
+        assert np.isnan(table.numbers("arm")).all()
+        assert any("'arm'" in note and "count as missing" in note for note in table.notes)

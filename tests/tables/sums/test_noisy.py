@@ -4,6 +4,7 @@ from dataclasses import replace
 from random import Random
 
 import msgspec
+import numpy as np
 import polars as pl
 import pytest
 

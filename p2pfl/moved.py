@@ -257,7 +257,6 @@ MOVED = {
     "data.likeness:Likeness": "data.expected_schema:ExpectedSchema",
     "data.schema:DataKind": "data.schema:DataSchema",
     "data.tables.features:MISSING": "data.tables.guessing:MISSING",
-    "data.tables.features:is_of_names": "data.tables.column:is_of_names",
     "data.tables.features:column_names": "data.tables.cells:column_names",
     "data.tables:column_names": "data.tables.cells:column_names",
     "data.tables:{Column,Table,read_columns,read_csv,read_texts,repeated}": "data.tables.features:*",

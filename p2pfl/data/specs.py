@@ -331,6 +331,11 @@ class DataSpec:
         return names_patients(self.group) and not (self.person or self.holds_latest or self.former_visits)
 
     @property
+    def is_former_run(self) -> bool:
+        """Whether a release before 0.5.0 has begun the run, so that its course can no longer be completed."""
+        return self.former_visits
+
+    @property
     def is_apart(self) -> bool:
         """Whether the examples are read for DP-SGD, so that none may be repeated or mixed with others."""
         return isinstance(self, SiteSpec) and self.apart

@@ -27,12 +27,13 @@ def shared(path: Path, own: Array, theirs: dict[str, Array], labels: Array, **co
     table = {"own": own, **theirs, "ill": np.where(labels, "yes", "no")}
     lines = [",".join(table), *(",".join(map(str, row)) for row in zip(*table.values(), strict=True))]
     path.write_text("\n".join(lines) + "\n")
+    ranges = {name: [0, 1] for name in theirs if course.get("column_epsilon")}
     return prepare(
         from_mapping(
             {
                 "course": {"name": "vertical-logistic", "key_bits": 256, "insecure_keys": True, "rounds": 1, **course},
                 "topology": {"n": 2},
-                "data": {"source": str(path), "label": "ill"},
+                "data": {"source": str(path), "label": "ill", "ranges": ranges},
                 "partition": {"scheme": "columns", "columns": {"1": list(theirs)}},
             }
         )

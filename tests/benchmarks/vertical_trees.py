@@ -26,6 +26,9 @@ COURSES: dict[str, dict[str, Any]] = {
     **{f"with `column_epsilon = {epsilon:g}`": BOOST | {"column_epsilon": epsilon} for epsilon in (4.0, 2.0, 1.0)},
     "`vertical-forest`": {"name": "vertical-forest", "rounds": 50},
 }
+RANGES = {f"PAY_{month}": [-2, 8] for month in (0, 2, 3, 4, 5, 6)}
+RANGES |= {f"BILL_AMT{month}": [0, 200_000] for month in range(1, 7)}
+RANGES |= {f"PAY_AMT{month}": [0, 20_000] for month in range(1, 7)}
 
 
 def prepared(file: Path, course: dict[str, Any]) -> Setup:
@@ -36,6 +39,8 @@ def prepared(file: Path, course: dict[str, Any]) -> Setup:
         "data": {"source": str(file), "label": "default", "drop": ["id"]},
         "partition": {"scheme": "columns", "columns": {"1": ["PAY_?"], "2": ["*AMT*"]}},
     }
+    if course.get("column_epsilon"):
+        tables["data"]["ranges"] = RANGES
     return prepare(from_mapping(tables))
 
 

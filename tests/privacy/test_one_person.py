@@ -5,7 +5,6 @@ import csv
 import io
 import json
 import random
-import re
 import zipfile
 from dataclasses import replace
 from functools import cache
@@ -248,6 +247,20 @@ def test_no_other_example_of_dp_sgd_changes(tmp_path, file, settings):
         assert examples(stranger) == before, stranger
 
 
+@pytest.mark.parametrize(("unlisted", "setting"), [("labels", "data.labels"), ("categories", "data.categories")])
+def test_dp_sgd_takes_no_categories_or_classes_from_the_table(tmp_path, unlisted, setting):
+    tables = {"course": {"name": "fedavg"}, "topology": {"n": 2}, "model": {"name": "logistic"}}
+    tables |= {"partition": {"scheme": "own"}, "privacy": {"mode": "ldp", "unit": "example", "epsilon": 1.0}}
+    data = {"label": "y", "labels": ["no", "yes"], "use": ["age", "sex"], "categories": {"sex": ["f", "m"]}}
+    rows = [*map(patient, range(ROWS))]
+    assert site(tmp_path / "commas.csv", rows, tables | {"data": data}).shards[1].dataset.classes == ("no", "yes")
+    del data[unlisted]
+    with pytest.raises(ConfigError, match=setting):
+        site(tmp_path / "commas.csv", rows, tables | {"data": data})
+    resumed = site(tmp_path / "commas.csv", rows, tables | {"data": data | {"former_visits": True}})
+    assert any(setting in note for note in data_notes(resumed))
+
+
 FORMS = [
     *("({} == {})", "({} != {})", "({} > {})", "({} + {})", "({} - {})", "({} & {})", "(!{})", "is.na({})", "year({})"),
     *(
@@ -323,6 +336,28 @@ def test_no_other_bin_of_a_passive_party_changes(tmp_path):
         assert bins(stranger | {"y": "no"}) == before, stranger
 
 
+@pytest.mark.parametrize(
+    ("lacking", "setting"),
+    [
+        ({"ranges": {}}, "data.ranges"),
+        ({"categories": {}}, "data.categories"),
+        ({"transform": {"kg": "log"}}, "data.transform"),
+    ],
+)
+def test_a_passive_party_takes_no_bins_from_its_rows(tmp_path, lacking, setting):
+    data = {"label": "y", "use": ["age", "kg", "sex"], "ranges": {"kg": [30, 200]}, "categories": {"sex": ["f", "m"]}}
+    tables = {"course": {"name": "vertical-boost", "send": "bins", "column_epsilon": 1.0}, "topology": {"n": 2}}
+    tables |= {"partition": {"scheme": "columns", "columns": {"1": ["kg", "sex"]}}}
+
+    def cuts(**settings):
+        setup = site(tmp_path / "commas.csv", [*map(patient, range(ROWS))], tables | {"data": data | settings})
+        return public_cuts(setup.shards[1].dataset, setup.config.data, 8)
+
+    with pytest.raises(ConfigError, match=setting):
+        cuts(**lacking)
+    assert 0 < len(cuts(**lacking, former_visits=True)) < len(cuts())
+
+
 def read(tmp_path, text, data):
     (path := tmp_path / "t.csv").write_text(text + text.partition("\n")[2] * 10)
     return prepare(from_mapping(kit.tables_of("statistics", data | {"source": str(path)})), 1)
@@ -379,12 +414,18 @@ def test_init_proposes_what_a_single_cell_does_not_show(tmp_path):
     assert (proposed["decimal"], proposed["dates"]) == (",", "month-first")
 
 
-def test_dp_sgd_says_that_unlisted_values_are_not_covered(tmp_path):
+def test_unlisted_classes_are_0_and_1_whatever_one_person_has(tmp_path):
     tables = {"course": {"name": "fedavg"}, "topology": {"n": 2}, "model": {"name": "logistic"}}
-    tables |= {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 1.0}}
-    data = {"label": "y", "use": ["age", "sex", "town"], "categories": {"sex": ["f", "m"]}}
-    notes = data_notes(site(tmp_path / "commas.csv", [*map(patient, range(ROWS))], tables | {"data": data}))
-    assert re.findall(r"column '(\w+)' shape the model", " ".join(notes)) == ["town", "y"]
+    tables |= {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 1.0}, "data": {"label": "y", "use": ["age"]}}
+    tables |= {"partition": {"scheme": "own"}}
+
+    def classes(others):
+        rows = [patient(row) | {"y": 2 if row < others else row % 2} for row in range(ROWS)]
+        return site(tmp_path / "commas.csv", rows, tables).shards[1].dataset.classes
+
+    assert classes(0) == classes(1) == ("0", "1")
+    with pytest.raises(ConfigError, match=r"data\.labels"):
+        classes(ROWS // 3)
 
 
 async def test_a_standing_site_answers_despite_a_cell_and_tells_only_its_user(tmp_path):

@@ -29,6 +29,7 @@ __all__ = ["LoneCells", "read_cellwise", "use_of"]
 _MISSING = ("?", "na", "n/a", "nan", "null")
 _TRUTHS = {"true": 1.0, "yes": 1.0, "false": 0.0, "no": 0.0}
 _COMMA_MARKS = {";": ",", ",": "."}  # the decimal mark of a cell such as 1,250, by the separator of its file
+_BINARY = ("0", "1")
 _GREATEST = 3.4e38  # a little below that of float32
 _EXACT = 2**53
 _MANY = 10  # cells
@@ -76,12 +77,21 @@ def use_of(grid: Grid, name: str, spec: DataSpec) -> ColumnUse:
     """The use of a column by the course, or else by the site that has described the data."""
     use = (spec.cell_uses or {}).get(name_key(name))
     if use is not None:
-        return use
+        is_open_label = spec.is_apart and name == spec.label and use.kind == "text" and not use.listed
+        return _label_use(grid, name, spec, use) if is_open_label and not spec.is_former_run else use
     if name and name in (spec.person, spec.group):
         return ColumnUse("text")
     if isinstance(spec, SiteSpec) and name in spec.categorical:
         return ColumnUse("text" if spec.categorical[name] else "quantity")
     return _unlisted_use(grid, name, spec)
+
+
+def _label_use(grid: Grid, name: str, spec: DataSpec, use: ColumnUse) -> ColumnUse:
+    """Unlisted classes are 0 and 1. The cells decide only whether that fits; if not, the course will be refused."""
+    places = read_cellwise(grid, name, use, spec).column.places(_BINARY)
+    zeros, ones, others, _ = np.bincount(places, minlength=4)
+    fits = zeros and ones and others < min(_MANY, len(places) / _MANY)
+    return replace(use, texts=_BINARY, listed=_BINARY) if fits else use
 
 
 def _unlisted_use(grid: Grid, name: str, spec: DataSpec) -> ColumnUse:

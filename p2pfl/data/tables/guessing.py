@@ -87,9 +87,7 @@ def _cellwise_column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Colum
         declared = grid.declared.get(name, GUESSED)
         column = replace(column, declared=Declared(labels=declared.codebook or declared.labels))
     if spec.is_apart and read.column.values and not use.listed and name not in (spec.person, spec.group):
-        setting = "data.labels" if name == spec.label else "data.categories"
-        note = f"the values of column {name!r} shape the model, which epsilon does not cover; list them in {setting}"
-        column = replace(column, notes=(*column.notes, note))
+        column = replace(column, notes=(*column.notes, *_unlisted_notes(path, name, spec)))
     if read.column.values is not None and len(typed):
         try:
             column.refuse_total()
@@ -101,6 +99,17 @@ def _cellwise_column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Colum
         numerals = Numerals(column.cells, typed, "", stored=typed.is_not_null())
         column = replace(column, numerals=numerals, declared=Declared("numbers", labels=read.column.labels))
     return replace(column, is_cellwise=True)
+
+
+def _unlisted_notes(path: Path, name: str, spec: DataSpec) -> list[str]:
+    """Under DP-SGD, one person's rare value must not add a feature or a class for all others. Raises ConfigError."""
+    is_label = name == spec.label
+    if not is_label and is_categorical(name, spec):  # the course has its features already
+        return []
+    fix = "list them in data.labels" if is_label else "list them in data.categories, or the column in data.drop"
+    cause = f"the values of column {name!r} shape the model, and epsilon holds only if the course fixes them"
+    require(spec.is_former_run, f"{path}: {cause}; {fix}; `p2pfl init --epsilon` proposes such lists")
+    return [f"{cause}; in your next course, {fix}"]
 
 
 def _needs_numbers(name: str, spec: DataSpec, declared: Declared) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 
 import numpy as np
 from torch import Tensor
@@ -26,6 +27,8 @@ __all__ = [
     "AdoptSplits", "BoostPassiveParty", "FetchBins", "Grow", "Keep", "RowBins", "Sides", "SplitNodes", "Tallied",
     "Tally",
 ]  # fmt: skip
+
+log = logging.getLogger("p2pfl.tables")
 
 _GROWING = "growing"  # the name under which a passive party saves the splits of an incomplete tree
 
@@ -108,6 +111,8 @@ class BoostPassiveParty(PassiveParty):
         super().__init__(context)
         self._rules: VerticalTreeSettings = context.settings
         public = public_cuts(self.table, context.data, self._rules.bins) if self._rules.column_epsilon else {}
+        if self._rules.column_epsilon and len(public) < len(self.table.features):
+            log.warning("column_epsilon does not hold for the columns that this run's course does not list")
         self._grove = Grove(self.table, self._rules, public)
         self._rows: Integers = np.zeros(0, np.int64)  # the training rows that this tree uses
         self._derivatives: list[int] = []  # their derivatives, encrypted

@@ -73,10 +73,6 @@ class VerticalTreeSettings(VerticalSettings):
                 f"a passive party replaces some of these ranges at random, so that training tells each with epsilon "
                 f"{epsilon:g} at most (delta 0); the epsilons of a row's columns add up, and predictions have no noise"
             )
-            lines.append(
-                "that epsilon holds only for columns that data.ranges or data.categories lists and data.transform does "
-                "not change; the ranges of other columns follow from all rows, so one row can move others"
-            )
         return "\n".join(
             [*lines, *[self.exposed_labels] * bool(self.label_epsilon or (self.survey and self.short_noise))]
         )

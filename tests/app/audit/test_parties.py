@@ -50,7 +50,7 @@ def test_trees_show_bins_and_labels(tmp_path: Path) -> None:
     assert values.outcome == "succeeded" and values.score > 0.1
     whole, _, labels = findings(tmp_path, NUMBERS, name="vertical-forest", send="bins")
     assert whole.score == 1 and labels.outcome == "does not apply"
-    _, values, _ = findings(tmp_path, FLAGS, name="vertical-forest", send="bins", column_epsilon=1.0)
+    _, values, _ = findings(tmp_path, FLAGS, name="vertical-forest", send="bins", bins=2, column_epsilon=1.0)
     assert values.score == pytest.approx(np.e / (1 + np.e), abs=0.2)
 
 

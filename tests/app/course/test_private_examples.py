@@ -43,6 +43,11 @@ def site(folder: Path, positive: int | None, data: dict[str, Any], **tables: dic
     rows = (f"{row},{test},p{row // 3},{row % 2}" for row, test in enumerate(tests))
     (folder / "1.csv").write_text("\n".join(["row,test,patient,label", *rows]))
     usual = {"source": str(folder / "{seat}.csv"), "standardise": False, "drop": ["patient"]}
+    values = [f"no{each}" for each in range(20) if f"no{each}" not in data.get("missing_values", ())]
+    if data.get("label") == "test":
+        usual["labels"] = values
+    elif "test" not in (data.get("group"), data.get("person")):
+        usual["categories"] = {"test": values}
     return prepare(config_of(**{"partition": {"scheme": "own"}} | tables, data=usual | data), 1)
 
 

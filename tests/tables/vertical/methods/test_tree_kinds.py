@@ -22,7 +22,6 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sim.world import World
@@ -52,6 +51,8 @@ def written(file: Path, rows: int = 300, gaps: bool = True) -> str:
 def tables_of(source: str, label: str, **course: Any) -> dict[str, Any]:
     usual = {"name": "vertical-boost", "rounds": 3, "bins": 8, "key_bits": 256, "insecure_keys": True}
     data = {"source": source, "label": label, "drop": [each for each in LABELS if each != label]}
+    if course.get("column_epsilon"):
+        data["ranges"] = {name: [-2, 2] for name in "abcdef"}
     return {
         "course": usual | course,
         "topology": {"n": 3},
@@ -239,15 +240,26 @@ def test_noise_replaces_bins_with_the_promised_odds_and_always_alike(tmp_path: P
 def test_seat_0_gets_only_the_noisy_bins(source: str) -> None:
     active, passive, _ = played(prepared(source, "two", send="bins", column_epsilon=2.0))
     assert 0.4 < (active._codes[1] == passive._grove.codes).mean() < 0.6  # e² / (e² + 7 or 8)
+    cuts = passive._grove.cuts
+    passive.training //= 2
+    passive.begin(0)
+    np.testing.assert_array_equal(passive._grove.cuts, cuts)  # other cuts would draw the noise anew
+
+
+def test_a_resumed_run_without_ranges_warns_and_keeps_its_cuts(source: str, caplog: pytest.LogCaptureFixture) -> None:
+    tables = tables_of(source, "two", send="bins", column_epsilon=2.0)
+    tables["data"] |= {"ranges": {}, "former_visits": True}
+    _, passive, _ = played(prepare(from_mapping(tables)))
+    assert "column_epsilon does not hold" in caplog.text
+    passive.training //= 2
     with pytest.raises(RemoteProtocolError, match="other rows"):
-        passive.training //= 2
         passive.begin(0)
 
 
 async def test_a_passive_party_sends_only_what_its_own_course_says(source: str) -> None:
     def party(**course: Any) -> BoostPassiveParty:
         setup = prepared(source, "two", **course)
-        found = BoostPassiveParty(SeatContext(1, setup.topology, setup.learner(1, Inline()), setup.config.course))
+        found = BoostPassiveParty(setup.context(1, Inline()))
         found.rows, found.training = np.arange(300), 300
         found.begin(0)
         return found

@@ -15,13 +15,14 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
 
 __all__ = [
-    "EXPIRES_SECONDS", "FINAL", "DataOffer", "JobState", "JobView", "PublishedData", "SignedText", "SiteDecision",
-    "SiteView", "StudyJob", "local_time",
+    "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "DataOffer", "JobState", "JobView", "PublishedData", "SignedText",
+    "SiteDecision", "SiteView", "StudyJob", "StudyProposal", "local_time",
 ]  # fmt: skip
 
 JobState = Literal["waiting", "running", "done", "refused", "failed", "cancelled", "expired"]
 FINAL = ("done", "refused", "failed", "cancelled", "expired")
 EXPIRES_SECONDS = 7 * 86400.0
+MAX_PURPOSE = 300  # characters, so that the page for approving fits one screen
 _QUESTION = {"course": ("formula", "by", "strata", "weight"), "data": ("label", "time", "where", "derive")}
 _Name = Annotated[str, Meta(max_length=100)]
 _Time = Annotated[float, Meta(ge=0, le=1e11)]
@@ -65,6 +66,8 @@ class StudyJob(Struct, frozen=True):
     expires: _Time
     rare_cells: bool = False
     """Whether it asks a person at each site to allow sums over rare values."""
+    study: _Name = ""
+    """The id of the study that it belongs to, if any. Each site checks that it lies within that study."""
 
     def __post_init__(self) -> None:
         orjson.dumps(self.tables)  # raises for a nesting that is too deep to be shown
@@ -82,8 +85,23 @@ class StudyJob(Struct, frozen=True):
         return msgspec.json.decode(self.course, type=dict[str, Any])
 
 
+class StudyProposal(Struct, frozen=True):
+    """The questions that a submitter wants to ask without an approval of each. The hash of its text is its id."""
+
+    data: _Name
+    sites: Annotated[tuple[_Name, ...], Meta(min_length=1, max_length=200)]
+    """The peer ids of the partners. A question may use any of them."""
+    submitter: _Name
+    purpose: Annotated[str, Meta(max_length=MAX_PURPOSE)]
+    """Empty if it is not stated. Such a study asks nobody until one of its questions would wait."""
+    columns: Annotated[tuple[Annotated[str, Meta(max_length=1000)], ...], Meta(min_length=1, max_length=20_000)]
+    methods: Annotated[tuple[_Name, ...], Meta(min_length=1, max_length=50)]
+    created: _Time
+    expires: _Time
+
+
 class SiteDecision(Struct, frozen=True):
-    """A member's word on a job: yes, that it asks a person, or how the job has ended."""
+    """A member's word on a job or a study: yes, that it asks a person, or how it has ended."""
 
     job: str
     site: str

@@ -18,6 +18,7 @@ from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.node.node import Node
 from p2pfl.studies.federation import Federation
 from p2pfl.studies.jobs import StudyJob
+from p2pfl.studies.objections import Objection
 from p2pfl.studies.row_record import RowSets
 from p2pfl.studies.runner import JobRunner, LocalJob
 from p2pfl.studies.served_data import ServedData
@@ -40,10 +41,10 @@ class JobReview:
     local: LocalJob
     key: str
     terms: tuple[str, ...]
-    objections: tuple[str, ...]
+    objections: tuple[Objection, ...]
     sets: RowSets | None
     """None if noise protects the rows, within a budget that the site has set."""
-    lifts: frozenset[str]
+    lifts: frozenset[Objection]
     """The objections whose approval the policy in `local` takes for granted."""
 
 
@@ -67,7 +68,7 @@ def check_offer(job: StudyJob, own: str, served: Mapping[str, ServedData]) -> Se
 
 def member_objections(
     record: JobRecord, data: ServedData, federation: Federation, records: Collection[JobRecord]
-) -> Iterator[str]:
+) -> Iterator[Objection]:
     """The objections to those who take part. Raises OpenRefusal. This reads no data."""
     job, rules, own, name_of = record.job, data.rules, federation.signer.peer_id, federation.name_of
     for rule, members in (("submitters", {job.submitter}), ("partners", {*job.sites})):
@@ -75,17 +76,20 @@ def member_objections(
         allowed = federation.invited if listed is None else federation.ids_of(listed)
         for member in sorted(members - {own, *allowed}):
             _demand(listed is None, f"{name_of(member)} is not among its {rule}")
-            yield f"{rule}: {name_of(member)} has no personal invitation, so anybody may have made up this member"
+            unproven = f"{name_of(member)} has no personal invitation, so anybody may have made up this member"
+            yield Objection(rule, unproven, "covered")
     of_data = [each for each in records if each.job.data == job.data]
     today = [each for each in of_data[: of_data.index(record)] if each.job.submitter == job.submitter]
     today = [each for each in today if record.stored.received - each.stored.received < _DAY_SECONDS]
     _demand(len(today) < rules.jobs_per_day, f"its jobs_per_day is {rules.jobs_per_day}; submit again tomorrow")
     if job.leader == job.submitter != own and not rules.submitter_may_lead:
-        yield "submitter_may_lead: the submitter would add the sums, and see small counts that the result hides"
+        leads = "the submitter would add the sums, and see small counts that the result hides"
+        yield Objection("submitter_may_lead", leads)
     joined = [each for each in of_data if own in each.keys and (each.is_accepted or each.ending is None)]
     if joined and {*job.sites} != (last := {*joined[-1].job.sites}):
         differing = ", ".join(sorted(map(name_of, last ^ {*job.sites})))
-        yield f"sites: the last job had other sites, and the two results can show the share of {differing}"
+        shown = f"the last job had other sites, and the two results can show the share of {differing}"
+        yield Objection("sites", shown, "covered")
 
 
 def party_terms(job: StudyJob, name_of: Callable[[str], str]) -> tuple[str, ...]:
@@ -141,22 +145,24 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
         lifted: dict[str, Any] = {rule: True}
         left = breaches(milder := replace(policy, **lifted), terms, facts)
         if cured := [each for each in found if each.binding and each not in left]:
-            objections += [f"{rule}: {each.sentence.rpartition('; ')[0]}" for each in cured]
+            objections += [Objection(rule, each.finding or each.sentence, "covered") for each in cured]
             excused += [Breach(each.rule, f"an approval sets {rule} for this job", binding=False) for each in cured]
             policy, found = milder, left
     refuse(found)
     if job.rare_cells and policy.row_rule:
-        objections.append("single_rows: whoever adds the sums can work out single rows that have rare values")
+        rare = "whoever adds the sums can work out single rows that have rare values"
+        objections.append(Objection("single_rows", rare, "covered"))
         excused.append(Breach(policy.row_rule, "an approval sets single_rows for this job", binding=False))
         policy = replace(policy, single_rows=True)
     lifts = frozenset(objections)
     if terms.algorithm not in data.rules.methods:
-        objections.append(f"methods: site.toml does not list {terms.algorithm}")
+        objections.append(Objection("methods", f"site.toml does not list {terms.algorithm}", "covered"))
     if not terms.sums and not terms.is_noisy and (local.seat or terms.flow != "tables"):
-        objections.append("course.privacy: there are no masks, so another site would see what this site sends")
+        unmasked = "there are no masks, so another site would see what this site sends"
+        objections.append(Objection("course.privacy", unmasked))
     sets = None if policy.epsilon_rules else data.sets_of(local.config)
-    if sets is not None and (objection := data.rows.objection(sets)):
-        objections.append(objection)
+    if sets is not None:
+        objections += data.rows.objections(sets)
     facts = replace(facts, reads_later=facts.rows is None)
     lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
     if terms.flow == "tables" and not course.privacy.plain:

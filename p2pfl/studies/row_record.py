@@ -25,6 +25,7 @@ from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.names import matches
 from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.errors import JournalError, require
+from p2pfl.studies.objections import Objection
 from p2pfl.studies.store import save
 
 __all__ = ["RowRecord", "RowSets", "row_sets"]
@@ -93,31 +94,42 @@ class RowRecord:
         """Whether no job has been recorded."""
         return not self._known
 
-    def objection(self, job: RowSets) -> str:
-        """All reasons to ask a person, or an empty text. They are for this site's eyes only."""
+    def objections(self, job: RowSets) -> list[Objection]:
+        """One objection with all reasons to ask a person, or none. A study logs it if all are differences."""
         size, few = len(job.persons), f"fewer than {self._least} persons"
         present = job.persons >= 0
         most_rows = int(np.sort(np.bincount(job.persons[present]))[::-1][: self._least - 1].sum() + (~present).sum())
 
-        def is_small(rows: int) -> bool:
+        def few_in(rows: int) -> int:
+            """The number of persons in these rows if they are too few, and otherwise 0."""
             if not 0 < rows.bit_count() <= most_rows:
-                return False
+                return 0
             bits = np.unpackbits(np.frombuffer(rows.to_bytes((size + 7) // 8), np.uint8), count=size)
             # Rows that are gone may be earlier forms of those that are there, so they add no person.
-            return max(1, len(np.unique(job.persons[present & (bits > 0)]))) < self._least
+            persons = max(1, len(np.unique(job.persons[present & (bits > 0)])))
+            return persons if persons < self._least else 0
 
-        others, reasons = dict.fromkeys(self._known, "those of an earlier job"), list[str]()
+        others = dict.fromkeys(self._known, "those of an earlier job")
+        reasons = list[tuple[str, int]]()
+        has_small_set = False
         for rows, name in job.sets.items():
             if rows not in self._known:
-                if is_small(rows):
-                    reasons.append(f"{name} are those of {few}")
-                elif near := next((each for other, each in others.items() if is_small(rows ^ other)), ""):
-                    reasons.append(f"{name} and {near} differ by {few}")
+                if persons := few_in(rows):
+                    reasons.append((f"{name} are those of {few}", persons))
+                    has_small_set = True
+                elif near := [other for other in others if few_in(rows ^ other)]:
+                    persons = min(few_in(rows ^ other) for other in near)
+                    reasons.append((f"{name} and {others[near[0]]} differ by {few}", persons))
             others[rows] = name
             for column, edits in job.edits.items():
-                if any(map(is_small, self._differences(rows, column, edits))):
-                    reasons.append(f"{name} differ from an earlier job's in {few}, as {column!r} was corrected since")
-        return f"min_rows: {'; '.join(dict.fromkeys(reasons))}; the answers can show these persons" if reasons else ""
+                if persons := min(filter(None, map(few_in, self._differences(rows, column, edits))), default=0):
+                    corrected = f"{name} differ from an earlier job's in {few}, as {column!r} was corrected since"
+                    reasons.append((corrected, persons))
+        if not reasons:
+            return []
+        sentence = f"{'; '.join(dict(reasons))}; the answers can show these persons"
+        fewest = min(persons for _, persons in reasons)
+        return [Objection("min_rows", sentence, "waits" if has_small_set else "logged", fewest)]
 
     def _differences(self, rows: int, column: str, edits: Mapping[int, int]) -> Iterator[int]:
         """For each set that was answered before a column was corrected: the rows in which the column differs now."""

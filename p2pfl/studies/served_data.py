@@ -287,6 +287,13 @@ class ServedData:
         barred = matches(spec.own.drop, self.grid.columns).values()
         return always | (self.grid.columns.keys() - behind(spec.drop) - {*barred})
 
+    def columns_beyond(self, config: Config[Any], allowed: Iterable[str]) -> list[str]:
+        """The columns of the file that a localised course reads, besides the site's person and those behind these."""
+        own = SiteSpec.of(config.data).own
+        sources = [source for name in allowed for source in own.sources(name)]
+        within = matches([*sources, self.rules.policy.person], self.grid.columns).values()
+        return sorted(self._own_columns(config) - {*within})
+
     def sets_of(self, config: Config[Any]) -> RowSets:
         """The sets of rows of a localised course, comparable with those of earlier versions."""
         table, kept = self.table(config), self._kept

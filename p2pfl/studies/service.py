@@ -159,17 +159,17 @@ class SiteService:
             objections = tuple(member_objections(record, data, self.federation, self.store.records.values()))
             review = await asyncio.to_thread(review_course, self.node, record, data, self._runner(record.job.tables))
             if self.node.id in record.keys or record.ending is not None:
-                if not review.lifts <= {*record.stored.approved}:
+                if not {each.text for each in review.lifts} <= {*record.stored.approved}:
                     raise OpenRefusal("its policy has become stricter since it agreed; submit again")
                 return review
-            objections += review.objections
+            texts = tuple(each.text for each in (*objections, *review.objections))
             terms = (*party_terms(record.job, self.federation.name_of), *review.terms)
-            if set(objections) <= set(record.stored.approved):
+            if set(texts) <= set(record.stored.approved):
                 if review.sets is not None:
                     data.rows.add(review.sets)
-                self._say(record, "yes", key=review.key, terms=terms, objections=objections)
+                self._say(record, "yes", key=review.key, terms=terms, objections=texts)
             else:
-                self._say(record, "asks", terms=terms, objections=objections)
+                self._say(record, "asks", terms=terms, objections=texts)
                 self.report(self._view(record))
             return review
 

@@ -15,14 +15,15 @@ from p2pfl.app.course.run_files import SENT
 from p2pfl.atomic import sync, whole_file
 from p2pfl.errors import JournalError, require
 from p2pfl.journal.sent import SentItem
-from p2pfl.studies.jobs import FINAL, JobState, SignedText, SiteDecision, StudyJob
+from p2pfl.studies.jobs import FINAL, JobState, SignedText, SiteDecision, StudyJob, StudyProposal
 
-__all__ = ["FORMAT", "JobRecord", "JobStore", "StoredJob", "load", "save"]
+__all__ = ["FORMAT", "JobRecord", "JobStore", "SignedRecord", "StoredJob", "StudyRecord", "load", "save"]
 
 FORMAT = 1
 """The format of a service's folder. Raise it only for a change that older releases would misread."""
 _JOB, _RESULT, _AUDIT = "job.json", "result.json", "audit.jsonl"
 StoredT = TypeVar("StoredT")
+RecordT = TypeVar("RecordT", bound="SignedRecord")
 
 
 def save(path: Path, value: object) -> None:
@@ -69,17 +70,16 @@ class StoredJob(msgspec.Struct, frozen=True):
 
 
 @dataclass(eq=False)
-class JobRecord:
-    """A job as one member knows it. Its state follows from the decisions, in the order of their arrival."""
+class SignedRecord:
+    """A job or a study as one member knows it, with the decisions in the order of their arrival."""
 
     folder: Path
     stored: StoredJob
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    parties: set[str] = field(init=False)
+    """The sites and the submitter."""
 
     def __post_init__(self) -> None:
-        self.id, self.job = self.stored.signed.id, self.stored.signed.read(StudyJob)
-        self.result_file = self.folder / _RESULT
-        self.parties = {*self.job.sites, self.job.submitter}
+        self.id = self.stored.signed.id
         self._conclude()
 
     def change(self, **values: Any) -> None:
@@ -90,6 +90,45 @@ class JobRecord:
 
     def _conclude(self) -> None:
         self.decisions = [each.read(SiteDecision) for each in self.stored.decisions]
+
+    def has_said(self, site: str, *answers: str) -> bool:
+        """Whether a member has given one of these answers."""
+        return any(each.site == site and each.answer in answers for each in self.decisions)
+
+
+@dataclass(eq=False)
+class StudyRecord(SignedRecord):
+    """A study. Each site decides for itself alone, and a refusal or an end is final there."""
+
+    def __post_init__(self) -> None:
+        self.proposal = self.stored.signed.read(StudyProposal)
+        self.parties = {*self.proposal.sites, self.proposal.submitter}
+        super().__post_init__()
+
+    def is_over_at(self, member: str, now: float) -> bool:
+        """Whether its time is over, its submitter has withdrawn it, or this member has refused or ended it."""
+        is_withdrawn = self.has_said(self.proposal.submitter, "cancelled")
+        return now >= self.proposal.expires or is_withdrawn or self.has_said(member, "refused", "cancelled")
+
+    def is_approved_by(self, site: str, now: float) -> bool:
+        """Whether a site's signed approval is in force, as far as this member has heard."""
+        return self.has_said(site, "yes") and not self.is_over_at(site, now)
+
+
+@dataclass(eq=False)
+class JobRecord(SignedRecord):
+    """A job. Its state follows from the decisions."""
+
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def __post_init__(self) -> None:
+        self.job = self.stored.signed.read(StudyJob)
+        self.result_file = self.folder / _RESULT
+        self.parties = {*self.job.sites, self.job.submitter}
+        super().__post_init__()
+
+    def _conclude(self) -> None:
+        super()._conclude()
         self.keys: dict[str, str] = {}  # of the sites that have said yes before the end
         self.ending: SiteDecision | None = None
         for each in self.decisions:
@@ -113,10 +152,6 @@ class JobRecord:
             return "running" if self.is_accepted else "waiting"
         return cast("JobState", self.ending.answer)
 
-    def has_said(self, site: str, *answers: str) -> bool:
-        """Whether a member has given one of these answers."""
-        return any(each.site == site and each.answer in answers for each in self.decisions)
-
     def note_sent(self, what: str, to: list[str], size: int) -> None:
         """Add a line to sent.jsonl before something leaves. Raises JournalError."""
         _append(self.folder / SENT, SentItem(time=time.time(), round=0, what=what, to=to, bytes=size))
@@ -128,18 +163,24 @@ class _Mark(msgspec.Struct):
 
 
 class JobStore:
-    """All jobs of a service. Its methods raise JournalError."""
+    """All jobs and studies of a service. Its methods raise JournalError."""
 
     def __init__(self, folder: Path, node: str) -> None:
         """Raises ConfigError for the folder of a newer release, or of another node."""
         self.folder = folder
+        self.node = node
         if (mark := load(folder / "format.json", _Mark)) is None:
             save(folder / "format.json", mark := _Mark(FORMAT, node))
         require(mark.format <= FORMAT, f"{folder} has format {mark.format}, from a newer p2pfl; install that again")
         require(mark.node == node, f"{folder} belongs to the node {mark.node[:10]}; use its key, or another folder")
         folder.chmod(0o700)
-        found = (JobRecord(each, stored) for each in folder.glob("jobs/*/") if (stored := load(each / _JOB, StoredJob)))
-        self.records = {each.id: each for each in sorted(found, key=lambda each: each.stored.received)}
+        self.records = self._read("jobs", JobRecord)
+        self.studies = self._read("studies", StudyRecord)
+
+    def _read(self, name: str, kind: type[RecordT]) -> dict[str, RecordT]:
+        folders = self.folder.glob(f"{name}/*/")
+        found = (kind(each, stored) for each in folders if (stored := load(each / _JOB, StoredJob)))
+        return {each.id: each for each in sorted(found, key=lambda each: each.stored.received)}
 
     def add(self, signed: SignedText, now: float) -> JobRecord:
         """Store a new job."""
@@ -148,6 +189,14 @@ class JobStore:
         record.change()
         self.records[record.id] = record
         return record
+
+    def add_study(self, signed: SignedText, now: float) -> StudyRecord:
+        """Store a new study."""
+        study = StudyRecord(self.folder / "studies" / signed.id, StoredJob(signed, now))
+        self.audit("proposed", job=study.id, site=signed.author, data=study.proposal.data)
+        study.change()
+        self.studies[study.id] = study
+        return study
 
     def find(self, start: str) -> JobRecord:
         """The job whose id begins so. Raises ConfigError."""

@@ -57,7 +57,8 @@ class Site:
 
     def waits(self, formula: str, **data: Any) -> bool:
         """Whether a question needs an approval. It is recorded as answered."""
-        objection = self.data.rows.objection(sets := self.data.sets_of(self.courses(formula, **data)[1]))
+        sets = self.data.sets_of(self.courses(formula, **data)[1])
+        objection = "".join(each.text for each in self.data.rows.objections(sets))
         self.data.rows.add(sets)
         return bool(objection)
 

@@ -36,7 +36,7 @@ def test_ordinary_questions_need_nobody(tmp_path):
     for where in ("", "age >= 40", "sex == 'f'"):
         for terms in ORDINARY:
             job = sets(f"ill ~ {terms}", where=where)
-            assert not record.objection(job)
+            assert not record.objections(job)
             record.add(job)
 
 
@@ -73,31 +73,31 @@ def test_ordinary_questions_need_nobody(tmp_path):
 def test_a_question_about_few_persons_needs_one_approval(tmp_path, terms, where):
     RowRecord(tmp_path, 10).add(sets("ill ~ age + I(n > 300)"))
     record, job = RowRecord(tmp_path, 10), sets(f"ill ~ {terms}", where=where)
-    assert record.objection(job).startswith("min_rows")
+    assert [each.rule for each in record.objections(job)] == ["min_rows"]
     record.add(job)
-    assert not record.objection(job)
+    assert not record.objections(job)
 
 
 def test_missing_cells_hide_no_difference(tmp_path):
     first, second = (sets(course={"name": "statistics"}, use=["m"], where=each) for each in ("", "n > 100"))
     record = RowRecord(tmp_path, 10)
-    assert not record.objection(first) and not record.objection(second)
+    assert not record.objections(first) and not record.objections(second)
     record.add(first)
-    assert record.objection(second)
+    assert record.objections(second)
 
 
 @pytest.mark.parametrize("visits", [1, 10])
 def test_it_counts_persons(tmp_path, visits):
     persons, record = (ROWS // visits).astype(np.uint64), RowRecord(tmp_path, 10)
     record.add(sets("age ~ n", persons))
-    assert bool(record.objection(sets("age ~ n", persons, where="n >= 90"))) == (visits == 10)
+    assert bool(record.objections(sets("age ~ n", persons, where="n >= 90"))) == (visits == 10)
 
 
 @given(st.lists(st.frozensets(st.integers(0, 15)), min_size=2, max_size=2), st.integers(1, 5))
 def test_bitmaps_agree_with_sets(tmp_path_factory, both, least):
     job = RowSets({sum(1 << 15 - row for row in each): "rows" for each in both}, np.arange(16) // 2)
     is_small = any(0 < len({row // 2 for row in each}) < least for each in (*both, both[0] ^ both[1]))
-    assert bool(RowRecord(tmp_path_factory.getbasetemp() / "none", least).objection(job)) == is_small
+    assert bool(RowRecord(tmp_path_factory.getbasetemp() / "none", least).objections(job)) == is_small
 
 
 def test_a_damaged_record_is_not_taken_for_an_empty_one(tmp_path):

@@ -85,6 +85,8 @@ class Breach:
     sentence: str
     binding: bool = True
     """Whether the site refuses the course. Otherwise it only warns."""
+    finding: str = ""
+    """For a rule that a person may lift: the sentence without its remedy."""
 
 
 def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
@@ -158,7 +160,8 @@ def _neighbour_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[B
     for rule in policy.sum_rules:
         yield Breach(rule, f"the policy has {rule}, but {shown}; {fix}, or remove the rule")
     if terms.sums and policy.min_rows is None and not (policy.row_rule or policy.single_rows):
-        yield Breach("min_rows", f"the course has a secure sum, but {shown}; {fix}, or allow it with --single-rows")
+        finding = f"the course has a secure sum, but {shown}"
+        yield Breach("min_rows", f"{finding}; {fix}, or allow it with --single-rows", finding=finding)
 
 
 def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
@@ -296,7 +299,8 @@ def single_rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
             continue
         ask = f"ask the hub {each.cure}, or " if each.cure else ""
         if rule:
-            yield Breach(rule, f"the policy has {rule}, but {each.sentence}; {ask}allow it with --single-rows")
+            finding = f"the policy has {rule}, but {each.sentence}"
+            yield Breach(rule, f"{finding}; {ask}allow it with --single-rows", finding=finding)
         else:
             own = "forbid it" if each.guarded else "refuse it"
             yield Breach("single_rows", f"{each.sentence}; {ask}{own} with --min-rows {policy.rows}", binding=False)

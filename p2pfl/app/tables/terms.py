@@ -30,11 +30,9 @@ def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
     if not site.trains:
         return
     if terms.own_sums and not (policy.site_statistics or (site.own_course and not policy.sum_rules)):
-        yield Breach(
-            "site_statistics",
-            f"{terms.own_sums} is true, so others would see this site's own {terms.own_values}; allow that with "
-            "--site-statistics, or ask the hub to remove it",
-        )
+        finding = f"{terms.own_sums} is true, so others would see this site's own {terms.own_values}"
+        remedy = "allow that with --site-statistics, or ask the hub to remove it"
+        yield Breach("site_statistics", f"{finding}; {remedy}", finding=finding)
     for rule in () if terms.sums else policy.sum_rules:
         yield Breach(
             rule,

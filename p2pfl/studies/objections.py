@@ -1,0 +1,25 @@
+"""A reason to ask a person before a job, and the effect that an approved study has on it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+__all__ = ["Objection"]
+
+
+@dataclass(frozen=True)
+class Objection:
+    """One reason to hold a job. It never leaves the site."""
+
+    rule: str
+    sentence: str
+    in_study: Literal["covered", "logged", "waits"] = "waits"
+    """`covered`: the study's page has said it. `logged`: it goes into the study's log. `waits`: a study is no help."""
+    persons: int = 0
+    """The fewest persons whom it could show; 0 if it is not about a few persons."""
+
+    @property
+    def text(self) -> str:
+        """The form that is shown and stored. An approval holds for exactly this text."""
+        return f"{self.rule}: {self.sentence}"

@@ -15,12 +15,12 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
 
 __all__ = [
-    "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "DataOffer", "JobState", "JobView", "PublishedData", "SignedText",
-    "SiteDecision", "SiteView", "StudyJob", "StudyProposal", "local_time",
+    "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "DataOffer", "JobState", "JobView", "LeftOut", "PublishedData",
+    "SignedText", "SiteDecision", "SiteView", "StudyJob", "StudyProposal", "local_time",
 ]  # fmt: skip
 
-JobState = Literal["waiting", "running", "done", "refused", "failed", "cancelled", "expired"]
-FINAL = ("done", "refused", "failed", "cancelled", "expired")
+JobState = Literal["waiting", "running", "done", "refused", "failed", "cancelled", "expired", "aside"]
+FINAL = ("done", "refused", "failed", "cancelled", "expired", "aside")
 EXPIRES_SECONDS = 7 * 86400.0
 MAX_PURPOSE = 300  # characters, so that the page for approving fits one screen
 _QUESTION = {"course": ("formula", "by", "strata", "weight"), "data": ("label", "time", "where", "derive")}
@@ -49,6 +49,15 @@ class PublishedData(DataOffer, frozen=True):
     """The changes, their effect on answers, and the cells that cannot be read. They never leave the site."""
 
 
+class LeftOut(Struct, frozen=True):
+    """A site that serves the data of a job, but is not in its sums. It has no counts."""
+
+    site: _Name
+    cause: Literal["not_chosen", "no_column", "few_rows", "few_values", "few_complete", "small_groups"]
+    columns: Annotated[tuple[Annotated[str, Meta(max_length=1000)], ...], Meta(max_length=20_000)] = ()
+    """The columns to blame."""
+
+
 class StudyJob(Struct, frozen=True):
     """A course for named data at a fixed set of sites. The hash of its signed text is its id."""
 
@@ -68,11 +77,22 @@ class StudyJob(Struct, frozen=True):
     """Whether it asks a person at each site to allow sums over rare values."""
     study: _Name = ""
     """The id of the study that it belongs to, if any. Each site checks that it lies within that study."""
+    left_out: Annotated[tuple[LeftOut, ...], Meta(max_length=200)] | None = None
+    """The other sites that serve these data. They get the job, but not its result. None before 0.5.0."""
+    replaces: _Name = ""
+    """The id of the job for the same question from which a site has stood aside."""
 
     def __post_init__(self) -> None:
         orjson.dumps(self.tables)  # raises for a nesting that is too deep to be shown
         if not len(self.sites) == len(set(self.sites)) == len(self.versions):
             raise ValueError("a job has one version for each of its sites")
+        if self.absent & {*self.sites}:
+            raise ValueError("a job leaves out none of its own sites")
+
+    @property
+    def absent(self) -> set[str]:
+        """The ids of the sites that it leaves out."""
+        return {each.site for each in self.left_out or ()}
 
     @property
     def leader(self) -> str:
@@ -105,12 +125,16 @@ class SiteDecision(Struct, frozen=True):
 
     job: str
     site: str
-    answer: Literal["yes", "asks", "done", "refused", "failed", "cancelled", "expired"]
+    answer: Literal["yes", "asks", "consents", "aside", "done", "refused", "failed", "cancelled", "expired"]
     reason: Annotated[str, Meta(max_length=2000)] = ""
     key: _Name = ""
     """With a yes to a training: the peer id of the site's child process."""
     result: _Name = ""
     """With `done`: the SHA-256 of the result."""
+    needs: Annotated[tuple[_Name, ...], Meta(max_length=400)] = ()
+    """With a yes: it holds once these sites have said `consents`, as the result can show their own totals."""
+    aside: LeftOut | None = None
+    """With `aside`, which ends the job so that the submitter asks the other sites: the reason."""
 
 
 class SignedText(Struct, frozen=True):
@@ -168,6 +192,10 @@ class JobView(Struct, frozen=True, kw_only=True):
     expires: float
     reason: str = ""
     """Why it has ended without a result."""
+    left_out: dict[str, str] = {}
+    """By site that serves these data: why it is not in the sums."""
+    replaced_by: str = ""
+    """If a site has stood aside: the id of the job that asks the other sites."""
     waits_for: dict[str, str] = {}
     """By site: why the job waits for it."""
     needs_approval: bool = False

@@ -124,26 +124,35 @@ class JobRecord(SignedRecord):
     def __post_init__(self) -> None:
         self.job = self.stored.signed.read(StudyJob)
         self.result_file = self.folder / _RESULT
-        self.parties = {*self.job.sites, self.job.submitter}
+        self.parties = {*self.job.sites, self.job.submitter, *self.job.absent}
         super().__post_init__()
 
     def _conclude(self) -> None:
         super()._conclude()
         self.keys: dict[str, str] = {}  # of the sites that have said yes before the end
+        self.needed: set[str] = set()  # the sites on whose consent a yes depends
+        self.consenting: set[str] = set()
         self.ending: SiteDecision | None = None
         for each in self.decisions:
             # A result that the leader had in time still counts at a member that was away until after the expiry.
             if self.ending is None or (self.ending.answer, each.answer) == ("expired", "done"):
                 if each.answer == "yes":
                     self.keys[each.site] = each.key
+                    self.needed.update(each.needs)
+                elif each.answer == "consents":
+                    self.consenting.add(each.site)
                 elif each.answer in FINAL:
                     self.ending = each
                     self.ended.set()
 
     @property
     def is_accepted(self) -> bool:
-        """Whether all sites have said yes. Until then, nothing of the data leaves."""
-        return len(self.keys) == len(self.job.sites)
+        """Whether all sites have said yes, and all that they name consent. Until then, nothing of the data leaves."""
+        return len(self.keys) == len(self.job.sites) and self.needed <= self.consenting
+
+    def gets_result(self, member: str) -> bool:
+        """Whether a member takes part or asks, and is not just left out."""
+        return member == self.job.submitter or member in self.job.sites
 
     @property
     def state(self) -> JobState:

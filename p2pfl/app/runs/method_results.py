@@ -22,6 +22,7 @@ from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.terminal.words import counted, measured, measured_by_group
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.journal.json_lines import object_of
+from p2pfl.tables.results.origin import ORIGIN, ResultOrigin
 from p2pfl.tables.results.shown import Bars, ShownResult, TextTable, worded
 
 if TYPE_CHECKING:
@@ -80,7 +81,8 @@ def result_of(report: Mapping[str, Any]) -> MethodResult | None:
         return None
     declared: type[MethodResult] = getattr(import_module(f"p2pfl.tables.{module}"), kind)
     with reading_result(name):
-        return msgspec.convert(report[name], declared)
+        result = msgspec.convert(report[name], declared)
+        return result.with_origin(msgspec.convert(report[name].get(ORIGIN), ResultOrigin | None))
 
 
 def result_files(report: Mapping[str, Any]) -> dict[str, bytes]:
@@ -96,7 +98,7 @@ def shown_result(report: Mapping[str, Any]) -> ShownResult | None:
         return None
     result = result_of(report)
     with reading_result(name):
-        return _plainly(report[name]) if result is None else result.shown()
+        return _plainly(report[name]) if result is None else result.shown_with_origin()
 
 
 def _plainly(content: object) -> ShownResult:

@@ -11,7 +11,7 @@ import csv
 import io
 from collections.abc import Iterable, Sequence
 from html import escape
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import numpy as np
 from msgspec import Struct
@@ -21,6 +21,7 @@ from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import require, unknown
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.tables.results.drawings import notebook_figures
+from p2pfl.tables.results.origin import ORIGIN, ResultOrigin
 from p2pfl.tables.results.shown import Bars, ShownResult, TextTable, worded
 from p2pfl.text import name_cell, one_line
 
@@ -35,8 +36,25 @@ Sheet = tuple[Sequence[str], Iterable[Sequence[object]]]
 """The names of the columns of a table, and its rows with all digits."""
 
 
-class MethodResult(Struct, kw_only=True):
+class MethodResult(Struct, kw_only=True, dict=True):
     """The result of a method on tables."""
+
+    @property
+    def origin(self) -> ResultOrigin | None:
+        """The subset, sites and data versions behind an answer of standing sites; None for any other result."""
+        return vars(self).get(ORIGIN)
+
+    def with_origin(self, origin: ResultOrigin | None) -> Self:
+        """Set `origin`, which is no field, as no method knows it."""
+        vars(self)[ORIGIN] = origin
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (*super().__reduce__(), vars(self))
+
+    def shown_with_origin(self) -> ShownResult:
+        """`shown`, with notes on `origin`."""
+        return self.shown() if self.origin is None else self.origin.noted_in(self.shown())
 
     def shown(self) -> ShownResult:
         """The tables and pictures for the terminal, the report and the page."""
@@ -64,7 +82,7 @@ class MethodResult(Struct, kw_only=True):
         return (frame := self.frame()).set_index(frame.columns[0])
 
     def _blocks(self) -> list[str | TextTable]:
-        shown = self.shown()
+        shown = self.shown_with_origin()
         bars = (each for each in shown.pictures if isinstance(each, Bars))
         amounts = (TextTable(b.title, ["", "value"], [[k, worded(v)] for k, v in b.amounts.items()]) for b in bars)
         return [shown.sentence, *(f"note: {note}" for note in shown.notes), *shown.tables, *amounts, shown.legend]

@@ -43,7 +43,7 @@ class DescribedColumns(Statistics, MethodResult):
         """Means and deviations, or counts and shares, by group and with tests."""
         whole, tests = self.shown(), _tests(self)
         text = ShownResult(whole.sentence, whole.legend, whole.notes, [_without_empty_columns(_table_one(self))])
-        return TableOne(text=text, tests=tests)
+        return TableOne(text=text, tests=tests).with_origin(self.origin)
 
     def files(self) -> dict[str, bytes]:
         return {}

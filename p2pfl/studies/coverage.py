@@ -20,7 +20,7 @@ def excesses(study: StudyProposal, job: StudyJob, data: ServedData, config: Conf
         yield "it has another submitter, or other data"
     if not {*job.sites} <= {*study.sites}:
         yield "it has other partners"
-    if config.shape.algorithm not in study.methods:
+    if config.shape.algorithm not in study.methods or config.shape.flow != "tables":  # its terms name no training
         yield f"it has the method {config.shape.algorithm}"
     if others := data.columns_beyond(config, study.columns):
         yield f"it reads {listed(others)}"
@@ -31,6 +31,6 @@ def covering_study(
 ) -> StudyRecord | None:
     """The study that this site has approved, that is still in force here, and within which the job lies."""
     study = store.studies.get(record.job.study)
-    if study is None or not study.is_approved_by(store.node, now) or data.rules.policy.epsilon_rules:
+    if study is None or not study.is_approved_by(store.node, now) or data.rules.is_noise_only:
         return None
     return None if any(excesses(study.proposal, record.job, data, config)) else study

@@ -15,8 +15,9 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
 
 __all__ = [
-    "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "DataOffer", "JobState", "JobView", "LeftOut", "PublishedData",
-    "SignedText", "SiteDecision", "SiteView", "StudyJob", "StudyProposal", "local_time",
+    "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "DataOffer", "JobState", "JobView", "LeftOut", "LoggedQuestion",
+    "PublishedData", "SignedText", "SiteDecision", "SiteView", "StudyDecision", "StudyJob", "StudyProposal",
+    "StudyView", "local_time", "question_of",
 ]  # fmt: skip
 
 JobState = Literal["waiting", "running", "done", "refused", "failed", "cancelled", "expired", "aside"]
@@ -40,6 +41,14 @@ class DataOffer(Struct, frozen=True):
     rules: tuple[str, ...] = ()
     epsilon_left: float | None = None
     """The limit for the epsilon of these data, less what is spent; None without a limit."""
+    is_noise_only: bool = False
+
+    @property
+    def answers(self) -> str:
+        """The kind of answers that the site gives."""
+        if self.epsilon_left is not None:
+            return "answers with noise only, within a budget"
+        return "answers with noise only, without a budget" if self.is_noise_only else "exact answers, based on trust"
 
 
 class PublishedData(DataOffer, frozen=True):
@@ -121,7 +130,7 @@ class StudyProposal(Struct, frozen=True):
 
 
 class SiteDecision(Struct, frozen=True):
-    """A member's word on a job or a study: yes, that it asks a person, or how it has ended."""
+    """A member's word on a job: yes, that it asks a person, or how it has ended."""
 
     job: str
     site: str
@@ -135,6 +144,12 @@ class SiteDecision(Struct, frozen=True):
     """With a yes: it holds once these sites have said `consents`, as the result can show their own totals."""
     aside: LeftOut | None = None
     """With `aside`, which ends the job so that the submitter asks the other sites: the reason."""
+    wants_rare_cells: bool = False
+    """With `failed`: whether the same question can succeed as a job with `rare_cells`."""
+
+
+class StudyDecision(SiteDecision, frozen=True):
+    """A member's word on a study. It is signed as a kind of its own, so that no yes to a job can pass for one."""
 
 
 class SignedText(Struct, frozen=True):
@@ -179,8 +194,37 @@ class SiteView(Struct, frozen=True):
     offers: tuple[DataOffer, ...] = ()
 
 
+class LoggedQuestion(Struct, frozen=True):
+    """An answer within a study that can show a few persons, together with other answers. It never leaves the site."""
+
+    job: str
+    time: float
+    question: str
+    finding: str
+    persons: int
+    """The fewest persons by whom the answers differ."""
+    earlier: tuple[str, ...] = ()
+    """The ids of the jobs that it differs from, as far as they are recorded."""
+
+    @property
+    def line(self) -> str:
+        """The entry, for a person."""
+        earlier = ", ".join(each[:8] for each in self.earlier)
+        jobs = f"job {self.job[:8]} ({self.question})" + (earlier and f" against {earlier}")
+        return f"{local_time(self.time)}, {self.persons} person{'s' * (self.persons != 1)}: {jobs}. {self.finding}"
+
+
+class StudyView(Struct, frozen=True):
+    """The parts of a study that a job lacks."""
+
+    purpose: str
+    columns: tuple[str, ...]
+    methods: tuple[str, ...]
+    log: tuple[LoggedQuestion, ...] = ()
+
+
 class JobView(Struct, frozen=True, kw_only=True):
-    """A job as this site's user sees it. Members appear by name. Any text may come from a peer."""
+    """A job, or a study, as this site's user sees it. Members appear by name. Any text may come from a peer."""
 
     id: str
     state: JobState
@@ -206,6 +250,15 @@ class JobView(Struct, frozen=True, kw_only=True):
     """Lines that say what would leave this site, and who could read it."""
     course: dict[str, Any] = {}
     folder: str = ""
+    study: StudyView | None = None
+    """Set if this entry is a study. It is `running` while this site's approval holds."""
+    wants_rare_cells: bool = False
+    """Whether it has failed over rare values, which sites can allow if it is asked again."""
+
+    @property
+    def title(self) -> str:
+        """Its kind, and the beginning of its id."""
+        return f"{'study' if self.study else 'job'} {self.id[:8]}"
 
     @property
     def is_final(self) -> bool:
@@ -216,13 +269,21 @@ class JobView(Struct, frozen=True, kw_only=True):
     def standing(self) -> str:
         """The state, with its reasons."""
         why = self.reason or "; ".join(f"{site} {why}" for site, why in self.waits_for.items())
-        return "waits for you" if self.needs_approval else self.state + (why and f" ({why})")
+        state = {"running": "approved", "cancelled": "ended"}.get(self.state, self.state) if self.study else self.state
+        return "waits for you" if self.needs_approval else state + (why and f" ({why})")
 
     def question(self) -> Iterator[str]:
         """The settings that say what is asked."""
-        for name, keys in _QUESTION.items():
-            if isinstance(table := self.course.get(name), dict):  # a refused course may have any shape
-                yield from (f"{key}: {table[key]}" for key in keys if table.get(key))
+        if self.study is not None:
+            yield f"purpose: {self.study.purpose or 'not stated'}"
+        yield from question_of(self.course)
+
+
+def question_of(course: dict[str, Any]) -> Iterator[str]:
+    """The settings of a course that say what is asked."""
+    for name, keys in _QUESTION.items():
+        if isinstance(table := course.get(name), dict):  # a refused course may have any shape
+            yield from (f"{key}: {table[key]}" for key in keys if table.get(key))
 
 
 def local_time(seconds: float) -> str:

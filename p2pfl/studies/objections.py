@@ -18,6 +18,8 @@ class Objection:
     """`covered`: the study's page has said it. `logged`: it goes into the study's log. `waits`: a study is no help."""
     persons: int = 0
     """The fewest persons whom it could show; 0 if it is not about a few persons."""
+    earlier: tuple[str, ...] = ()
+    """The ids of the jobs whose answers it would be combined with, as far as they are known."""
 
     @property
     def text(self) -> str:

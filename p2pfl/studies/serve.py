@@ -71,7 +71,10 @@ class ServingSite:
     def _report(self, view: JobView) -> None:
         state = f"waits for you: p2pfl jobs show {view.id[:8]}" if view.needs_approval else view.state
         reason = view.reason and f" ({view.reason})"
-        self._display.line(f"job {view.id[:8]} of {view.submitter}, {view.method} on {view.data}: {state}{reason}")
+        if view.state == "waiting" and not view.needs_approval:
+            state = view.standing
+        subject = view.data if view.study else f"{view.method} on {view.data}"
+        self._display.line(f"{view.title} of {view.submitter}, {subject}: {state}{reason}")
         self._display.row("job", id=view.id, state=view.state, needs_approval=view.needs_approval)
 
 

@@ -72,6 +72,11 @@ class DataRules:
             if name not in CATALOGUE and ":" not in name:
                 raise unknown("methods:", name, CATALOGUE)
 
+    @property
+    def is_noise_only(self) -> bool:
+        """Whether the policy forbids exact answers, and so studies."""
+        return bool(self.policy.epsilon_rules) or self.policy.require == "noise"
+
 
 @dataclass(frozen=True)
 class SiteFile:

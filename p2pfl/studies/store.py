@@ -7,15 +7,16 @@ import os
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, ClassVar, TypeVar, cast
 
 import msgspec
 
 from p2pfl.app.course.run_files import SENT
 from p2pfl.atomic import sync, whole_file
-from p2pfl.errors import JournalError, require
+from p2pfl.errors import CourseError, JournalError, require
 from p2pfl.journal.sent import SentItem
-from p2pfl.studies.jobs import FINAL, JobState, SignedText, SiteDecision, StudyJob, StudyProposal
+from p2pfl.studies.jobs import FINAL, JobState, SignedText, SiteDecision, StudyDecision, StudyJob, StudyProposal
+from p2pfl.studies.objections import Objection
 
 __all__ = ["FORMAT", "JobRecord", "JobStore", "SignedRecord", "StoredJob", "StudyRecord", "load", "save"]
 
@@ -67,12 +68,19 @@ class StoredJob(msgspec.Struct, frozen=True):
     objections: tuple[str, ...] = ()
     approved: tuple[str, ...] = ()
     """The objections that a person has read and overruled."""
+    defers: bool = False
+    """Whether the approval of its study would leave no objection."""
+    within: str = ""
+    """The id of the study on whose approval this site has said yes."""
+    logged: tuple[Objection, ...] = ()
+    """The job's entries in the log of that study. They are saved with the yes, so no answer can lack them."""
 
 
 @dataclass(eq=False)
 class SignedRecord:
     """A job or a study as one member knows it, with the decisions in the order of their arrival."""
 
+    decision_kind: ClassVar[type[SiteDecision]] = SiteDecision
     folder: Path
     stored: StoredJob
     parties: set[str] = field(init=False)
@@ -89,7 +97,7 @@ class SignedRecord:
         self._conclude()
 
     def _conclude(self) -> None:
-        self.decisions = [each.read(SiteDecision) for each in self.stored.decisions]
+        self.decisions = [each.read(self.decision_kind) for each in self.stored.decisions]
 
     def has_said(self, site: str, *answers: str) -> bool:
         """Whether a member has given one of these answers."""
@@ -100,15 +108,26 @@ class SignedRecord:
 class StudyRecord(SignedRecord):
     """A study. Each site decides for itself alone, and a refusal or an end is final there."""
 
+    decision_kind = StudyDecision
+
     def __post_init__(self) -> None:
         self.proposal = self.stored.signed.read(StudyProposal)
         self.parties = {*self.proposal.sites, self.proposal.submitter}
         super().__post_init__()
 
+    @property
+    def is_proposed(self) -> bool:
+        """Whether it asks for approvals. One without a purpose does so only once a question waits for it."""
+        return bool(self.proposal.purpose or self.decisions)
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether its submitter has ended it, which counts at all sites."""
+        return self.has_said(self.proposal.submitter, "cancelled")
+
     def is_over_at(self, member: str, now: float) -> bool:
         """Whether its time is over, its submitter has withdrawn it, or this member has refused or ended it."""
-        is_withdrawn = self.has_said(self.proposal.submitter, "cancelled")
-        return now >= self.proposal.expires or is_withdrawn or self.has_said(member, "refused", "cancelled")
+        return now >= self.proposal.expires or self.is_withdrawn or self.has_said(member, "refused", "cancelled")
 
     def is_approved_by(self, site: str, now: float) -> bool:
         """Whether a site's signed approval is in force, as far as this member has heard."""
@@ -193,6 +212,7 @@ class JobStore:
 
     def add(self, signed: SignedText, now: float) -> JobRecord:
         """Store a new job."""
+        self._require_new(signed)
         record = JobRecord(self.folder / "jobs" / signed.id, StoredJob(signed, now))
         self.audit("submitted", job=record.id, site=signed.author, data=record.job.data)
         record.change()
@@ -201,11 +221,23 @@ class JobStore:
 
     def add_study(self, signed: SignedText, now: float) -> StudyRecord:
         """Store a new study."""
+        self._require_new(signed)
         study = StudyRecord(self.folder / "studies" / signed.id, StoredJob(signed, now))
         self.audit("proposed", job=study.id, site=signed.author, data=study.proposal.data)
         study.change()
         self.studies[study.id] = study
         return study
+
+    def _require_new(self, signed: SignedText) -> None:
+        if signed.id in self.records or signed.id in self.studies:
+            raise CourseError("a text is either a job or a study")
+
+    def find_study(self, start: str) -> StudyRecord | None:
+        """The study whose id begins so; None if there is none. Raises ConfigError if other ids do too."""
+        found = [each for each in self.studies.values() if start and each.id.startswith(start)]
+        count = len(found) + sum(each.startswith(start) for each in self.records)
+        require(not found or count == 1, f"{count} entries have an id like {start[:40]!r}; `p2pfl jobs` lists all")
+        return found[0] if found else None
 
     def find(self, start: str) -> JobRecord:
         """The job whose id begins so. Raises ConfigError."""

@@ -1,0 +1,28 @@
+"""Says in plain words what the approval of a study allows. All that a study covers or logs must be named here."""
+
+from __future__ import annotations
+
+from p2pfl.studies.federation import Federation
+from p2pfl.studies.jobs import StudyProposal
+
+__all__ = ["study_terms"]
+
+
+def study_terms(study: StudyProposal, federation: Federation, min_rows: int) -> tuple[str, ...]:
+    """The sentences that a person agrees to."""
+    analyst = federation.name_of(study.submitter)
+    terms = [
+        f"Exact answers rest on your trust in {analyst}. Questions within the study run at once, and several answers "
+        "together can show one person's values.",
+        "The partner that adds the sums sees the totals of all sites, also those with small counts, which can show "
+        "single rows. All partners get the results.",
+        "A question may leave out sites. Answers with and without this site show this site's own totals, and a "
+        "question may also ask for this site's own estimates.",
+        f"Questions whose rows differ by fewer than {min_rows} persons go into a log here. One that is about so few "
+        "persons, or fits rows exactly, still waits for you or is refused. You can end the study at any time.",
+    ]
+    unproven = {study.submitter, *study.sites} - {federation.signer.peer_id, *federation.invited}
+    if unproven:
+        names = ", ".join(sorted(map(federation.name_of, unproven)))
+        terms.append(f"Anybody may have made up these members, which have no personal invitation: {names}.")
+    return tuple(terms)

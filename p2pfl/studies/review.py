@@ -11,7 +11,7 @@ from p2pfl.app.course.identity import as_released
 from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.site.rules import Breach, breaches, refuse
+from p2pfl.app.site.rules import Breach, breaches, noise_suffices, refuse
 from p2pfl.app.site.terms_page import terms_page
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, PolicyError
@@ -28,6 +28,10 @@ __all__ = ["JobReview", "OpenRefusal", "check_offer", "course_of", "member_objec
 
 _DAY_SECONDS = 86400
 _APPROVABLE = ("single_rows", "site_statistics")  # the rules that a person may lift for one job
+_UNLIMITED_NOISE = (
+    "the submitter has chosen the noise, and no budget of this site makes it strong enough; the result hides no small "
+    "groups, so it can show single persons"
+)
 
 
 class OpenRefusal(PolicyError):
@@ -71,20 +75,27 @@ def member_objections(
 ) -> Iterator[Objection]:
     """The objections to those who take part. Raises OpenRefusal. This reads no data."""
     job, rules, own, name_of = record.job, data.rules, federation.signer.peer_id, federation.name_of
+
+    def unless_budget(objection: Objection) -> Iterator[Objection]:
+        """A budget holds against any submitter. But what has been put to a person stays with that person."""
+        if not rules.policy.epsilon_rules or objection.text in record.stored.objections:
+            yield objection
+
     for rule, members in (("submitters", {job.submitter}), ("partners", {*job.sites})):
         listed = getattr(rules, rule)
         allowed = federation.invited if listed is None else federation.ids_of(listed)
         for member in sorted(members - {own, *allowed}):
             _demand(listed is None, f"{name_of(member)} is not among its {rule}")
             unproven = f"{name_of(member)} has no personal invitation, so anybody may have made up this member"
-            yield Objection(rule, unproven, "covered")
+            objection = Objection(rule, unproven, "covered")
+            yield from [objection] if rule == "partners" else unless_budget(objection)  # partners add noise
     of_data = [each for each in records if each.job.data == job.data]
     today = [each for each in of_data[: of_data.index(record)] if each.job.submitter == job.submitter]
     today = [each for each in today if record.stored.received - each.stored.received < _DAY_SECONDS]
     _demand(len(today) < rules.jobs_per_day, f"its jobs_per_day is {rules.jobs_per_day}; submit again tomorrow")
     if job.leader == job.submitter != own and not rules.submitter_may_lead:
         leads = "the submitter would add the sums, and see small counts that the result hides"
-        yield Objection("submitter_may_lead", leads)
+        yield from unless_budget(Objection("submitter_may_lead", leads))
     joined = [each for each in of_data if own in each.keys and (each.is_accepted or each.ending is None)]
     if joined and {*job.sites} != (last := {*joined[-1].job.sites}):
         differing = ", ".join(sorted(map(name_of, last ^ {*job.sites})))
@@ -140,7 +151,14 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
         ledgers=data.options.ledgers, ended=record.ended,
     )  # fmt: skip
     (facts, key), terms = runner.review(local), terms_of(course)
-    found, objections, excused = breaches(policy, terms, facts), [], []
+    objections: list[Objection] = []
+    excused: list[Breach] = []
+    is_within_budget = noise_suffices(policy, terms, facts)
+    if terms.has_noisy_tables and not is_within_budget:
+        # Neither a study nor single_rows covers this: they are about the site that adds, and this is in the result.
+        objections.append(Objection(terms.budget_rule, _UNLIMITED_NOISE))
+        policy = replace(policy, single_rows=True)
+    found = breaches(policy, terms, facts)
     for rule in _APPROVABLE:
         lifted: dict[str, Any] = {rule: True}
         left = breaches(milder := replace(policy, **lifted), terms, facts)
@@ -157,7 +175,7 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     lifts = frozenset(objections)
     if terms.algorithm not in data.rules.methods:
         objections.append(Objection("methods", f"site.toml does not list {terms.algorithm}", "covered"))
-    if not terms.sums and not terms.is_noisy and (local.seat or terms.flow != "tables"):
+    if not terms.sums and not is_within_budget and (local.seat or terms.flow != "tables"):
         unmasked = "there are no masks, so another site would see what this site sends"
         objections.append(Objection("course.privacy", unmasked))
     sets = None if policy.epsilon_rules else data.sets_of(local.config)

@@ -32,6 +32,8 @@ class RowExposure:
     """Whether the course keeps to `min_rows` at a site that forbids single rows, so that the site need not refuse."""
     spares_hub: bool = False
     """Whether only seat 0 gets to see the rows, so that its own are safe."""
+    needs_budget: bool = False
+    """Whether a site avoids it with a budget for epsilon."""
     fewest_rows: int = 1
     """The fewest rows behind one number. A site whose `min_rows` is no higher has allowed it."""
 
@@ -61,6 +63,12 @@ COMMON_BASELINE = RowExposure(
     'for course.baseline = "site"',
 )
 UNKNOWN = RowExposure("totals", "the method is code of the course's authors, and its totals may show single rows")
+_UNLIMITED_NOISE = RowExposure(
+    "totals",
+    "whoever gets the result can see single rows if the noise is weak or the course is repeated, because a method "
+    "with noise hides no small groups",
+    needs_budget=True,
+)
 _RANGES = (
     "seat 0 learns the range in which each value of single rows lies, which for a column with few values is the value"
 )
@@ -153,9 +161,12 @@ def declared_exposure(terms: Terms) -> RowExposure | None:
     return DECLARED.get(terms.algorithm)
 
 
-def exposures(terms: Terms, *, strict: bool = False) -> list[RowExposure]:
-    """All ways in which a course can show single rows. `strict`: at a site whose policy forbids that."""
-    method = method_exposure(terms)
+def exposures(terms: Terms, *, strict: bool = False, trusts_noise: bool = True) -> list[RowExposure]:
+    """All ways in which a course can show single rows.
+
+    `strict`: at a site whose policy forbids that. `trusts_noise`: false at a site that has not limited the epsilon.
+    """
+    method = _UNLIMITED_NOISE if terms.has_noisy_tables and not trusts_noise else method_exposure(terms)
     verdict = _STEERING if terms.merges_held_out else _PEERS_VERDICT if terms.settings.is_elected else _VERDICT
     parts = {
         _PREPARATION: terms.pools,

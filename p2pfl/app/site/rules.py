@@ -19,7 +19,10 @@ from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.thresholds import plan
 from p2pfl.text import name_key
 
-__all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "drowning", "protection_of", "refuse", "single_rows"]
+__all__ = [
+    "Breach", "SiteFacts", "breaches", "columns_of", "drowning", "noise_suffices", "protection_of", "refuse",
+    "single_rows",
+]  # fmt: skip
 
 _NOISE = 'require = "noise"'
 _NO_TORCH = "a client without torch cannot keep this rule, so install torch and join a course that does"
@@ -101,6 +104,14 @@ def refuse(found: Sequence[Breach]) -> None:
     if binding := [breach for breach in found if breach.binding]:
         rules = tuple(dict.fromkeys(breach.rule for breach in binding))
         raise PolicyError("\n".join(breach.sentence for breach in binding), rules)
+
+
+def noise_suffices(policy: Policy, terms: Terms, site: SiteFacts) -> bool:
+    """Whether the noise of a course may take the place of other rules.
+
+    Whoever asks chooses the epsilon, and how often to ask. So the site must have set a budget, or the course itself.
+    """
+    return terms.is_noisy and (site.own_course or terms.budget_rule in policy.epsilon_rules)
 
 
 def columns_of(features: Iterable[str], policy: Policy) -> tuple[str, ...]:
@@ -190,7 +201,7 @@ def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
             binding=False,
         )
     yield from _cohort(policy, terms, site)
-    if terms.inequality and not (policy.unequal_sums or terms.is_noisy):
+    if terms.inequality and not (policy.unequal_sums or noise_suffices(policy, terms, site)):
         yield Breach(
             "unequal_sums",
             f"{terms.inequality} makes the members of a secure sum train differently, so a sum can be nearly this "
@@ -238,7 +249,7 @@ def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
 
 def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     rules = [_NOISE] if policy.require == "noise" and (site.trains or site.scaling_rows is not None) else []
-    limit = "example_epsilon_max" if terms.noise.per_example else "epsilon_max"
+    limit = terms.budget_rule
     limited = limit in policy.epsilon_rules
     for rule in (*rules, *([limit] if limited else policy.epsilon_rules)):
         if terms.noise.plain:
@@ -277,7 +288,7 @@ def drowning(terms: Terms, rows: int) -> str:
 def _rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     if site.trains and (drowned := drowning(terms, site.rows or 0)):
         yield Breach("epsilon_max", drowned, binding=False)
-    if policy.min_rows is None and terms.is_noisy:
+    if policy.min_rows is None and noise_suffices(policy, terms, site):
         return
     binding = policy.min_rows is not None or bool(terms.sums) or terms.kind.answers_questions
     for count, what, fix in terms.kind.own(rows_behind_each)(terms, site):
@@ -293,11 +304,15 @@ def single_rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
         return
     rule = policy.row_rule
     in_the_clear = terms.kind.trains and not terms.sums  # then its update shows more than a guarded total
-    for each in exposures(terms, strict=bool(rule)):
+    for each in exposures(terms, strict=bool(rule), trusts_noise=noise_suffices(policy, terms, site)):
         allowed = policy.rows <= each.fewest_rows and not policy.require
         if allowed or not each.is_honest or (each.spares_hub and site.seat == 0) or (each.guarded and in_the_clear):
             continue
         ask = f"ask the hub {each.cure}, or " if each.cure else ""
+        if each.needs_budget:
+            ask = (
+                "set a budget with --example-epsilon-max, or " if terms.is_noisy else "ask the hub for more noise, or "
+            )
         if rule:
             finding = f"the policy has {rule}, but {each.sentence}"
             yield Breach(rule, f"{finding}; {ask}allow it with --single-rows", finding=finding)

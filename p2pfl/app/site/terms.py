@@ -99,8 +99,18 @@ class Terms(CourseShape):
 
     @property
     def is_noisy(self) -> bool:
-        """Whether a site's updates are protected by noise against everybody who receives them."""
+        """Whether noise protects a site's updates in one run. The hub chooses it, so rules ask `noise_suffices`."""
         return self.noise.mode != "cdp" and self.epsilon <= WEAK_EPSILON
+
+    @property
+    def budget_rule(self) -> str:
+        """The rule of a policy against which the epsilon of this course counts."""
+        return "example_epsilon_max" if self.noise.per_example else "epsilon_max"
+
+    @property
+    def has_noisy_tables(self) -> bool:
+        """Whether it is a method on tables with noise. Those hide no small groups, however weak the noise is."""
+        return self.kind.answers_questions and not self.noise.plain
 
     @property
     def sends_metrics(self) -> bool:

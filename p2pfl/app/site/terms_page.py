@@ -13,7 +13,7 @@ from p2pfl.app.course.identity import agreed_hash
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.exposure import exposures
 from p2pfl.app.site.readers import as_sentence, who_can_read
-from p2pfl.app.site.rules import Breach, SiteFacts
+from p2pfl.app.site.rules import Breach, SiteFacts, noise_suffices
 from p2pfl.app.site.terms import Terms
 from p2pfl.privacy.policy import Policy
 from p2pfl.text import one_line
@@ -130,7 +130,7 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
         )
     else:
         yield f"{answer.answer}. {answer.detail}"
-    for each in exposures(terms, strict=bool(policy.row_rule)):
+    for each in exposures(terms, strict=bool(policy.row_rule), trusts_noise=noise_suffices(policy, terms, site)):
         if (sentence := as_sentence(each.sentence)) not in answer.detail:
             yield sentence
     if terms.noise.plain:

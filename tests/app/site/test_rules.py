@@ -98,7 +98,49 @@ def test_noise_must_come_before_an_update_leaves(rule: dict[str, Any]) -> None:
 def test_noise_that_hides_nothing_counts_as_none(little: dict[str, float]) -> None:
     assert broken({"require": "noise"}, noisy("ldp", **little)) == ["require"]
     assert broken({}, noisy("ddp", **little), UNEQUAL, ONE_ROW) == ["unequal_sums", "min_rows"]
-    assert not broken({}, noisy("ddp"), UNEQUAL, ONE_ROW)
+    assert "unequal_sums" in broken({"epsilon_max": 1e9}, noisy("ddp", **little), UNEQUAL)
+
+
+@pytest.mark.parametrize(
+    "privacy",
+    [{"epsilon": 100.0}, {"epsilon": 0.1}, {"noise_multiplier": 5.0}, {"epsilon": 1.0, "epsilon_max": 1.0}],
+)
+def test_noise_lifts_rules_only_within_a_budget_of_the_site(privacy: dict[str, float]) -> None:
+    tables = noisy("ddp", **privacy), UNEQUAL, ONE_ROW
+    assert broken({}, *tables) == ["unequal_sums", "min_rows"]
+    assert {"unequal_sums", "min_rows"} <= {*broken({"example_epsilon_max": 8.0}, *tables)}  # the other unit
+    assert not broken({"epsilon_max": 8.0}, *tables)
+    assert not broken({}, *tables, own_course=True)
+
+
+def noisy_table(name: str, **privacy: Any) -> Terms:
+    noise = {"mode": "ddp", "unit": "example", "epsilon": 1.0} | privacy
+    return Terms({"course": {"name": name, "privacy": "masked"}, "topology": {"n": 5}, "privacy": noise})
+
+
+@pytest.mark.parametrize("name", ["statistics", "glm", "kaplan-meier", "boost", "kmeans"])
+def test_a_noisy_table_shows_single_rows_unless_the_site_limits_epsilon(name: str) -> None:
+    def found(course: Terms, own_course: bool = False, **policy: Any) -> list[tuple[str, bool]]:
+        facts = SiteFacts(seat=1, own_course=own_course)
+        return [(each.rule, each.binding) for each in breaches(Policy(**policy), course, facts)]
+
+    usual = noisy_table(name)
+    assert found(usual) == [("single_rows", False)]
+    assert found(usual, min_rows=10) == [("min_rows", True)]
+    assert found(usual, require="noise") == [('require = "noise"', True)]
+    assert not found(usual, min_rows=10, example_epsilon_max=4.0)
+    assert not found(usual, min_rows=10, own_course=True)
+    for weak in ({"epsilon": 1e4}, {"delta": 0.5}, {"deterministic_noise": True}):
+        assert found(noisy_table(name, **weak), min_rows=10, example_epsilon_max=1e5) == [("min_rows", True)]
+
+
+@pytest.mark.parametrize("noise", [{"label_epsilon": 0.1}, {"column_epsilon": 0.1}])
+def test_the_epsilons_of_vertical_courses_lift_no_rule(noise: dict[str, float]) -> None:
+    def found(**settings: Any) -> list[str]:
+        course = Terms(VERTICAL | {"course": {**VERTICAL["course"], "send": "bins", "min_rows": 1, **settings}})
+        return [each.rule for each in breaches(Policy(min_rows=10), course, SiteFacts(seat=1)) if each.binding]
+
+    assert found(**noise) == found() != []
 
 
 @pytest.mark.parametrize(

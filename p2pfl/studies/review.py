@@ -183,8 +183,7 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
         objections += data.rows.objections(sets)
     facts = replace(facts, reads_later=facts.rows is None)
     lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
-    if terms.flow == "tables" and not course.privacy.plain:
-        lines += _misfit_lines(data.table(local.config))
+    lines += _misfit_lines(data.table(local.config)) if terms.has_noisy_tables else []
     return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets, lifts)
 
 

@@ -1,18 +1,20 @@
 """Records the rows behind a site's answers, so that no two answers differ by a few persons unnoticed.
 
-This catches mistakes and plain attacks. Three questions, or clever arithmetic, can still show a person.
+`row_sets` has those behind the sums that prepare any job, which come before its design is known. design_review.py adds
+those of the final design. This catches mistakes and plain attacks; clever arithmetic can still show a person.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import reduce
+from itertools import chain
 from operator import or_
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import numpy as np
@@ -20,8 +22,8 @@ from numpy.typing import NDArray
 
 from p2pfl.app.course.building.derived_tables import course_table
 from p2pfl.app.course.config import Config
-from p2pfl.data.expression_syntax import Expression, in_sequence
-from p2pfl.data.expressions.formula import read_formula
+from p2pfl.data.expression_syntax import Expression
+from p2pfl.data.expressions.cellwise import evaluator_of
 from p2pfl.data.names import matches
 from p2pfl.data.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.errors import JournalError, require
@@ -32,6 +34,8 @@ __all__ = ["RowRecord", "RowSets", "row_sets"]
 
 _Mask = NDArray[np.bool_]
 _MAX_SETS = 5000  # of one job
+_MAX_KNOWN, _MAX_KNOWN_BYTES = 200_000, 1 << 28  # of all jobs
+_JOB_ROWS = "the job's rows"
 _NEARLY_IDENTICAL = ("abs", "coalesce", "pmax", "pmin", "Mod", "FloorDiv", "round", "trunc", "floor", "ceiling")
 """Functions that can leave all but a few cells as they are."""
 _NEARLY_ALL = 0.99  # of the squared deviations of a column
@@ -57,6 +61,8 @@ class _Answered(msgspec.Struct, frozen=True):
     version: int
     columns: frozenset[str]
     sets: list[bytes]
+    repeated: list[bytes] = []
+    """The digests of further sets, which another file has."""
 
 
 @dataclass(frozen=True)
@@ -75,19 +81,40 @@ class RowRecord:
 
     def __init__(self, path: Path, min_rows: int) -> None:
         self._path, self._least = path, min_rows
-        self._known = defaultdict[int, set[_Reading]](set)
+        self._known = dict[int, set[_Reading]]()
+        self._by_size = defaultdict[int, list[int]](list)
+        self._bytes = 0
         try:
             for file in path.glob("*.rows"):
-                self._note(msgspec.msgpack.decode(file.read_bytes(), type=list[bytes]), _Reading())
+                sets = msgspec.msgpack.decode(file.read_bytes(), type=list[bytes])
+                self._note(map(int.from_bytes, sets), _Reading())
+            repeated = []
             for file in path.glob("*.sets"):
                 answered = msgspec.msgpack.decode(file.read_bytes(), type=_Answered)
-                self._note(answered.sets, _Reading(answered.version, answered.columns))
-        except (OSError, msgspec.DecodeError) as error:
+                self._note(map(int.from_bytes, answered.sets), reading := _Reading(answered.version, answered.columns))
+                repeated.append((answered.repeated, reading))
+            by_digest = {_digest(rows): rows for rows in self._known}
+            for digests, reading in repeated:
+                self._note([by_digest[each] for each in digests], reading)
+        except (OSError, KeyError, msgspec.DecodeError) as error:
             raise JournalError(f"the record of rows in {path} cannot be read ({error}); restore it") from error
 
-    def _note(self, sets: list[bytes], reading: _Reading) -> None:
-        for each in sets:
-            self._known[int.from_bytes(each)].add(reading)
+    def _note(self, sets: Iterable[int], reading: _Reading) -> None:
+        for rows in sets:
+            if rows not in self._known:
+                self._by_size[rows.bit_count()].append(rows)
+                self._bytes += rows.bit_length() // 8
+            self._known.setdefault(rows, set()).add(reading)
+
+    def _alike(self, rows: int, most_rows: int) -> Iterator[int]:
+        """The known sets whose size allows them to differ from these rows in at most so many."""
+        size = rows.bit_count()
+        for other in range(max(0, size - most_rows), size + most_rows + 1):
+            yield from self._by_size.get(other, ())
+
+    @property
+    def _is_full(self) -> bool:
+        return len(self._known) >= _MAX_KNOWN or self._bytes >= _MAX_KNOWN_BYTES
 
     @property
     def is_empty(self) -> bool:
@@ -95,48 +122,47 @@ class RowRecord:
         return not self._known
 
     def objections(self, job: RowSets) -> list[Objection]:
-        """One objection with all reasons to ask a person, or none. A study logs it if all are differences."""
-        size, few = len(job.persons), f"fewer than {self._least} persons"
-        present = job.persons >= 0
-        most_rows = int(np.sort(np.bincount(job.persons[present]))[::-1][: self._least - 1].sum() + (~present).sum())
-
-        def few_in(rows: int) -> int:
-            """The number of persons in these rows if they are too few, and otherwise 0."""
-            if not 0 < rows.bit_count() <= most_rows:
-                return 0
-            bits = np.unpackbits(np.frombuffer(rows.to_bytes((size + 7) // 8), np.uint8), count=size)
-            # Rows that are gone may be earlier forms of those that are there, so they add no person.
-            persons = max(1, len(np.unique(job.persons[present & (bits > 0)])))
-            return persons if persons < self._least else 0
-
-        others = dict.fromkeys(self._known, "those of an earlier job")
+        """One objection with the reasons to ask a person, or none. Only a job on few persons waits in a study too."""
+        few, fewer = _FewPersons(job.persons, self._least), f"fewer than {self._least} persons"
         reasons = list[tuple[str, int]]()
-        has_small_set = False
+        earlier = dict[int, str]()
+        is_about_few = False
         for rows, name in job.sets.items():
             if rows not in self._known:
-                if persons := few_in(rows):
-                    reasons.append((f"{name} are those of {few}", persons))
-                    has_small_set = True
-                elif near := [other for other in others if few_in(rows ^ other)]:
-                    persons = min(few_in(rows ^ other) for other in near)
-                    reasons.append((f"{name} and {others[near[0]]} differ by {few}", persons))
-            others[rows] = name
+                if persons := few.count(rows):
+                    reasons.append((f"{name} are those of {fewer}", persons))
+                    is_about_few |= name == _JOB_ROWS
+                elif near := few.nearest(rows, chain(self._alike(rows, few.most_rows), earlier)):
+                    other = earlier.get(near[0], "those of an earlier job")
+                    reasons.append((f"{name} and {other} differ by {fewer}", near[1]))
+            earlier[rows] = name
             for column, edits in job.edits.items():
-                if persons := min(filter(None, map(few_in, self._differences(rows, column, edits))), default=0):
-                    corrected = f"{name} differ from an earlier job's in {few}, as {column!r} was corrected since"
+                differences = self._differences(rows, column, edits, few.most_rows)
+                if persons := min(filter(None, map(few.count, differences)), default=0):
+                    corrected = f"{name} differ from an earlier job's in {fewer}, as {column!r} was corrected since"
                     reasons.append((corrected, persons))
-        if not reasons:
-            return []
-        sentence = f"{'; '.join(dict(reasons))}; the answers can show these persons"
-        fewest = min(persons for _, persons in reasons)
-        return [Objection("min_rows", sentence, "waits" if has_small_set else "logged", fewest)]
+        found = _objections(reasons, "waits" if is_about_few else "logged")
+        if self._is_full and not job.sets.keys() <= self._known.keys():
+            full = "the record of rows is full, so later jobs cannot be compared with the rows of this one"
+            found.append(Objection("min_rows", full, "logged"))
+        return found
 
-    def _differences(self, rows: int, column: str, edits: Mapping[int, int]) -> Iterator[int]:
+    def design_objections(self, design: RowSets, prepared: Collection[int]) -> list[Objection]:
+        """The same for the sets of a final design. They may differ from `prepared`, the job's own earlier sets."""
+        few, reasons = _FewPersons(design.persons, self._least), []
+        for rows, name in design.sets.items():
+            others = (each for each in self._alike(rows, few.most_rows) if each not in prepared)
+            if rows not in self._known and (near := few.nearest(rows, others)):
+                sentence = f"{name} and those of an earlier job differ by fewer than {self._least} persons"
+                reasons.append((sentence, near[1]))
+        return _objections(reasons, "logged")
+
+    def _differences(self, rows: int, column: str, edits: Mapping[int, int], most_rows: int) -> Iterator[int]:
         """For each set that was answered before a column was corrected: the rows in which the column differs now."""
         if any(each.version >= max(edits) and each.has(column) for each in self._known.get(rows, ())):
             return
-        for other, readings in self._known.items():
-            for version in {each.version for each in readings if each.has(column)}:
+        for other in self._alike(rows, most_rows):
+            for version in {each.version for each in self._known[other] if each.has(column)}:
                 since = reduce(or_, (edited for number, edited in edits.items() if number > version), 0)
                 if since & rows & other:
                     yield (rows ^ other) | (since & rows)
@@ -144,72 +170,120 @@ class RowRecord:
     def add(self, job: RowSets) -> None:
         """Save the sets of a job that this site accepts."""
         reading = _Reading(job.version, job.columns)
-        if new := sorted(rows for rows in job.sets if reading not in self._known.get(rows, ())):
-            sets = [each.to_bytes((each.bit_length() + 7) // 8) for each in new]
-            content = msgspec.msgpack.encode(_Answered(job.version, job.columns, sets))
+        unnoted = sorted(rows for rows in job.sets if reading not in self._known.get(rows, ()))
+        repeated = [rows for rows in unnoted if rows in self._known]
+        new = [] if self._is_full else [rows for rows in unnoted if rows not in self._known]
+        if new or repeated:
+            answered = _Answered(job.version, job.columns, [*map(_bytes, new)], [*map(_digest, repeated)])
+            content = msgspec.msgpack.encode(answered)
             save(self._path / f"{hashlib.sha256(content).hexdigest()[:32]}.sets", content)
-            self._note(sets, reading)
+            self._note((*new, *repeated), reading)
+
+
+class _FewPersons:
+    """Counts the persons in sets of rows, as far as they are too few."""
+
+    def __init__(self, persons: Counts, least: int) -> None:
+        self._persons, self._least = persons, least
+        self._present = persons >= 0
+        largest = np.sort(np.bincount(persons[self._present]))[::-1][: least - 1]
+        self.most_rows = int(largest.sum() + (~self._present).sum())
+        """The most rows that too few persons can have."""
+
+    def count(self, rows: int) -> int:
+        """The number of persons in these rows if they are too few, and otherwise 0."""
+        if not 0 < rows.bit_count() <= self.most_rows:
+            return 0
+        size = len(self._persons)
+        bits = np.unpackbits(np.frombuffer(rows.to_bytes((size + 7) // 8), np.uint8), count=size)
+        # Rows that are gone may be earlier forms of those that are there, so they add no person.
+        persons = max(1, len(np.unique(self._persons[self._present & (bits > 0)])))
+        return persons if persons < self._least else 0
+
+    def nearest(self, rows: int, others: Iterable[int]) -> tuple[int, int] | None:
+        """The first of the others that differs by too few persons, and the fewest by which any does."""
+        near = {other: persons for other in others if (persons := self.count(rows ^ other))}
+        return (next(iter(near)), min(near.values())) if near else None
+
+
+def _objections(reasons: Sequence[tuple[str, int]], in_study: Literal["logged", "waits"]) -> list[Objection]:
+    if not reasons:
+        return []
+    sentence = f"{'; '.join(dict(reasons))}; the answers can show these persons"
+    return [Objection("min_rows", sentence, in_study, min(persons for _, persons in reasons))]
+
+
+def _bytes(rows: int) -> bytes:
+    return rows.to_bytes((rows.bit_length() + 7) // 8)
+
+
+def _digest(rows: int) -> bytes:
+    return hashlib.sha256(_bytes(rows)).digest()[:16]
 
 
 def row_sets(config: Config[Any], table: SiteTable, min_rows: int) -> RowSets:
     """The sets of a course. `table`: all rows, read without its subset and derived columns. Raises ConfigError."""
-    used, sets = course_table(config, table, parts := dict[str, SiteColumn]()), dict[int, str]()
-    for name, chosen in _masks(config, table, used, parts, min_rows):
+    used, sets = course_table(config, table), dict[int, str]()
+
+    def of_table(chosen: _Mask) -> _Mask:
         rows = np.zeros(len(table), bool)
         rows[used.origins[chosen]] = True
+        return rows
+
+    def note(name: str, rows: _Mask) -> None:
         sets.setdefault(int.from_bytes(np.packbits(rows).tobytes()), name)
         require(len(sets) <= _MAX_SETS, f"the job has more than {_MAX_SETS:,} groups of rows; use fewer categories")
+
+    def note_part(part: Expression, found: SiteColumn, given: Sequence[SiteColumn]) -> None:
+        for name, rows in _of_part(part, found, given, counting, min_rows):
+            note(name, rows)
+
+    complete = _complete_rows(config, used)
+    note(_JOB_ROWS, counting := of_table(complete))
+    for name, chosen in _of_columns(config.shape.settings.by, table, used, complete, min_rows):
+        note(name, of_table(chosen))
+    # Each part is judged as it is computed, since all together would fill the memory.
+    evaluator_of(config.data, table.columns, len(table), note_part).derive(config.data.derive)
     persons = np.arange(len(table)) if table.persons is None else np.unique(table.persons, return_inverse=True)[1]
     return RowSets(sets, persons)
 
 
-def _masks(
-    config: Config[Any], table: SiteTable, used: SiteTable, parts: dict[str, SiteColumn], least: int
-) -> Iterator[tuple[str, _Mask]]:
-    settings, rows = config.shape.settings, np.ones(len(used), bool)
+def _complete_rows(config: Config[Any], used: SiteTable) -> _Mask:
+    rows = np.ones(len(used), bool)
     if config.shape.result in ("coefficients", "hazards") or config.data.missing == "drop":
         rows &= ~np.isnan([each.cells for each in used.columns.values()]).any(0)
-    if settings.weight:
-        rows &= used.numbers(settings.weight) > 0
-    yield "the job's rows", rows
+    if weight := config.shape.settings.weight:
+        rows &= used.numbers(weight) > 0
+    return rows
+
+
+def _of_columns(by: str, table: SiteTable, used: SiteTable, rows: _Mask, least: int) -> Iterator[tuple[str, _Mask]]:
+    """The sets behind the counts and the mean of each column."""
     groups = {name: _groups(column) for name, column in used.columns.items()}
     for name in groups.keys() & table.columns.keys():  # the methods protect values that are rare in the table itself
         own = table.columns[name]
         whole = _groups(own if used.columns[name].values is None else own.as_categories())
         counts = np.bincount(whole + 1)[whole + 1]
         groups[name] = np.where(np.minimum(counts, (whole >= 0).sum() - counts) < least, -1, whole)[used.origins]
-    by = [groups[name] for name in matches([settings.by], groups).values()]
     for name, column in used.columns.items():
         yield f"the rows that have {name}", (known := rows & ~np.isnan(column.cells))
-        yield from _cells(name, known, [groups[name]])
-        yield from _cells(f"{settings.by} that have {name}", known, by)
-    formula = read_formula(settings.formula)
-    for name, spline in formula.splines.items():
-        yield from _beyond_knots(spline.call, used.numbers(name), rows, least)
-    for names in (*formula.interactions, settings.strata):
-        yield from _cells(":".join(names), rows, [groups[name] for name in matches(names, groups).values()])
-    yield from _of_parts(config.data.derive, parts, rows, least)
+        yield from _cells(name, known, groups[name])
+        for divider in matches([by], groups).values():
+            yield from _cells(f"{by} that have {name}", known, groups[divider])
 
 
-def _of_parts(
-    derive: Mapping[str, str], parts: dict[str, SiteColumn], rows: _Mask, least: int
+def _of_part(
+    part: Expression, found: SiteColumn, given: Sequence[SiteColumn], rows: _Mask, least: int
 ) -> Iterator[tuple[str, _Mask]]:
-    """The sets behind each step of the derived columns."""
-    for part in (part for each in in_sequence(derive).values() for part in each.parts()):
-        if part.arguments and (found := parts.get(part.text)) is not None:
-            name, known = part.text[:80], rows & ~np.isnan(found.cells)
-            yield from _cells(name, known, [_groups(found)])
-            yield f"the rows that decide {name}", _deciding(found.cells, known, least)
-            for given in part.arguments if part.kind in _NEARLY_IDENTICAL else ():
-                if given.text in parts:
-                    yield f"the rows that {name} changes", known & (found.cells != parts[given.text].cells)
-
-
-def _beyond_knots(spline: Expression, x: Numbers, rows: _Mask, least: int) -> Iterator[tuple[str, _Mask]]:
-    """The few rows that decide a spline's end. Its columns are unknown while the course names only some knots."""
-    for knot in (*(spline.arguments[1].value or ()), *(spline.arguments[2].value or ())):
-        for side in (np.maximum(x, knot), np.minimum(x, knot)):
-            yield f"the rows that decide {spline.text[:80]}", _deciding(side, rows, least)
+    """The sets behind one step of a derived column. They can hide in the last digits of a sum."""
+    name, known = part.text[:80], rows & ~np.isnan(found.cells)
+    yield from _cells(name, known, _groups(replace(found, cells=np.where(rows, found.cells, np.nan))))
+    yield f"the rows that decide {name}", _deciding(found.cells, known, least)
+    if part.kind in _NEARLY_IDENTICAL:
+        arguments = (each for each in part.arguments if each.kind != "list")
+        for argument, column in zip(arguments, given, strict=True):
+            if argument.kind != "constant":
+                yield f"the rows that {name} changes", known & (found.cells != column.cells)
 
 
 def _groups(column: SiteColumn) -> Counts:
@@ -221,12 +295,10 @@ def _groups(column: SiteColumn) -> Counts:
     return np.where(known, cells, -1).astype(np.int64)
 
 
-def _cells(name: str, rows: _Mask, factors: list[Counts]) -> Iterator[tuple[str, _Mask]]:
-    """The rows of each combination of groups."""
-    if factors := [each for each in factors if (each >= 0).any()]:
-        cell = np.ravel_multi_index([each + 1 for each in factors], [each.max() + 2 for each in factors])
-        for each in np.unique(cell[rows & (np.min(factors, 0) >= 0)]):
-            yield f"the rows with one value of {name}", rows & (cell == each)
+def _cells(name: str, rows: _Mask, groups: Counts) -> Iterator[tuple[str, _Mask]]:
+    """The rows of each group."""
+    for each in np.unique(groups[rows & (groups >= 0)]):
+        yield f"the rows with one value of {name}", rows & (groups == each)
 
 
 def _deciding(cells: Numbers, known: _Mask, least: int) -> _Mask:

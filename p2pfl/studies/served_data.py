@@ -36,6 +36,7 @@ from p2pfl.studies.jobs import DataOffer
 from p2pfl.studies.row_changes import RowChanges, compared
 from p2pfl.studies.row_record import RowRecord, RowSets, row_sets
 from p2pfl.studies.site_file import DataRules
+from p2pfl.studies.span_record import SpanRecord
 from p2pfl.studies.store import load, save
 from p2pfl.text import name_key
 from p2pfl.topology.file import toml_value
@@ -192,6 +193,8 @@ class ServedData:
         if kept != self._kept:
             save(self.folder / "version.json", kept)
         self._kept, self._frozen = kept, frozen
+        self._places = np.array(kept.places, np.int64)
+        self._span: SpanRecord | None = None
         self._parsed: tuple[object, SiteTable] | None = None
         self.rules = replace(self.rules, policy=replace(self._policy, person=kept.person))
         policy, ledger = asdict(self.rules.policy), self.rules.ledger
@@ -299,7 +302,7 @@ class ServedData:
         table, kept = self.table(config), self._kept
         unnamed = f"data.person: some rows have no value in {config.data.person!r}; publish the table without them"
         require(len(table) == len(kept.places), unnamed)
-        found, places = row_sets(with_cell_uses(config), table, self.rules.policy.rows), np.array(kept.places)
+        found, places = row_sets(with_cell_uses(config), table, self.rules.policy.rows), self._places
         sets = {}
         for rows, name in found.sets.items():
             chosen = np.unpackbits(np.frombuffer(rows.to_bytes(-(-len(table) // 8)), np.uint8), count=len(table))
@@ -312,6 +315,21 @@ class ServedData:
             for key in sorted(columns & kept.edits.keys())
         }
         return RowSets(sets, persons, self.version, columns, edits)
+
+    def bitmap(self, rows: Counts) -> int:
+        """Some rows of the table, by their numbers, as a set of `sets_of`."""
+        return _bitmap(self._places, rows, self._kept.size)
+
+    def owners(self, sets: RowSets) -> Counts:
+        """The number of each row's person, in the order of the table."""
+        return sets.persons[len(sets.persons) - 1 - self._places]
+
+    @property
+    def span(self) -> SpanRecord:
+        """The columns of recent answers. They have the values of rows, so they lie with the copy, and go with it."""
+        if self._span is None:
+            self._span = SpanRecord(self.file.parent / f"answers-{self.version}", len(self._places))
+        return self._span
 
     def offer(self) -> DataOffer:
         """What other members may know of these data, with the study's names for the columns."""
@@ -351,7 +369,7 @@ class ServedData:
         return replace(config, data=SiteSpec.of(config.data, export))
 
 
-def _bitmap(places: Counts, chosen: NDArray[np.bool_], size: int) -> int:
+def _bitmap(places: Counts, chosen: NDArray[np.bool_] | Counts, size: int) -> int:
     """A number that has the bit of each chosen row's place."""
     bits = np.zeros(size, bool)
     bits[places[chosen]] = True

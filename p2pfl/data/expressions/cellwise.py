@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -11,7 +11,7 @@ import numpy as np
 from p2pfl.data.column_uses import DATE, ColumnUse, column_uses
 from p2pfl.data.expression_syntax import Expression
 from p2pfl.data.expressions.operands import as_numbers
-from p2pfl.data.expressions.values import Evaluator
+from p2pfl.data.expressions.values import Evaluator, PartWatch
 from p2pfl.data.names import is_number, places_of
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec
@@ -35,7 +35,7 @@ class CellwiseEvaluator(Evaluator):
         columns: Mapping[str, SiteColumn],
         rows: int,
         uses: Mapping[str, ColumnUse],
-        watch: Callable[[str, SiteColumn], None] | None = None,
+        watch: PartWatch | None = None,
     ) -> None:
         self._uses = uses
         used = {name: _as_used(each, uses[key]) for name, each in columns.items() if (key := name_key(name)) in uses}
@@ -108,7 +108,7 @@ def evaluator_of(
     spec: DataSpec,
     columns: Mapping[str, SiteColumn],
     rows: int,
-    watch: Callable[[str, SiteColumn], None] | None = None,
+    watch: PartWatch | None = None,
 ) -> Evaluator:
     """The evaluator for the expressions of these settings."""
     if spec.cell_uses is None:

@@ -23,7 +23,10 @@ from p2pfl.data.names import matches, told_apart
 from p2pfl.data.site_column import Numbers, SiteColumn
 from p2pfl.errors import require
 
-__all__ = ["Evaluator"]
+__all__ = ["Evaluator", "PartWatch"]
+
+PartWatch = Callable[[Expression, SiteColumn, Sequence[SiteColumn]], None]
+"""Gets each computed part of an expression, its values, and those of its arguments."""
 
 _OF_NUMBERS: Mapping[str, Callable[..., Any]] = {
     "Add": np.add, "Sub": np.subtract, "Mult": np.multiply, "Div": np.divide, "Pow": np.power, "USub": np.negative,
@@ -44,11 +47,9 @@ _LAST_DAY = 2_932_896  # of the year 9999
 
 
 class Evaluator:
-    """Computes expressions for the rows of one table. `watch` gets the text and the values of each part of them."""
+    """Computes expressions for the rows of one table."""
 
-    def __init__(
-        self, columns: Mapping[str, SiteColumn], rows: int, watch: Callable[[str, SiteColumn], None] | None = None
-    ) -> None:
+    def __init__(self, columns: Mapping[str, SiteColumn], rows: int, watch: PartWatch | None = None) -> None:
         self.columns, self._rows, self._watch = dict(columns), rows, watch
 
     def derive(self, derive: Mapping[str, str]) -> dict[str, SiteColumn]:
@@ -85,8 +86,8 @@ class Evaluator:
             given = [compute(each) for each in expression.arguments if each.kind != "list"]
             with np.errstate(all="ignore"), blaming(f"has {expression.text[:60]!r}, which"):
                 found = replace(self._apply(expression, given), is_truth=expression.is_condition(self._is_truth))
-        if self._watch is not None:
-            self._watch(expression.text, _finite(found))
+            if self._watch is not None:
+                self._watch(expression, _finite(found), given)
         return found
 
     def _constant(self, value: float | str | None) -> SiteColumn:

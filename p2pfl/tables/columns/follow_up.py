@@ -24,6 +24,7 @@ class FollowUp:
         for role in filter(is_stratum, roles):
             own = np.unique(roles[role], return_inverse=True)[1]
             strata = np.unique(strata * len(labels) + own, return_inverse=True)[1]
+        self.strata = strata
         times = np.concatenate([roles.get("entry", np.full(len(labels), -np.inf)), roles["time"]])
         keys = np.unique(times, return_inverse=True)[1].reshape(2, -1) + strata * len(times)
         self.events, self.weights = labels > 0, roles.get("weight", np.ones(len(labels)))

@@ -29,6 +29,7 @@ from p2pfl.tables.columns.persons import PERSON, Persons, shares_at
 from p2pfl.tables.methods.by_site import FittedBySite
 from p2pfl.tables.methods.questions import SiteNames
 from p2pfl.tables.methods.totals import decoded
+from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.method import Question, UnmaskedAnswer
 
 __all__ = ["FittedWithKnots"]
@@ -92,6 +93,23 @@ class FittedWithKnots(FittedBySite):
         for name, call in self._calls.items():
             counts[name] = _counts(call, table, name, np.array(search.edges[name]), least if is_guarded else 0)
         return Summand(counts)
+
+    def design_key(self, question: bytes) -> bytes:
+        """See DesignedMethod. Other knots make another design."""
+        if not self._calls:
+            return super().design_key(question)
+        if question[:1] != _FIT:
+            return b""
+        asked = msgspec.msgpack.decode(question[1:], type=_WithKnots)
+        key = super().design_key(asked.content)
+        return key and key + msgspec.msgpack.encode(asked.knots)
+
+    def added(self, question: bytes, table: SiteTable) -> AddedRows:
+        """See DesignedMethod."""
+        if not self._calls:
+            return super().added(question, table)
+        asked = msgspec.msgpack.decode(question[1:], type=_WithKnots)
+        return self._fixed(asked.knots).added(asked.content, self._with_bases(asked.knots, table))
 
     def advance(self, state: bytes, total: Total | Sequence[UnmaskedAnswer]) -> Question | bytes:
         """Take the answers of one stage, and go on to the next."""

@@ -58,6 +58,7 @@ from p2pfl.tables.methods.totals import (
     take_names,
     take_products,
 )
+from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.engine import table_algorithm
 from p2pfl.tables.sums.method import Question, TableSettings, UnmaskedAnswer
 from p2pfl.tables.sums.noisy import BoundedMethod
@@ -135,6 +136,14 @@ class TableLearner(ABC):
     @abstractmethod
     def advance(self, state: bytes, total: Total) -> Question | bytes:
         """The next question, or the result as a JSON object."""
+
+    def design_key(self, question: bytes) -> bytes:
+        """See DesignedMethod. Empty if the method does not show its design."""
+        return b""
+
+    def added(self, question: bytes, table: SiteTable) -> AddedRows:
+        """See DesignedMethod."""
+        raise NotImplementedError
 
 
 class _SiteColumns(Struct):
@@ -268,6 +277,14 @@ class PreparedMethod:
         if not wanted.products:  # a regression counts them later, with its incomplete rows
             counts[OF_DROPPED] = [len(table) - len(view), persons_in(table.persons, ~kept)]
         return Summand({**own.counts, **counts}, own.reals)
+
+    def design_key(self, question: bytes) -> bytes:
+        """See DesignedMethod."""
+        return self.learner.design_key(question[1:]) if question[:1] == _LEARNING else b""
+
+    def added(self, question: bytes, table: SiteTable) -> AddedRows:
+        """See DesignedMethod."""
+        return self.learner.added(question[1:], table)
 
     def _view(self, asked: _Preparation, table: SiteTable) -> tuple[SiteTable, NDArray[np.bool_]]:
         """The used columns under the course's names, with the rows that count; and which of all rows these are."""

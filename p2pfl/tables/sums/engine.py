@@ -121,9 +121,17 @@ class TableNode(SumRouter):
     # -- answering -------------------------------------------------------------------------------------------------
 
     def serve(
-        self, node: Node, topic: str, may_ask: Callable[[str], bool], check: Callable[..., Awaitable[None]]
+        self,
+        node: Node,
+        topic: str,
+        may_ask: Callable[[str], bool],
+        check: Callable[..., Awaitable[None]],
+        admit: Callable[[bytes, SiteTable], Awaitable[None]] | None = None,
     ) -> Contributor:
-        """Answer the questions of a topic from now on; see SumRules. This and `add` need no seats on the node."""
+        """Answer the questions of a topic from now on; see SumRules. This and `add` need no seats on the node.
+
+        `admit` gets each sum's question before it is answered. It may wait, or raise CourseError.
+        """
         table, method = self._table, self.method
         floors = replace(self._floors, needs_masks=self._floors.needs_masks or self._settings.privacy == "masked")
         assert table is not None, "only a site with a table answers"
@@ -134,6 +142,8 @@ class TableNode(SumRouter):
 
         async def answer(question: bytes) -> Summand:
             with self._answering(node, question) as content:
+                if admit is not None:
+                    await admit(content, table)
                 if noisy is not None:
                     return await noisy.answer(contributor.history, content)
                 return await offload(size, method.answer, content, table, contributor.history)

@@ -67,11 +67,10 @@ def test_a_network_reads_what_an_edited_file_has():
     assert (found.record.rows_read, found.record.rows_used) == (400, len(expected.y))
 
 
-def test_a_table_that_is_read_already_tells_its_rows_and_the_parts_of_expressions(raw):
-    used = course_table(course("glm"), kit.table_of(raw), parts := {})
+def test_a_table_that_is_read_already_tells_its_rows(raw):
+    used = course_table(course("glm"), kit.table_of(raw))
     assert list(used.columns) == [*DATA["use"], "y"]
     assert used.take(np.arange(5, 9)).origins.tolist() == raw.index[raw.age >= 30][5:9].tolist()
-    assert parts["m^2"].cells == pytest.approx(raw.m[used.origins] ** 2)
 
 
 @pytest.mark.slow

@@ -26,15 +26,12 @@ def role_columns(config: Config[Any]) -> list[str]:
     return [name for name in named if name]
 
 
-def course_table(config: Config[Any], table: SiteTable, parts: dict[str, SiteColumn] | None = None) -> SiteTable:
-    """The rows and columns that a course uses, of a table that was read without it. Raises ConfigError.
-
-    `parts` gets the values in these rows of every part of an expression, by its text.
-    """
+def course_table(config: Config[Any], table: SiteTable) -> SiteTable:
+    """The rows and columns that a course uses, of a table that was read without it. Raises ConfigError."""
     config = with_cell_uses(config)
     spec, formula = config.data, read_formula(config.shape.settings.formula if config.shape.is_built_in else "")
     spec.check_new_names(table.columns)
-    evaluator = evaluator_of(spec, table.columns, len(table), None if parts is None else parts.__setitem__)
+    evaluator = evaluator_of(spec, table.columns, len(table))
     columns = {**table.columns, **evaluator.derive(spec.derive)}
     kept = evaluator.chosen(spec.where)
     dropped = matches(spec.drop, columns).values()
@@ -57,8 +54,6 @@ def course_table(config: Config[Any], table: SiteTable, parts: dict[str, SiteCol
     found = _with_inputs(config, table, columns)
     if not spec.where:
         return found
-    if parts:
-        parts.update(SiteTable(parts).take(kept).columns)
     record = table.record.plus([outside_subset(int((~kept).sum()))])
     return replace(found.take(kept), record=record, stated=0 if config.privacy.plain else table.units)
 

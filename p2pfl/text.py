@@ -10,6 +10,7 @@ import codecs
 import re
 import unicodedata
 from collections.abc import Sequence
+from functools import lru_cache
 
 __all__ = ["cell", "decode_text", "json_line", "name_cell", "name_key", "one_line", "plain", "printable", "some"]
 
@@ -141,4 +142,11 @@ def name_key(name: str) -> str:
     >>> name_key(" Blood pressure") == name_key("BLOOD_PRESSURE") == name_key("BloodPressure")
     True
     """
+    return _kept_key(name) if len(name) <= 100 else _key(name)  # a peer's long texts must not stay in memory
+
+
+def _key(name: str) -> str:
     return re.sub(r"[\s_]+", "", unicodedata.normalize("NFKC", name).casefold()) or name
+
+
+_kept_key = lru_cache(maxsize=1 << 14)(_key)

@@ -44,6 +44,8 @@ def matches(wanted: Iterable[str], there: Collection[str]) -> dict[str, str]:
     {'age': 'AGE', 'town': 'town'}
     """
     names, present = dict.fromkeys(wanted), set(there)
+    if names.keys() <= present:  # the keys of a wide table take long
+        return {name: name for name in names}
     free = [name for name in there if name not in names]
     counts = Counter(map(name_key, free))
     similar = {name_key(name): name for name in free if counts[name_key(name)] == 1}

@@ -43,6 +43,7 @@ from p2pfl.topology.file import toml_value
 
 __all__ = ["ServedData"]
 
+_READINGS = 8  # of the frozen copy that stay in memory, so that methods can alternate
 _UNTOLD = ("code", "columns", "person", "values")  # rules that name what only the site should know
 
 
@@ -195,7 +196,7 @@ class ServedData:
         self._kept, self._frozen = kept, frozen
         self._places = np.array(kept.places, np.int64)
         self._span: SpanRecord | None = None
-        self._parsed: tuple[object, SiteTable] | None = None
+        self._parsed: list[tuple[object, SiteTable]] = []
         self.rules = replace(self.rules, policy=replace(self._policy, person=kept.person))
         policy, ledger = asdict(self.rules.policy), self.rules.ledger
         self.options = NodeOptions(**policy, privacy_ledgers=self._ledgers, privacy_data=ledger)
@@ -267,9 +268,12 @@ class ServedData:
         is_sound = not self._frozen.has_total or config.data.cell_uses is not None  # earlier releases froze such files
         require(is_sound, f"the last line of {self.file.name} looks like a total; remove it, and publish")
         key = reading_spec(config.data), columns_read(config)
-        if (parsed := self._parsed) is None or parsed[0] != key:
-            parsed = self._parsed = key, whole_table(config.data, self.grid, key[1])
-        return parsed[1]
+        parsed = self._parsed  # another thread may replace it
+        table = next((each for known, each in parsed if known == key), None)
+        if table is None:
+            table = whole_table(config.data, self.grid, key[1])
+        self._parsed = [*(each for each in parsed if each[1] is not table), (key, table)][-_READINGS:]
+        return table
 
     def differing_setting(self, course: Config[Any], localised: Config[Any]) -> str:
         """The name of a setting of a submitter's course that disagrees with the dictionary; empty if all agree."""

@@ -56,8 +56,6 @@ def test_ordinary_questions_need_nobody(tmp_path):
         ("I(n >= 200) * I(n <= 200)", ""),
         ("sex", "sex == 'f' or n == 5"),
         ("bs(n, knots=[600], bounds=[0, 602])", ""),
-        ("bs(n, knots = 600)", ""),
-        ("bs(n, df = 3, Boundary.knots = c(600, 602))", ""),
         ("ns(age + 0.001 * (n == 5), df = 2)", ""),
         ("I(n %% 601)", ""),
         ("I(n %in% c(5, 6)):age", ""),

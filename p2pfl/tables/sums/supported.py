@@ -164,10 +164,8 @@ def _support_of(total: Total) -> _Support:
 
 def _totals(support: _Support, fits: Sequence[BlockFit]) -> list[Numbers]:
     sizes = [each.support.size for each in fits]
-    if (
-        len(support.products) != 8 * sum(sizes)
-        or not np.isfinite(found := np.frombuffer(support.products, "<f8")).all()
-    ):
+    found = np.frombuffer(support.products, "<f8", len(support.products) // 8)
+    if len(found) != sum(sizes) or not np.isfinite(found).all():
         raise CourseError("the question has totals that do not fit its design")
     parts = np.split(found, np.cumsum(sizes)[:-1])
     return [part.reshape(fit.support.shape) for part, fit in zip(parts, fits, strict=True)]

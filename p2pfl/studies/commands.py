@@ -41,12 +41,14 @@ class SitesOptions:
 
 @dataclass(frozen=True, slots=True)
 class SubmitOptions(SitesOptions):
-    """Give a course to all sites that offer these data, wait for it, and fetch its result. Ctrl-C leaves it running."""
+    """Give a course to the sites that offer these data, wait for it, and fetch its result. Ctrl-C leaves it running."""
 
     course: Positional[Path] = Path("course.toml")
     """The course file. The sites replace its data.source and its number of nodes."""
     data: str = ""
     """The name of the data, as `p2pfl sites` shows it."""
+    at: tuple[str, ...] = field(default=(), kw_only=True)
+    """The names of the sites to ask. By default, all that offer the data."""
     expires_hours: float = 168.0
     """The job ends after this time, if a site is still away or has not agreed."""
     wait: bool = True
@@ -94,7 +96,8 @@ def submit_command(arguments: list[str]) -> int:
     options = parse(SubmitOptions, arguments, "p2pfl submit")
     require(bool(options.data), "--data is missing; name the data, as `p2pfl sites` shows them")
     service, display = options.opened()
-    job = service.job(service.submit(written_tables(options.course), options.data, 3600 * options.expires_hours))
+    tables = written_tables(options.course)
+    job = service.job(service.submit(tables, options.data, 3600 * options.expires_hours, at=options.at))
     _print(display, [f"job {job.id[:8]} at {', '.join(job.sites)}; it goes on without this command"])
     job = service.follow(job.id, display.line) if options.wait else job
     display.row("job", **msgspec.to_builtins(job))
@@ -117,7 +120,7 @@ def jobs_command(arguments: list[str]) -> int:
     else:
         require(bool(options.job), f"the job is missing; write p2pfl jobs {action} ID, with an id from `p2pfl jobs`")
         act = {"approve": service.approve, "refuse": service.refuse, "cancel": service.cancel}.get(action, service.job)
-        jobs = [job := act(options.job)]
+        jobs = [job := service.wait(options.job, 0) if action == "fetch" else act(options.job)]
         _print(display, [f"job {job.id[:8]}: {job.standing}", *(_details(job) if action == "show" else ())])
         if action == "fetch":
             _fetch(service, display, job, options.runs)
@@ -147,7 +150,9 @@ def _summary(job: JobView) -> list[str]:
 def _details(job: JobView) -> list[str]:
     asked = f"{job.submitter} asks for {job.method} on {job.data} at {', '.join(job.sites)}"
     objections = (f"objection: {each}" for each in job.objections)
-    return [*objections, asked, *job.question(), *job.terms, f"expires {local_time(job.expires)}; folder {job.folder}"]
+    absent = (f"{name} is left out: {reason}" for name, reason in job.left_out.items())
+    end = f"expires {local_time(job.expires)}; folder {job.folder}"
+    return [*objections, asked, *absent, *job.question(), *job.terms, end]
 
 
 def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> None:

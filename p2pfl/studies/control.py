@@ -6,7 +6,7 @@ import os
 import shutil
 import socket
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -59,9 +59,11 @@ class SiteClient:
         """All members, with the data that they offer."""
         return self._call(list[SiteView], "sites")
 
-    def submit(self, tables: Mapping[str, Any], data: str, expires_seconds: float = EXPIRES_SECONDS) -> str:
-        """Give a course to all sites that offer these data. Returns the job's id, or that of an equal earlier job."""
-        return self._call(str, "submit", tables, data, expires_seconds)
+    def submit(
+        self, tables: Mapping[str, Any], data: str, expires_seconds: float = EXPIRES_SECONDS, *, at: Sequence[str] = ()
+    ) -> str:
+        """Give a course to the sites named in `at`, or to all with these data. Returns the id of a new or equal job."""
+        return self._call(str, "submit", tables, data, expires_seconds, at)
 
     def jobs(self) -> list[JobView]:
         """All jobs, the oldest first."""
@@ -72,7 +74,10 @@ class SiteClient:
         return self._call(JobView, "job", job_id)
 
     def wait(self, job_id: str, seconds: float | None = None) -> JobView:
-        """The job as soon as it has ended, or as it is after so many seconds."""
+        """The job as soon as it has ended, or as it is after so many seconds.
+
+        If a site stands aside, this and `result` follow the question to the job that asks the other sites.
+        """
         return self._call(JobView, "wait", job_id, seconds)
 
     def follow(self, job_id: str, tell: Callable[[str], object]) -> JobView:

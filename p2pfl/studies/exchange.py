@@ -117,7 +117,9 @@ class JobExchange:
             return bulk(msgspec.msgpack.encode(StudyNews(tuple(self._federation.kept.profiles.values()))))
         record, result = self._store.records[subject], b""
         new = tuple(each for each in record.stored.decisions if each not in known)
-        if any(each.read(SiteDecision).answer == "done" for each in new):
+        if not record.gets_result(self._node.id):  # it has no result to send with that decision
+            new = tuple(each for each in new if each.read(SiteDecision).answer != "done")
+        elif record.gets_result(member) and any(each.read(SiteDecision).answer == "done" for each in new):
             result = record.result_file.read_bytes()
             record.note_sent("the published result", [self._federation.name_of(member)], len(result))
         return bulk(msgspec.msgpack.encode(StudyNews((), record.stored.signed, new, result)))
@@ -133,7 +135,7 @@ class JobExchange:
             return news
         record = self._store.records.get(news.job.id)
         job = record.job if record else news.job.read(StudyJob, self._federation.signer)
-        if job.submitter != news.job.author or not {sender, self._node.id} <= {job.submitter, *job.sites}:
+        if job.submitter != news.job.author or not {sender, self._node.id} <= {job.submitter, *job.sites, *job.absent}:
             raise CourseError("a job is signed by its submitter, and goes only to those who take part")
         self.enter(record or self._store.add(news.job, self._now()), news.decisions, news.result)
         return news
@@ -142,14 +144,17 @@ class JobExchange:
         """Check and store decisions, with other fields of StoredJob. Raises CourseError and JournalError."""
         job, new = record.job, dict[tuple[str, str], SignedText]()
         entitled = {"done": {job.leader}, "cancelled": record.parties, "expired": record.parties}
+        entitled |= dict.fromkeys(("asks", "consents", "refused", "failed"), job.absent.union(job.sites))
         for signed in (each for each in decisions if each not in record.stored.decisions):
             said = signed.read(SiteDecision, self._federation.signer)
             is_own = (said.job, said.site) == (record.id, signed.author)
             if not is_own or said.site not in entitled.get(said.answer, job.sites):
                 raise CourseError("a decision is about another job, or from a member that has no say in it")
+            if said.answer == "aside" and (said.aside is None or said.aside.site != said.site or len(job.sites) == 1):
+                raise CourseError("a site stands aside for a reason of its own, and only if other sites remain")
             if record.has_said(said.site, said.answer) or (said.site, said.answer) in new:
                 continue
-            if said.answer == "done":
+            if said.answer == "done" and record.gets_result(self._node.id):
                 if hashlib.sha256(result).hexdigest() != said.result:
                     raise CourseError("a result is not the one that the leader has signed")
                 save(record.result_file, result)

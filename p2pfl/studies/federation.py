@@ -92,6 +92,10 @@ class Federation:
         )
         return sorted(views, key=lambda view: view.name)
 
+    def offers(self, data: str) -> dict[str, DataOffer]:
+        """The offers of these data by the id of the site, in the order of `views`."""
+        return {view.id: offer for view in self.views() for offer in view.offers if offer.name == data}
+
     def learn(self, profiles: Iterable[SignedText]) -> None:
         """Keep the profiles that are newer. Raises CourseError for a forged one."""
         for signed in profiles:

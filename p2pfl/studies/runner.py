@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
 from p2pfl.app.course.config import Config
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.node.node import Node
 from p2pfl.privacy.host_ledgers import HostLedgers
@@ -42,10 +43,19 @@ class LocalJob:
 
 
 class JobRunner(Protocol):
-    """Runs one kind of job. The text of its errors stays at the site, except that of `complete`."""
+    """Runs one kind of job. The text of its errors stays at the site, except at the submitter."""
 
     def complete(self, tables: dict[str, Any]) -> dict[str, Any]:
         """At the submitter: fill in what this kind needs besides topology.n and the data. Raises ConfigError."""
+
+    def columns(self, config: Config[Any]) -> Sequence[str]:
+        """The columns that a course names besides those in [data]'s `use`, `where` and `derive`."""
+
+    def fewest_sites(self, shape: CourseShape, chosen: int) -> int:
+        """The sites with which a job can go on if some of the `chosen` ones cannot take part."""
+
+    def check(self, config: Config[Any], sites: Sequence[str]) -> None:
+        """At the submitter: raise ConfigError if a complete course cannot run at the sites with these names."""
 
     def review(self, local: LocalJob) -> tuple[SiteFacts, str]:
         """In a thread, before each decision: the facts for the policy, and the key for a yes. A P2pflError refuses."""

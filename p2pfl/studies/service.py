@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -18,10 +18,21 @@ from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import ConfigError, CourseError, P2pflError, PolicyError, require, unknown
 from p2pfl.node.node import Node
+from p2pfl.studies.consent import LEFT_OUT_TERMS, OWN_TOTALS, SiteConsent
+from p2pfl.studies.coverage import covering_study
 from p2pfl.studies.erasure import erase_traces
 from p2pfl.studies.exchange import JobExchange
 from p2pfl.studies.federation import Federation
-from p2pfl.studies.jobs import EXPIRES_SECONDS, JobView, PublishedData, SignedText, SiteDecision, SiteView, StudyJob
+from p2pfl.studies.jobs import (
+    EXPIRES_SECONDS,
+    JobView,
+    LeftOut,
+    PublishedData,
+    SignedText,
+    SiteDecision,
+    SiteView,
+    StudyJob,
+)
 from p2pfl.studies.review import (
     JobReview,
     OpenRefusal,
@@ -34,8 +45,18 @@ from p2pfl.studies.review import (
 from p2pfl.studies.runner import JobRunner
 from p2pfl.studies.served_data import ServedData
 from p2pfl.studies.site_file import read_site_file
+from p2pfl.studies.standing_aside import (
+    StandsAside,
+    latest,
+    reason_of,
+    reasons_of,
+    refusal_of,
+    successor_of,
+    too_few_left,
+    without,
+)
 from p2pfl.studies.store import JobRecord, JobStore
-from p2pfl.studies.submission import completed_course, offers_of
+from p2pfl.studies.submission import chosen_of, offers_of, planned_job
 from p2pfl.studies.table_jobs import ASK_AGAIN, NoResult, TableJobs
 from p2pfl.studies.training_jobs import TrainingJobs
 from p2pfl.text import one_line
@@ -47,6 +68,7 @@ _LOOK_SECONDS = 1.0  # expiries and invitations cause no event
 _CATCH_UP_SECONDS = 10.0  # after a start, to hear of results before jobs count as expired
 _MAX_EXPIRY_SECONDS = 366 * 86400
 _MAX_REASON = 1000
+_CONSENT = " consent"  # after the id of a job, in the name of a task
 _DETAILS = "`p2pfl jobs show` at that site has the details"
 _USUAL_CAUSES = (
     " (usual causes: too few rows meet data.where, as with a misspelt value; or the job takes a column of texts for "
@@ -72,7 +94,8 @@ class SiteService:
         self.data = {name: ServedData(name, rules, folder, ledgers) for name, rules in self.site.data.items()}
         self.federation = Federation(node, self.site, folder / SITE_STATE / "members.json", appoint)
         self.exchange = JobExchange(node, self.store, self.federation, self._changed, now)
-        self.tables = TableJobs(self.data, self.store, self.federation.name_of)
+        self.tables = TableJobs(self.data, self.store, self.federation)
+        self.consent = SiteConsent(self.store, self.federation, now)
         self.trainings = TrainingJobs(node, self.site.training, self.data, self.store)
         self.calls: dict[str, Callable[..., Awaitable[Any]]] = {name: getattr(self, name) for name in _CALLS}
         self.calls["fetch"] = self.trainings.fetch
@@ -89,9 +112,7 @@ class SiteService:
         node, caught_up = self.node, self._now() + _CATCH_UP_SECONDS
         federation, refreshed = self.federation, None
         overdue = {each.id for each in self._open.values() if each.job.expires <= self._now()}
-        for member, addresses in self.federation.kept.addresses.items():
-            for address in addresses:
-                node.dialler.want_address(address, heard=True, owner=member)
+        self._resume()
         try:
             while True:
                 seen = node.changes
@@ -116,12 +137,23 @@ class SiteService:
             if self._tasks:
                 await asyncio.wait(self._tasks.values())
 
+    def _resume(self) -> None:
+        for member, addresses in self.federation.kept.addresses.items():
+            for address in addresses:
+                self.node.dialler.want_address(address, heard=True, owner=member)
+        for record in list(self.store.records.values()):
+            self._ask_the_others(record)  # the service may have stopped just before that
+
     # -- a job's way -----------------------------------------------------------------------------------------------
 
     def _begin(self, record: JobRecord) -> None:
         is_due = self.node.id in record.job.sites and record.id not in self._tasks
-        if is_due and record.parties <= self.federation.members:
+        if not record.parties - record.job.absent <= self.federation.members:
+            return
+        if is_due:
             self._tasks[record.id] = asyncio.create_task(self._take_part(record))
+        if self._owes_consent(record) and record.id + _CONSENT not in self._tasks:
+            self._tasks[record.id + _CONSENT] = asyncio.create_task(self._give_consent(record))
 
     def _changed(self, record: JobRecord) -> None:
         if record.ending is None:
@@ -130,8 +162,18 @@ class SiteService:
             if record.id in self._tasks and (record.state != "done" or not record.is_accepted):
                 self._tasks[record.id].cancel()
             self._renew_offers()
+            self._ask_the_others(record)
             self.report(self._view(record))
         self.node.notify_change()
+
+    def _ask_the_others(self, record: JobRecord) -> None:
+        """If a site has stood aside from a job of this member, submit it again without that site."""
+        is_due = record.state == "aside" and record.job.submitter == self.node.id
+        if is_due and successor_of(record, self.store.records.values()) is None:
+            self.exchange.spread(record)  # first, so that no site counts the old job as one that may be answered
+            signed = SignedText.of(without(record, self._now()), self.federation.signer)
+            self._changed(following := self.store.add(signed, self._now()))
+            self.exchange.spread(following)
 
     def _renew_offers(self) -> None:
         self._offers = tuple(data.offer() for data in self.data.values())
@@ -162,19 +204,60 @@ class SiteService:
                 if not {each.text for each in review.lifts} <= {*record.stored.approved}:
                     raise OpenRefusal("its policy has become stricter since it agreed; submit again")
                 return review
-            texts = tuple(each.text for each in (*objections, *review.objections))
+            await asyncio.to_thread(self.consent.check_groups, record, data)
+            needs, of_sites = self.consent.needs(record, data, review.local.config)
+            texts = tuple(each.text for each in (*objections, *of_sites, *review.objections))
             terms = (*party_terms(record.job, self.federation.name_of), *review.terms)
             if set(texts) <= set(record.stored.approved):
                 if review.sets is not None:
                     data.rows.add(review.sets)
-                self._say(record, "yes", key=review.key, terms=terms, objections=texts)
+                self._say(record, "yes", key=review.key, needs=needs, terms=terms, objections=texts)
             else:
                 self._say(record, "asks", terms=terms, objections=texts)
                 self.report(self._view(record))
             return review
 
+    def _owes_consent(self, record: JobRecord) -> bool:
+        """Whether another yes depends on this site's consent. A site in the job first decides on the job itself."""
+        own = self.node.id
+        has_decided = own in record.keys or own in record.job.absent
+        return record.ending is None and has_decided and own in record.needed - record.consenting
+
+    async def _give_consent(self, record: JobRecord) -> None:
+        """Consent as soon as an approved study or a person allows it."""
+        try:
+            async with self._deciding:
+                data, config = await asyncio.to_thread(self.consent.review, record, self.data)
+            while self._owes_consent(record):
+                stored, seen = record.stored, self.node.changes
+                if OWN_TOTALS.text in stored.approved or covering_study(self.store, record, data, config, self._now()):
+                    self._say(record, "consents")
+                elif OWN_TOTALS.text not in stored.objections:
+                    terms = stored.terms or LEFT_OUT_TERMS
+                    self._say(record, "asks", terms=terms, objections=(*stored.objections, OWN_TOTALS.text))
+                    self.report(self._view(record))
+                else:
+                    await self.node.change(seen)
+        except Exception as error:  # noqa: BLE001 - no job may stop the service
+            self._fail(record, error)
+
+    def _stand_aside(self, record: JobRecord, error: StandsAside) -> None:
+        """Let the question go on without this site, or else refuse it with a cure."""
+        job, why, name_of = record.job, error.why, self.federation.name_of
+        fewest = self._runner(job.tables).fewest_sites(CourseShape(job.tables), len(job.sites))
+        if self.node.id in job.absent or job.left_out is None:
+            self._say(record, "refused", refusal_of(why), objections=(str(error),))
+        elif len(job.sites) > fewest:
+            self._say(record, "aside", reason_of(why), aside=why, objections=(str(error),))
+        else:
+            reason = too_few_left([why, *job.left_out], fewest, name_of)
+            self._say(record, "refused", reason, objections=(str(error),))
+
     def _fail(self, record: JobRecord, error: Exception) -> None:
         """End a job. The text of an error may quote the data, so others get it only if it was written for them."""
+        if isinstance(error, StandsAside):
+            self._stand_aside(record, error)
+            return
         if isinstance(error, (OpenRefusal, NoResult)):
             reason = str(error)
         elif isinstance(error, PolicyError):
@@ -190,39 +273,55 @@ class SiteService:
         self._say(record, answer, reason, objections=tuple(str(error).splitlines()))
 
     def _say(
-        self, record: JobRecord, answer: Any, reason: str = "", key: str = "", result: bytes = b"", **notes: object
+        self,
+        record: JobRecord,
+        answer: Any,
+        reason: str = "",
+        key: str = "",
+        result: bytes = b"",
+        needs: tuple[str, ...] = (),
+        aside: LeftOut | None = None,
+        **notes: object,
     ) -> None:
         """Sign, store and spread a decision, unless the job has ended."""
         if record.ending is None:
             digest = hashlib.sha256(result).hexdigest() if answer == "done" else ""
-            decision = SiteDecision(record.id, self.node.id, answer, reason[:_MAX_REASON], key, digest)
+            decision = SiteDecision(record.id, self.node.id, answer, reason[:_MAX_REASON], key, digest, needs, aside)
             self.exchange.enter(record, [SignedText.of(decision, self.federation.signer)], result, **notes)
             self.exchange.spread(record)
 
     def _waits(self, record: JobRecord) -> dict[str, str]:
         waits, federation = {}, self.federation
-        for member in sorted(record.parties) if record.ending is None else ():
+        awaited = {*record.job.sites, *record.needed - record.consenting}
+        for member in sorted({record.job.submitter, *awaited}) if record.ending is None else ():
             if member not in federation.members:
                 waits[member] = "is no member"
-            elif member in record.job.sites and not federation.is_online(member):
+            elif member in awaited and not federation.is_online(member):
                 waits[member] = "is offline"
             elif member in record.job.sites and member not in record.keys:
                 waits[member] = "needs a person's approval" if record.has_said(member, "asks") else "has not decided"
+            elif member in record.needed - record.consenting:
+                waits[member] = "must consent, as answers with and without a site show its totals"
         return {federation.name_of(member): why for member, why in waits.items()}
 
     def _is_held(self, record: JobRecord) -> bool:
-        return record.ending is None and self.node.id not in record.keys and record.has_said(self.node.id, "asks")
+        if self._owes_consent(record):
+            return OWN_TOTALS.text in record.stored.objections and OWN_TOTALS.text not in record.stored.approved
+        is_undecided = self.node.id in record.job.sites and self.node.id not in record.keys
+        return record.ending is None and is_undecided and record.has_said(self.node.id, "asks")
 
     def _view(self, record: JobRecord) -> JobView:
         job, ending, name_of = record.job, record.ending, self.federation.name_of
         reason, tables = one_line(ending.reason) if ending else "", job.tables
         if ending is not None and ending.answer not in ("done", "expired"):
             reason = f"{name_of(ending.site)}: {reason}"
+        following = successor_of(record, self.store.records.values())
         return JobView(
             id=record.id, state=record.state, method=one_line(CourseShape(tables).algorithm), data=one_line(job.data),
             submitter=name_of(job.submitter), sites=tuple(map(name_of, job.sites)), created=job.created,
             expires=job.expires, reason=reason, waits_for=self._waits(record), needs_approval=self._is_held(record),
             objections=record.stored.objections, terms=record.stored.terms, course=tables, folder=str(record.folder),
+            left_out=reasons_of(job, name_of), replaced_by=following.id if following else "",
         )  # fmt: skip
 
     # -- for the site's user ---------------------------------------------------------------------------------------
@@ -230,23 +329,30 @@ class SiteService:
     async def sites(self) -> list[SiteView]:
         return self.federation.views()
 
-    async def submit(self, tables: dict[str, Any], data: str, expires_seconds: float = EXPIRES_SECONDS) -> str:
+    async def submit(
+        self, tables: dict[str, Any], data: str, expires_seconds: float = EXPIRES_SECONDS, at: Sequence[str] = ()
+    ) -> str:
         is_span = isinstance(expires_seconds, int | float) and 0 < expires_seconds <= _MAX_EXPIRY_SECONDS
         require(is_span, f"the expiry is {expires_seconds!r} seconds; give a span above 0, and of at most a year")
         rules, shape, now = self.site.data.get(data), CourseShape(tables), self._now()
-        offers = offers_of(self.federation, data, rules.partners if rules else None)
-        named = {self.federation.name_of(site): offer for site, offer in offers.items()}
+        serving, name_of = offers_of(self.federation, data, rules.partners if rules else None), self.federation.name_of
+        offers = {site: serving[site] for site in chosen_of(at, {site: name_of(site) for site in serving})}
         code = rules.policy.code if rules else ()
-        course = await asyncio.to_thread(completed_course, tables, named, self._runner(tables), code)
+        course, lacking = await asyncio.to_thread(planned_job, tables, offers, self._runner(tables), code, name_of)
+        left_out = (*lacking, *(LeftOut(site, "not_chosen") for site in serving if site not in offers))
+        offers = {site: offer for site, offer in offers.items() if site not in (each.site for each in lacking)}
         versions, revision = tuple(each.version for each in offers.values()), shape.entry.revision
         job = StudyJob(course, data, tuple(offers), versions, self.node.id, revision, now, now + expires_seconds)
+        job = msgspec.structs.replace(job, left_out=left_out)
         course_of(job, code)
         for old in self.store.records.values():
-            renewed = msgspec.structs.replace(old.job, created=now, expires=job.expires, rare_cells=job.rare_cells)
-            if (is_same := renewed == job) and old.ending is not None and old.ending.reason.endswith(ASK_AGAIN):
+            if _question_of(old.job) != _question_of(job):
+                continue
+            last = latest(old, self.store.records.values())
+            if last.ending is not None and last.ending.reason.endswith(ASK_AGAIN):
                 job = msgspec.structs.replace(job, rare_cells=True)
-            if is_same and (old.state == "done" or (old.ending is None and now < old.job.expires)):
-                return old.id
+            if last.state == "done" or (last.ending is None and now < last.job.expires):
+                return last.id
         while (signed := SignedText.of(job, self.federation.signer)).id in self.store.records:  # the clock stood still
             job = msgspec.structs.replace(job, created=job.created + 0.001)
         self._changed(record := self.store.add(signed, now))
@@ -260,19 +366,27 @@ class SiteService:
         return self._view(self.store.find(job_id))
 
     async def wait(self, job_id: str, seconds: float | None = None) -> JobView:
+        record, records = self.store.find(job_id), self.store.records.values()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self.store.find(job_id).ended.wait()
-        return await self.job(job_id)
+                while (record := latest(record, records)).ending is None:
+                    await record.ended.wait()
+        return self._view(record)
 
     async def result(self, job_id: str) -> bytes:
-        if (view := await self.job(job_id)).state != "done":
+        if (view := await self.wait(job_id, 0)).state != "done":
             why = view.reason or "; ".join(f"{site} {why}" for site, why in view.waits_for.items())
             raise CourseError(f"job {view.id[:8]} has no result ({view.state}){why and ': '}{why}")
+        is_told = self.store.records[view.id].gets_result(self.node.id)
+        require(is_told, f"job {view.id[:8]} has left this site out; ask its submitter for the result")
         return self.store.records[view.id].result_file.read_bytes()
 
     async def approve(self, job_id: str) -> JobView:
-        if self.node.id not in (record := self.store.find(job_id)).keys:
+        if self._owes_consent(record := self.store.find(job_id)):
+            self._require_held(record)
+            self.store.audit("approved", job=record.id, objections=(OWN_TOTALS.text,))
+            self._say(record, "consents", approved=(*record.stored.approved, OWN_TOTALS.text))
+        elif self.node.id not in {*record.keys, *record.consenting}:
             self._require_held(record)
             self.store.audit("approved", job=record.id, objections=record.stored.objections)
             record.change(approved=record.stored.objections)
@@ -295,7 +409,8 @@ class SiteService:
         require(self._is_held(record), sentence)
 
     async def cancel(self, job_id: str) -> JobView:
-        self._say(record := self.store.find(job_id), "cancelled", "a person has cancelled the job")
+        record = latest(self.store.find(job_id), self.store.records.values())
+        self._say(record, "cancelled", "a person has cancelled the job")
         return self._view(record)
 
     async def publish(self, data: str, erase: bool = False) -> PublishedData:
@@ -318,3 +433,8 @@ class SiteService:
                 self.tables.forget()
                 self.store.audit("erased", data=data, version=served.version)
         return PublishedData(**msgspec.structs.asdict(served.offer()), notes=tuple(notes))
+
+
+def _question_of(job: StudyJob) -> tuple[object, ...]:
+    """All that decides the answer to a job."""
+    return job.course, job.data, job.sites, job.versions, job.submitter, job.revision

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
@@ -18,7 +19,8 @@ from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require
 from p2pfl.studies.control import SiteClient
-from p2pfl.studies.jobs import DataOffer
+from p2pfl.studies.jobs import DataOffer, SiteView
+from p2pfl.studies.submission import chosen_of
 from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.text import name_key
 
@@ -60,7 +62,7 @@ def study(
 
 @dataclass(frozen=True, eq=False)
 class Study:
-    """Rows at several sites. `where` and `derive` give a new study, and send nothing.
+    """Rows at several sites. `at`, `where` and `derive` give a new study, and send nothing.
 
     A question waits for its answer, and raises CourseError if there is none. Its keywords are settings of [course].
     """
@@ -69,18 +71,32 @@ class Study:
     _service: SiteClient = field(repr=False)
     _frames: tuple[Any, ...] = field(repr=False)
     settings: Mapping[str, Any]
+    _sites: tuple[str, ...] = ()
 
     @property
     def columns(self) -> list[str]:
-        """The columns that every site has, and the derived ones."""
-        first, *others = [[*map(str, each.columns)] for each in self._frames or self._offers()] or [[]]
-        shared = [name for name in first if all(name_key(name) in map(name_key, each) for each in others)]
-        return [*shared, *self._derived]
+        """The columns that enough sites have for a question, and the derived ones."""
+        tables = self._frames or self._offers()
+        names = [str(name) for each in tables for name in each.columns]
+        holders = Counter(map(name_key, names))
+        fewest = len(tables) if self._frames else min(MIN_MASKED, len(tables))
+        shared: dict[str, str] = {}
+        for name in names:
+            if holders[name_key(name)] >= fewest:
+                shared.setdefault(name_key(name), name)
+        return [*shared.values(), *self._derived]
 
     @property
     def epsilon_left(self) -> float | None:
         """The smallest budget that a site has left; None if no site has a limit."""
         return min((each.epsilon_left for each in self._offers() if each.epsilon_left is not None), default=None)
+
+    def at(self, *sites: str) -> Study:
+        """Only the rows of the sites with these names. Any other site that has answered before must consent."""
+        require(not self._frames, "the sites of a rehearsal have no names; give `data` the frames that you want")
+        require(bool(sites), "at needs the names of sites, as in at('east', 'north', 'south')")
+        chosen_of(sites, {each.id: each.name for each in self._serving()})  # refuses unknown names now
+        return replace(self, _sites=sites)
 
     def where(self, condition: str) -> Study:
         """Only the rows for which an expression is true, such as "age >= 18"."""
@@ -140,8 +156,12 @@ class Study:
         if self._frames:
             answer = _rehearsed(settings, self._frames)
         else:
-            job = self._service.follow(self._service.submit(with_settings({}, settings), self.name), log.warning)
+            job_id = self._service.submit(with_settings({}, settings), self.name, at=self._sites)
+            job = self._service.follow(job_id, log.warning)
             answer = self._service.result(job.id)
+            for site, reason in job.left_out.items():
+                if not self._sites or site in self._sites:
+                    log.warning("the answer is without %s: %s", site, reason)
         return cast("MethodResult", result_of(result_entries(method, answer)))
 
     @property
@@ -165,8 +185,12 @@ class Study:
     def _with(self, settings: Mapping[str, Any]) -> Study:
         return replace(self, settings={**self.settings, **settings})
 
-    def _offers(self) -> list[DataOffer]:
+    def _serving(self) -> list[SiteView]:
         sites = [] if self._frames else self._service.sites()
+        return [site for site in sites if any(offer.name == self.name for offer in site.offers)]
+
+    def _offers(self) -> list[DataOffer]:
+        sites = [each for each in self._serving() if not self._sites or {each.name, each.id} & {*self._sites}]
         return [offer for site in sites for offer in site.offers if offer.name == self.name]
 
 

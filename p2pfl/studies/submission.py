@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.derived_tables import role_columns
-from p2pfl.app.course.config import from_mapping, to_mapping, with_settings
+from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
 from p2pfl.app.course.identity import portable
 from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.data.names import matches
 from p2pfl.data.specs import calendar_columns
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import require
 from p2pfl.studies.federation import Federation
-from p2pfl.studies.jobs import DataOffer
+from p2pfl.studies.jobs import DataOffer, LeftOut
 from p2pfl.studies.runner import JobRunner
+from p2pfl.studies.standing_aside import too_few_left
 from p2pfl.sums.protocols.exact import MIN_MASKED
 
-__all__ = ["completed_course", "offers_of"]
+__all__ = ["chosen_of", "offers_of", "planned_job"]
 
 _SIMULATED = ("world", "network", "devices", "availability")
 
@@ -38,10 +37,48 @@ def offers_of(federation: Federation, data: str, partners: Collection[str] | Non
     return offers
 
 
-def completed_course(
-    given: Mapping[str, Any], offers: Mapping[str, DataOffer], runner: JobRunner, code: Collection[str]
-) -> str:
-    """The course as JSON, with all defaults and no path. `offers`: by the sites' names. Raises ConfigError."""
+def chosen_of(names: Sequence[str], sites: Mapping[str, str]) -> list[str]:
+    """The ids of the sites that a question names, or of all. `sites`: their names by id. Raises ConfigError."""
+    are_names = isinstance(names, list | tuple) and all(isinstance(each, str) for each in names)
+    require(are_names, f"the sites are {names!r}; give each name on its own, as in at('east', 'north', 'south')")
+    for name in names:
+        known = name in sites or name in sites.values()
+        require(known, f"{name!r} is no site with these data; choose among {', '.join(sites.values())}")
+    chosen = [site for site, name in sites.items() if not names or name in names or site in names]
+    require(len(chosen) > 1 or not names, f"a sum needs more than one site; choose {MIN_MASKED} or more, for masks")
+    return chosen
+
+
+def planned_job(
+    given: Mapping[str, Any],
+    offers: Mapping[str, DataOffer],
+    runner: JobRunner,
+    code: Collection[str],
+    name_of: Callable[[str], str],
+) -> tuple[str, list[LeftOut]]:
+    """The course as JSON, with all defaults and no path, and the sites that it leaves out as they lack a column.
+
+    `offers`: of the chosen sites, by id. Raises ConfigError.
+    """
+    config = _completed(given, offers.values(), runner, code)
+    needed = config.data.underived((*runner.columns(config), *config.data.inputs, *config.data.use))
+    offered = {site: matches(needed, (*each.columns, *calendar_columns(config.data))) for site, each in offers.items()}
+    for column in needed:
+        is_offered = any(column in each for each in offered.values())
+        require(is_offered, f"no site offers a column {column!r}; `p2pfl sites` lists the columns")
+    lacks = {site: tuple(column for column in needed if column not in each) for site, each in offered.items()}
+    if absent := [LeftOut(site, "no_column", columns) for site, columns in lacks.items() if columns]:
+        fewest = runner.fewest_sites(config.shape, len(offers))
+        offers = {site: offer for site, offer in offers.items() if not lacks[site]}
+        require(len(offers) >= fewest, too_few_left(absent, fewest, name_of))
+        config = _completed(given, offers.values(), runner, code)
+    runner.check(config, [*map(name_of, offers)])
+    return msgspec.json.encode(portable(to_mapping(config))).decode(), absent
+
+
+def _completed(
+    given: Mapping[str, Any], offers: Collection[DataOffer], runner: JobRunner, code: Collection[str]
+) -> Config[Any]:
     tables = {name: table for name, table in given.items() if name not in _SIMULATED}
     filled: dict[str, dict[str, Any]] = {
         "course": {},
@@ -54,19 +91,6 @@ def completed_course(
         tables[name] = tables[name] | values
     refuse_algorithm("the job", tables, code)
     if not from_mapping(tables, check=False).data.person:
-        person = next((each.person for each in offers.values() if each.person), "")
+        person = next((each.person for each in offers if each.person), "")
         tables = with_settings(tables, {"data.person": person})
-    config = from_mapping(runner.complete(tables))
-    if config.shape.flow == "tables" and config.course.privacy == "masked" and len(offers) < MIN_MASKED:
-        raise ConfigError(
-            f"course.privacy is 'masked', which needs {MIN_MASKED} sites, but only {', '.join(offers)} offer these "
-            "data; wait for one more, or set it to 'plain', which a person must approve"
-        )
-    roles = role_columns(config) if config.shape.flow == "tables" else ()
-    for site, offer in offers.items():
-        for column in config.data.underived((*roles, *config.data.inputs, *config.data.use)):
-            lacking = f"{site} offers no column {column!r}; `p2pfl sites` lists the columns"
-            require(bool(matches([column], (*offer.columns, *calendar_columns(config.data)))), lacking)
-    if config.shape.flow == "tables" and not config.privacy.plain:
-        prepare(config, len(offers))  # a seat without rows: this checks the public ranges and categories
-    return msgspec.json.encode(portable(to_mapping(config))).decode()
+    return from_mapping(runner.complete(tables))

@@ -3,29 +3,35 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import with_settings
+from p2pfl.app.course.building.derived_tables import role_columns
+from p2pfl.app.course.config import Config, with_settings
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.compute.inline import Inline
-from p2pfl.errors import AggregationAborted, CourseError, PolicyError, PrivacySpent
+from p2pfl.data.names import matches
+from p2pfl.errors import AggregationAborted, ConfigError, CourseError, PolicyError, PrivacySpent, require
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.sent import kind_of
 from p2pfl.node.peer import Peer
+from p2pfl.studies.federation import Federation
 from p2pfl.studies.review import OpenRefusal
 from p2pfl.studies.runner import LocalJob
 from p2pfl.studies.served_data import ServedData
+from p2pfl.studies.standing_aside import check_rows, check_unprepared, reasons_of
 from p2pfl.studies.store import JobStore
 from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.sums.exact.contributor import SumRouter
 from p2pfl.sums.exact.messages import SumRequest
+from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.tables.methods.rare_cells import ALLOW
+from p2pfl.tables.results.origin import ResultOrigin
 from p2pfl.tables.sums.engine import TableNode
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
@@ -43,14 +49,35 @@ class NoResult(CourseError):
 class TableJobs(SumRouter):
     """The JobRunner for methods on tables, and the role that answers their questions."""
 
-    def __init__(self, data: Mapping[str, ServedData], store: JobStore, name_of: Callable[[str], str]) -> None:
+    def __init__(self, data: Mapping[str, ServedData], store: JobStore, federation: Federation) -> None:
         super().__init__()
-        self._data, self._store, self._name_of = data, store, name_of
+        self._data = data
+        self._store = store
+        self._federation = federation
+        self._name_of = federation.name_of
         self._setups: dict[str, Setup] = {}
 
     def complete(self, tables: dict[str, Any]) -> dict[str, Any]:
         """One site adds, and has rows like all others."""
         return with_settings(tables, {"course.server_trains": True, "topology": {"n": CourseShape(tables).topology_n}})
+
+    def columns(self, config: Config[Any]) -> Sequence[str]:
+        """See JobRunner."""
+        return role_columns(config)
+
+    def fewest_sites(self, shape: CourseShape, chosen: int) -> int:
+        """See JobRunner."""
+        return 2 if shape.settings.privacy == "plain" else MIN_MASKED
+
+    def check(self, config: Config[Any], sites: Sequence[str]) -> None:
+        """See JobRunner."""
+        require(
+            len(sites) >= self.fewest_sites(config.shape, len(sites)),
+            f"course.privacy is 'masked', which needs {MIN_MASKED} sites, but the job has only {', '.join(sites)}; "
+            "choose or wait for one more, or set it to 'plain', which a person must approve",
+        )
+        if not config.privacy.plain:
+            prepare(config, len(sites))  # a seat without rows: this checks the public ranges and categories
 
     def setup(self, local: LocalJob) -> Setup:
         """The course with this site's table. Raises ConfigError."""
@@ -69,7 +96,7 @@ class TableJobs(SumRouter):
         shape = local.config.shape
         if shape.topology_family not in ("", "star") or shape.topology_text or not shape.settings.server_trains:
             raise PolicyError("topology: only the leader of a job adds, and it has rows", ("topology",))
-        setup = self.setup(local)
+        setup = self._with_enough_rows(local) if local.config.privacy.plain else self.setup(local)
         if setup.budgets is not None:
             account = setup.budgets.kept(local.ledgers).account(local.seat, setup.tables[local.seat], local.id)
             with account.ledger as ledger:
@@ -79,6 +106,32 @@ class TableJobs(SumRouter):
                     rules = " and ".join(local.policy.epsilon_rules)
                     raise OpenRefusal(f"privacy.epsilon is more than is left of its {rules}; see `p2pfl sites`")
         return self._data[local.job.data].reader(local.config).facts(setup, local.seat), ""
+
+    def _with_enough_rows(self, local: LocalJob) -> Setup:
+        """`setup`, for a job without noise. Raises StandsAside."""
+        job, config = local.job, local.config
+        whole = self._data[job.data].table(config)
+        least = max(1, local.policy.rows, config.course.min_rows)
+        offers = [each for site, each in self._federation.offers(job.data).items() if site in job.sites]
+        shared = set(whole.columns).intersection(*(matches(whole.columns, each.columns) for each in offers))
+        try:
+            setup = self.setup(local)
+        except ConfigError:
+            check_unprepared(local.node.id, config, whole, least, shared)
+            raise
+        check_rows(local.node.id, config, whole, setup.tables[local.seat], least, shared)
+        return setup
+
+    def _origin(self, local: LocalJob) -> ResultOrigin:
+        """Without noise, a site that has too few rows stands aside, so all that remain add rows."""
+        job = local.job
+        return ResultOrigin(
+            data=job.data,
+            where=local.config.data.where,
+            sites=dict(zip(map(self._name_of, job.sites), job.versions, strict=True)),
+            sites_with_rows=len(job.sites) if local.config.privacy.plain else None,
+            left_out=reasons_of(job, self._name_of),
+        )
 
     async def run(self, local: LocalJob) -> bytes:
         """See JobRunner. Only a job with noise has a journal, by which it gives the same noise after a restart."""
@@ -112,7 +165,7 @@ class TableJobs(SumRouter):
                 raise NoResult(str(error)) from error
             if role.failure is not None:
                 raise NoResult(str(role.failure).replace(ALLOW, ASK_AGAIN))
-            return role.result
+            return self._origin(local).added_to(role.result)
 
     async def reply(self, ask: SumRequest, peer: Peer | None) -> Any:
         """See SumRouter."""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.host.service.interruption import interrupted_by
@@ -61,6 +61,17 @@ class TrainingJobs:
             fix = "set course.server_trains = false, so that the first site only adds"
             raise ConfigError(str(error).replace("leave out course.server_trains", fix)) from error
         return completed
+
+    def columns(self, config: Config[Any]) -> Sequence[str]:
+        """See JobRunner. The label is checked when the data are read."""
+        return ()
+
+    def fewest_sites(self, shape: CourseShape, chosen: int) -> int:
+        """A training has settings for the number of its sites, so only its submitter leaves one out."""
+        return chosen
+
+    def check(self, config: Config[Any], sites: Sequence[str]) -> None:
+        """See JobRunner. `complete` has checked all."""
 
     def review(self, local: LocalJob) -> tuple[SiteFacts, str]:
         """The facts that need no model. The child checks the policy again with all facts, before it sends any data."""
@@ -114,6 +125,7 @@ class TrainingJobs:
         record = self._store.find(job_id)
         is_trained = record.state == "done" and CourseShape(record.job.tables).flow != "tables"
         require(is_trained, f"job {record.id[:8]} is no finished training; `p2pfl jobs` shows how it stands")
+        require(record.gets_result(self._node.id), f"job {record.id[:8]} has left this site out; ask its submitter")
         while record.id in self._leases.held:  # the leader may end first
             await self._node.change()
         if (record.folder / RUN / REPORT).exists():

@@ -97,7 +97,8 @@ def member_objections(
         leads = "the submitter would add the sums, and see small counts that the result hides"
         yield from unless_budget(Objection("submitter_may_lead", leads))
     joined = [each for each in of_data if own in each.keys and (each.is_accepted or each.ending is None)]
-    if joined and {*job.sites} != (last := {*joined[-1].job.sites}):
+    # A job of an earlier release waits as it did then, and its stored approval keeps its meaning. See consent.py.
+    if job.left_out is None and joined and {*job.sites} != (last := {*joined[-1].job.sites}):
         differing = ", ".join(sorted(map(name_of, last ^ {*job.sites})))
         shown = f"the last job had other sites, and the two results can show the share of {differing}"
         yield Objection("sites", shown, "covered")

@@ -125,6 +125,7 @@ class CommonSettings:
     offset = Setting("")
     entry = Setting("")
     baseline = Setting("")
+    errors = Setting("")
     strata = Setting[tuple[str, ...]](())
     formula = Setting("")
     depth = Setting(0)

@@ -83,7 +83,7 @@ ADDED: Mapping[str, Any] = {
     "fedopt": {**_MOMENTUM, "server_beta2": None},
     "fedex": {"arms": 9, "around": 0.0, "personal": False},
     "fedproto": {"predict": "outputs"},
-    "glm": {"formula": "", "by_site": False},
+    "glm": {"formula": "", "by_site": False, "errors": "auto"},
     "GossipSettings": {
         "endless": False,
         "finish": "own",
@@ -94,7 +94,7 @@ ADDED: Mapping[str, Any] = {
         "round_seconds": 0.0,
     },
     "gossip-diloco": {"fragments": 1, "gain": 1.0, "history": 32, "retain": 0.5, "robust": _NO_RULE},
-    "kaplan-meier": {"formula": "", "censored": ""},
+    "kaplan-meier": {"formula": "", "censored": "", "weight": ""},
     "metrics": {"pooled": False},
     "MixingSettings": {
         "best_by": "",
@@ -107,6 +107,7 @@ ADDED: Mapping[str, Any] = {
     "model": {"start": "", "wire": "float32"},
     "partition": {"by": "label", "drop_edges": 0.0, "overlap": 0.0},
     "privacy": {"unit": "node"},
+    "statistics": {"weight": ""},
     "topology": {"degree": 6, "least": 2, "managers": (), "open": False},
     "train": {"checkpoint_seconds": 300.0, "neighbours": (), "warmup_rounds": 0},
     "vertical-boost": {"column_epsilon": 0.0, "loss": "squared", "patience": 0, "send": "sums"},
@@ -129,6 +130,7 @@ FORMER: Mapping[str, Mapping[str, Any]] = {
     "fedbabu": {"finetune_epochs": 1},
     "fedbuff": {"rounds": 30},
     "fedopt": {"server_momentum": 0.9},
+    "glm": {"errors": "model"},
     "scaffold": {"weights": "equal"},
 }
 """Former defaults of the table [course] that have changed since 0.1.0, by algorithm."""
@@ -256,6 +258,8 @@ def _agreed(course: Mapping[str, Any]) -> dict[str, Any]:
         table = agreed["course"]["secagg"]
         bounds = {name: table.get(name) or value for name, value in _former_bounds(agreed).items()}
         agreed["course"] = {**agreed["course"], "secagg": {**table, **bounds}}
+    if agreed["course"].get("name") == "glm" and not agreed["course"].get("weight"):  # so do errors without weights
+        agreed["course"] = {"errors": "model", **agreed["course"]}
     if "compress" in agreed:  # so do automatic fractions
         ways = agreed["compress"].items()
         agreed["compress"] = {way: {**each, "fraction": each.get("fraction") or USUAL_FRACTION} for way, each in ways}

@@ -10,6 +10,9 @@ from p2pfl.app.site.terms import Terms
 
 __all__ = ["declared_exposure", "declared_readers"]
 
+_WEIGHTS = "; it also sees the weights of these rows"
+_MEANS = "; every site may get the means of those at risk in each interval, which a large weight can nearly decide"
+
 
 def declared_exposure(terms: Terms) -> RowExposure | None:
     """The declaration of the method; None if noise protects each row."""
@@ -17,7 +20,12 @@ def declared_exposure(terms: Terms) -> RowExposure | None:
         return None
     common = terms.result == "hazards" and terms.settings.baseline == "common"
     spares_hub = not terms.all_add and terms.result != "clusters"
-    return replace(COMMON_BASELINE if common else DECLARED.get(terms.algorithm, UNKNOWN), spares_hub=spares_hub)
+    exposure = COMMON_BASELINE if common else DECLARED.get(terms.algorithm, UNKNOWN)
+    if common and (terms.settings.weight or terms.settings.errors == "robust"):
+        return replace(exposure, sentence=exposure.sentence + _MEANS)
+    if terms.settings.weight and terms.result in ("curves", "summary"):
+        exposure = replace(exposure, sentence=exposure.sentence + _WEIGHTS)
+    return replace(exposure, spares_hub=spares_hub)
 
 
 def declared_readers(terms: Terms) -> PrivacyAnswer:

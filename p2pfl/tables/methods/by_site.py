@@ -45,6 +45,7 @@ class FittedBySite(PreparedMethod):
         own = matches([*(each.name for each in pooled.design.features), *self._roles.values()], table.columns)
         table = replace(table, columns={name: table.columns[mine] for name, mine in own.items()})
         settings = replace(self.settings, **{key: each for key, each in _ALONE.items() if hasattr(self.settings, key)})
+        settings = replace(cast("Any", settings), errors=pooled.errors)  # a site's own weights may happen to be whole
         method = PreparedMethod(cast("Any", type(self.learner))(settings), settings, self.data, self.seed)
         try:
             alone = self._model(run_alone(method, [table], max(min_rows, pooled.design.min_rows)))
@@ -86,6 +87,13 @@ def _with_sites(model: GlmResult | CoxResult, told: Sequence[UnmaskedAnswer]) ->
     if len(silent) == 1 and sites and model.design.min_rows > 1:
         sites.remove(partner := max(sites, key=lambda own: own[0].error))
         model.notes.append(f"those of {partner[0].site!r} are hidden too, or the pooled model would give them away")
+    if silent:
+        # Few events in an arm silence a site, so those that remain have weaker or opposite effects.
+        model.notes.append(
+            "there is no meta-analysis, because the outcomes decide which sites are left out, so the others can be "
+            "far from typical; the pooled estimates use all sites"
+        )
+    combines = len(sites) > 1 and not silent
     for term, *own in zip(model.effects, *sites, strict=True) if sites else ():
-        model.by_site += (TermBySite(term.name, own, random_effects(own) if len(own) > 1 else None),)
+        model.by_site += (TermBySite(term.name, own, random_effects(own) if combines else None),)
     return model

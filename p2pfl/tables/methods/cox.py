@@ -4,6 +4,7 @@ By default each site is a stratum, and no time leaves it. A common baseline need
 
     grid        once: the events and censorings in each cell of a grid, which are then merged into intervals
     risk        before each step: the risks of the rows that leave in each interval
+    means       for robust errors: the same once more, at the final coefficients
 
 So it deviates from the pooled model, unless `min_rows` is at most 1: the events of an interval count as tied.
 
@@ -33,23 +34,25 @@ from p2pfl.tables.columns.follow_up import FollowUp
 from p2pfl.tables.columns.measuring import concordance_quality, event_units, ranking_totals
 from p2pfl.tables.columns.persons import person_sums, persons_in
 from p2pfl.tables.columns.portable import gram, portable_log, product
+from p2pfl.tables.columns.weights import check_scale
+from p2pfl.tables.methods.cluster_notes import cluster_notes
 from p2pfl.tables.methods.knots import FittedWithKnots
 from p2pfl.tables.methods.outcomes import REPEATS_NOTE, check_times, check_two_values
 from p2pfl.tables.methods.preparing import Wanted, learning_algorithm
 from p2pfl.tables.methods.records import rounded_times
 from p2pfl.tables.methods.regressing import FitQuestion, FitRows, FitState, RegressionLearner, RegressionSettings
-from p2pfl.tables.methods.support import check_compared, compared_rows, is_dominated, weight_sums
+from p2pfl.tables.methods.support import check_compared, compared_rows, is_dominated, pooled_rows, weight_sums
 from p2pfl.tables.regression.estimates import CoxResult, coefficients_of, covariance_of
 from p2pfl.tables.regression.newton import Curvature, symmetric, upper_half
 from p2pfl.tables.regression.partial_likelihood import PartialLikelihood, hazards_tests, trend_sums
-from p2pfl.tables.regression.risk_sets import RiskRows, RiskSets, own_curvature
+from p2pfl.tables.regression.risk_sets import Hazards, RiskRows, RiskSets, own_curvature
 from p2pfl.tables.regression.time_grid import TimeGrid, TimeIntervals, octave_counts
 from p2pfl.tables.sums.method import Question
 
 __all__ = ["COX", "CoxLearner", "CoxSettings"]
 
 _SUPPORT, _TOGETHER = ("compared", "weights"), "at all sites together"
-_LEAST_SQUARES = 1e-9  # of all weights; sums have 64 bits after the point
+_RISKS = ("risk", "means")
 _UNMASKED = "course.baseline is 'common', whose sums can be those of one row if course.privacy is 'plain'"
 
 
@@ -86,8 +89,8 @@ class CoxSettings(RegressionSettings):
         )
         require(all(self.strata), "course.strata has an empty name; list columns, or leave it out")
         require(
-            not common or not (self.is_extended or self.errors == "robust"),
-            "course.baseline is 'common', which has no weight, strata, entry, ph_test or robust errors; choose 'site'",
+            not common or not (self.strata or self.entry or self.ph_test != "none"),
+            "course.baseline is 'common', which has no strata, entry or ph_test; choose 'site'",
         )
         require(self.ph_test == "none" or not self.l2, "course.ph_test does not hold with course.l2; leave one out")
 
@@ -108,6 +111,12 @@ def site_curvature(rows: FitRows) -> tuple[Curvature, bool]:
         return own_curvature(rows.terms, rows.linear, rows.roles["time"], rows.labels)
     fit = PartialLikelihood(FollowUp(rows.roles, rows.labels), rows.terms, rows.linear)
     return fit.curvature(), fit.overshot
+
+
+def _scores(rows: FitRows, residuals: Numbers) -> dict[str, Numbers]:
+    """The sum of the outer products of the clusters' residuals."""
+    scores = person_sums(rows.persons, residuals)
+    return {"scores": upper_half(gram(scores, np.ones(len(scores))))}
 
 
 def _check_weights(sums: Mapping[str, object], least: int, where: str) -> None:
@@ -146,6 +155,10 @@ class CoxLearner(RegressionLearner):
         needed = fractions or (design.by_person and len(design.roles) > 1)
         return needed if self.settings.errors == "auto" else self.settings.errors == "robust"
 
+    def _needs_scores(self, design: Design) -> bool:
+        """Whether the errors can be robust, as far as a site's own course tells."""
+        return self._is_robust(design, fractions=bool(self.settings.weight))
+
     def _trend(self, rows: FitRows) -> Numbers:
         """The function of time in the test of proportional hazards, at each event."""
         times, is_log = rows.roles["time"][rows.labels > 0], self.settings.ph_test == "log"
@@ -156,7 +169,7 @@ class CoxLearner(RegressionLearner):
     def _support(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
         """The share in the stage `compared` or `weights`. Without masks, the site's own rows must pass both checks."""
         own = FollowUp(rows.roles, rows.labels)
-        sets = list(compared_rows(own, asked.terms, rows.terms))
+        sets = list((pooled_rows if self._common else compared_rows)(own, asked.terms, rows.terms))
         counts = [persons_in(rows.persons, each) for each in sets]
         sums = {"total": weight_sums(own.weights, None)}
         if self.settings.weight:
@@ -171,17 +184,18 @@ class CoxLearner(RegressionLearner):
         fractions = [bool((own.weights % 1).any())]
         return Summand({"compared": counts}) if asked.stage == "compared" else Summand({"fractions": fractions}, sums)
 
-    def _inference(self, design: Design, rows: FitRows) -> dict[str, Numbers]:
+    def _inference(self, asked: FitQuestion, rows: FitRows, least: int) -> dict[str, Numbers]:
         """The last sums for robust errors and for the test, as far as the site's own course can need them."""
-        robust, tests = self._is_robust(design, fractions=bool(self.settings.weight)), self.settings.ph_test != "none"
+        robust = self._needs_scores(asked.design)
+        tests = self.settings.ph_test != "none"
         if not robust and not tests:
             return {}
+        if self._common:
+            own, size = self._by_interval(asked, rows, least)
+            return _scores(rows, own.residuals(self._hazards(asked, size, 3 * size * len(asked.terms))))
         fit = PartialLikelihood(FollowUp(rows.roles, rows.labels), rows.terms, rows.linear)
         found = trend_sums(fit, self._trend(rows)) if tests else {}
-        if robust:
-            scores = person_sums(rows.persons, fit.residuals())
-            found["scores"] = upper_half(gram(scores, np.ones(len(scores))))
-        return found
+        return found | _scores(rows, fit.residuals()) if robust else found
 
     def share(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
         """The share of a site. Sums by time leave it only if its course has a common baseline."""
@@ -197,42 +211,60 @@ class CoxLearner(RegressionLearner):
             enough = persons_in(rows.persons, rows.labels > 0) >= asked.design.merged_rows  # else they tell few ranks
             units = event_units(rows.labels, rows.units, enough=enough)
             quality = ranking_totals(rows.linear, rows.roles, rows.labels) * enough
-            return Summand(reals={"quality": quality, **units, **self._inference(asked.design, rows)})
+            return Summand(reals={"quality": quality, **units, **self._inference(asked, rows, least)})
         if asked.stage == "step" and not self._common:
             found, overshot = site_curvature(rows)
             return Summand({"overshot": [overshot]}, found.reals())
         return self._share_by_time(asked, rows, least)
 
     def _share_by_time(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
-        times, grid, intervals, hazards = rows.roles["time"], asked.grid, asked.intervals, asked.hazards
+        times, grid = rows.roles["time"], asked.grid
         if self._common and grid and asked.stage == "grid":
             rounded = {"rounded": grid.rounded(times, rows.persons)} if _counts_rounded(asked) else {}
             return Summand({**grid.totals(times, rows.labels, rows.persons), **rounded})
-        if self._common and grid and intervals:
-            places, size = intervals.places(grid.cells(times), rows.labels, least), len(intervals.starts)
-            own = RiskRows(rows.terms, rows.linear, rows.labels, places)
-            if asked.stage == "risk":
-                return Summand(reals={"risks": own.sums(size).ravel()})
-            if hazards and len(hazards.cumulative) == len(hazards.spared) == size:
-                return Summand({"overshot": [own.overshot]}, own.curvature(hazards).reals())
-        raise CourseError(f"this question is none of cox with the baseline {self.settings.baseline!r}")
+        own, size = self._by_interval(asked, rows, least)
+        if asked.stage in _RISKS:
+            events = {"events": own.event_weights(size)} if self.settings.weight else {}
+            return Summand(reals={"risks": own.sums(size).ravel(), **events})
+        return Summand({"overshot": [own.overshot]}, own.curvature(self._hazards(asked, size)).reals())
+
+    def _by_interval(self, asked: FitQuestion, rows: FitRows, least: int) -> tuple[RiskRows, int]:
+        """The rows in the intervals of a common baseline, and the number of these. Raises CourseError."""
+        if not (self._common and asked.grid and asked.intervals):
+            raise self._foreign()
+        places = asked.intervals.places(asked.grid.cells(rows.roles["time"]), rows.labels, least)
+        own = RiskRows(rows.terms, rows.linear, rows.labels, places, rows.roles.get("weight", 1.0))
+        return own, len(asked.intervals.starts)
+
+    def _hazards(self, asked: FitQuestion, size: int, means: int = 0) -> Hazards:
+        """Those of the question. Raises CourseError unless they have so many intervals and means."""
+        hazards = asked.hazards
+        if not (hazards and len(hazards.cumulative) == len(hazards.spared) == size and len(hazards.means) == means):
+            raise self._foreign()
+        return hazards
+
+    def _foreign(self) -> CourseError:
+        return CourseError(f"this question is none of cox with the baseline {self.settings.baseline!r}")
 
     def take(self, state: FitState, total: Total) -> Question | bytes:
         """Settle the intervals, make a step, or publish."""
         asked = state.asked
         if asked.stage == "last":
             return msgspec.json.encode(self._result(state, total))
-        if asked.stage == "risk":
+        if asked.stage in _RISKS:
             assert asked.intervals is not None, "the grid comes first"
             sums = np.array(total.reals["risks"], np.float64).reshape(len(asked.intervals.starts), 2, -1)
-            state.sets = RiskSets.of(sums, np.array(asked.intervals.events))
-            asked.stage, asked.hazards = "step", state.sets.hazards
+            weights = np.array(total.reals["events"], np.float64) if self.settings.weight else None
+            is_final = asked.stage == "means"
+            state.sets = RiskSets.of(sums, np.array(asked.intervals.events), weights, means=is_final)
+            asked.stage = "last" if is_final else "step"
+            asked.hazards = state.sets.hazards
             return state.question()
         if asked.stage == "census":
             self.start_steps(state)
             asked.stage = "compared" if self.settings.is_extended else "step"
             if self._common:
-                asked.stage, octaves = "grid", total.counts["octaves"]
+                octaves = total.counts["octaves"]
                 asked.grid = TimeGrid.over(octaves, self.settings.step, asked.design, whole=state.whole_times)
         elif asked.stage == "compared":
             check_compared(total.counts["compared"], asked.terms, asked.design.min_rows, _TOGETHER)
@@ -240,8 +272,7 @@ class CoxLearner(RegressionLearner):
         elif asked.stage == "weights":
             _check_weights(total.reals, asked.design.min_rows, _TOGETHER)
             weight, squares = map(float, total.reals["total"])
-            if squares < _LEAST_SQUARES:
-                raise CourseError(f"course.weight is {self.settings.weight!r}, which is too small to add; scale it up")
+            check_scale(squares, self.settings.weight)
             state.whole_weights = not total.counts["fractions"][0]
             self.start_steps(state, unit=weight / state.rows)
         elif asked.stage == "grid":
@@ -252,7 +283,10 @@ class CoxLearner(RegressionLearner):
             found = state.sets.completed(Curvature.of(total)) if state.sets else Curvature.of(total)
             self.take_step(state, replace(found, deviance=math.inf) if total.counts["overshot"][0] else found)
         if self._common and asked.stage == "step":
-            asked.stage, asked.hazards, state.sets = "risk", None, None
+            asked.stage = "risk" if asked.intervals else "grid"
+            asked.hazards = state.sets = None
+        elif self._common and asked.stage == "last" and self._needs_scores(asked.design):
+            asked.stage = "means"
         return state.question()
 
     def _result(self, state: FitState, total: Total) -> CoxResult:
@@ -267,8 +301,9 @@ class CoxLearner(RegressionLearner):
         covariance = inverse = np.array(state.newton.inverse)
         if robust := self._is_robust(asked.design, fractions=not state.whole_weights):
             covariance = product(inverse, product(symmetric(np.array(total.reals["scores"], np.float64)), inverse))
+            state.notes += cluster_notes(state)
         elif state.repeats:
-            state.notes.append(REPEATS_NOTE + '; set course.errors = "robust"' * (not self._common))
+            state.notes.append(f'{REPEATS_NOTE}; set course.errors = "robust"')
         columns = [term.group or asked.design.features[term.feature].name for term in asked.terms]
         tests = [] if self.settings.ph_test == "none" else hazards_tests(total, inverse, columns)
         if tests and robust:

@@ -21,6 +21,7 @@ from p2pfl.tables.columns.design import Design
 from p2pfl.tables.columns.measuring import pooled_quality, quality_totals, quality_units
 from p2pfl.tables.columns.persons import person_sums
 from p2pfl.tables.columns.portable import combined, gram, portable_exp, portable_log
+from p2pfl.tables.methods.cluster_notes import cluster_notes
 from p2pfl.tables.methods.knots import FittedWithKnots
 from p2pfl.tables.methods.noisy.regression import NoisyGlm
 from p2pfl.tables.methods.outcomes import REPEATS_NOTE, check_two_values
@@ -58,9 +59,10 @@ class GlmSettings(RegressionSettings):
     """A column of weights, like `weights` in R's glm. Rows with a weight of 0 are dropped."""
     offset: str = ""
     """A column that is added to the linear predictor, such as the logarithm of the time at risk."""
-    errors: Literal["model", "robust"] = "model"
+    errors: Literal["auto", "model", "robust"] = "auto"
     """The standard errors. `robust`: the sandwich estimate HC0, which holds even if the family's variance is wrong.
-    With data.person, it also allows for several rows of a person."""
+    With data.person, it also allows for several rows of a person. `model`: those of R's glm. `auto`: robust if a weight
+    is not whole."""
     site_intercepts: bool = False
     """Add a term for each site but the first. It shows that site's sums, so a site allows it in its policy, with
     site_statistics."""
@@ -112,6 +114,10 @@ class GlmLearner(RegressionLearner):
             return 0.0, 1.0
         return design.label.mean * self.is_centred, design.label.deviation or 1.0
 
+    def _is_robust(self, *, fractions: bool) -> bool:
+        """Whether the errors are robust. `fractions`: whether a weight is not whole."""
+        return fractions if self.settings.errors == "auto" else self.settings.errors == "robust"
+
     def share(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
         """The sums for the first intercept, those of a step, or the last ones."""
         family, (centre, scale) = self._family(asked.design), self._scaling(asked.design)
@@ -125,7 +131,10 @@ class GlmLearner(RegressionLearner):
             exposure = portable_exp(offsets) if family == "poisson" else offsets
             sites = np.arange(min(asked.design.site_count, 1 << 16) * self.settings.site_intercepts) == rows.site
             sums = [math.fsum(weights * each) for each in (1.0, rows.labels, exposure)]
-            return Summand({"sites": sites * len(weights)}, {"weights": sums})
+            counts = {"sites": sites * len(weights)}
+            if self.settings.errors == "auto" and self.settings.weight:
+                counts["fractions"] = np.array([(weights % 1).any()], np.int64)
+            return Summand(counts, {"weights": sums})
         linear = rows.linear + offsets / scale
         deviances, residuals, variances = row_fit(family, linear, (rows.labels - centre) / scale)
         if asked.stage == "step":
@@ -135,12 +144,13 @@ class GlmLearner(RegressionLearner):
         scores = np.stack([0 * scores, scores], 1) if family == "binomial" else scores
         reals = {"quality": quality_totals(scores, rows.labels, asked.design.merged_rows, rows.persons)}
         reals |= quality_units(scores, rows.labels, rows.units, asked.design.merged_rows)
-        if self.settings.errors == "robust" and rows.persons is not None:
+        may_be_robust = self._is_robust(fractions=bool(self.settings.weight))
+        if may_be_robust and rows.persons is not None:
             summed = person_sums(rows.persons, rows.terms * weights[:, None] * residuals[:, None])
             reals["scores"] = upper_half(gram(summed, np.ones(len(summed))))
-        elif self.settings.errors == "robust":
+        elif may_be_robust:
             reals["scores"] = upper_half(gram(rows.terms, np.square(weights * residuals)))
-        elif family == "poisson":
+        if family == "poisson" and self.settings.errors != "robust":
             squares = weights * np.square(residuals) / np.maximum(variances, _LEAST_MEAN)
             reals["pearson"] = np.array([math.fsum(squares)])
         return Summand(reals=reals)
@@ -154,6 +164,7 @@ class GlmLearner(RegressionLearner):
             return state.question()
         asked, family = state.asked, self._family(state.asked.design)
         weight, labels, offsets = map(float, total.reals["weights"])
+        state.whole_weights = not total.counts.get("fractions", [0])[0]
         if weight < _LEAST_WEIGHT * state.rows:
             raise CourseError(f"course.weight is {self.settings.weight!r}, which is too small to add; scale it up")
         if asked.design.label and family != "binomial" and not asked.design.label.deviation:
@@ -184,14 +195,15 @@ class GlmLearner(RegressionLearner):
             moving = [term.name for term, size in sizes if abs(size) > 1e-6 and term.kind != "intercept"]
             names = listed(moving) or "course.offset"
             raise CourseError(f"data.label {event_of(design)!r} follows exactly from {names}; list one in data.drop")
-        if self.settings.errors == "robust":
+        if robust := self._is_robust(fractions=not state.whole_weights):
+            state.notes += cluster_notes(state)
             scores = symmetric(np.array(total.reals["scores"], np.float64))
             covariance = np.array([combined(covariance, combined(scores, line)) for line in covariance])
         elif freedom:
             covariance *= state.deviance / freedom
         elif family == "poisson":
             state.notes += _dispersion_notes(float(total.reals["pearson"][0]), state.rows - len(asked.terms))
-        if state.repeats and self.settings.errors != "robust":
+        if state.repeats and not robust:
             state.notes.append(f'{REPEATS_NOTE}; set course.errors = "robust"')
         totals = np.array(total.reals["quality"], np.float64)
         quality = pooled_quality(totals, 2 * (family == "binomial"), design, total.reals)
@@ -199,7 +211,7 @@ class GlmLearner(RegressionLearner):
         return GlmResult(
             **state.published(),
             family=family,
-            errors=self.settings.errors,
+            errors="robust" if robust else "model",
             coefficients=coefficients_of(asked.terms, asked.fitted, covariance, scaling, freedom),
             covariance=None if hidden else covariance_of(asked.terms, covariance, scaling[1]),
             deviance=state.deviance * scaling[1] * scaling[1],

@@ -1,7 +1,7 @@
 """Survival curves of the rows of all sites (Kaplan and Meier, 1958). After the preparation it asks for two sums:
 
 the times between each two powers of two, which settle the grid
-the events and censorings in each cell of the grid, for each group
+the events and censorings in each cell of the grid, for each group; with course.weight, also their weights
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from msgspec.structs import replace
 from p2pfl.bounds import bounded
 from p2pfl.data.changes import DataChange
 from p2pfl.data.names import listed, places_of
-from p2pfl.data.site_table import Counts, SiteTable
+from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total
 from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.columns.persons import PERSON, persons_in
+from p2pfl.tables.columns.weights import check_scale, check_spread, check_weights, loads_of
 from p2pfl.tables.methods.noisy.survival import NoisyCurves
 from p2pfl.tables.methods.outcomes import (
     REPEATS_NOTE,
@@ -36,12 +37,22 @@ from p2pfl.tables.methods.outcomes import (
 from p2pfl.tables.methods.preparing import Wanted, learning_algorithm
 from p2pfl.tables.methods.questions import MAX_GROUPS
 from p2pfl.tables.methods.records import counted, rounded_times, sentences
-from p2pfl.tables.regression.survival import SurvivalResult, curve_of, incidence_of, log_rank, numbers_at_risk
+from p2pfl.tables.regression.survival import (
+    SurvivalResult,
+    curve_of,
+    incidence_of,
+    log_rank,
+    numbers_at_risk,
+    weighted_log_rank,
+)
 from p2pfl.tables.regression.time_grid import TimeGrid, octave_counts
+from p2pfl.tables.regression.weighted_survival import CellWeights
 from p2pfl.tables.results.layout import ticks
 from p2pfl.tables.sums.method import Question
 
 __all__ = ["KAPLAN_MEIER", "KaplanMeierLearner", "KaplanMeierSettings"]
+
+_MAX_WEIGHTED = 500_000  # sums of weights take 24 bytes each, and are slow to add
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +68,9 @@ class KaplanMeierSettings(OutcomeSettings):
     step: float = bounded(0.0, least=0, below=math.inf)
     """Times are rounded up to multiples of this. 0: a round step that suits the median, and at least 1 for whole times.
     It grows for far times."""
+    weight: str = ""
+    """A column of weights, like `weights` in R's survfit with `robust = TRUE`. The log-rank test is robust too. Rows
+    with a weight of 0 are dropped."""
 
 
 class _CurveQuestion(Struct):
@@ -92,13 +106,16 @@ class KaplanMeierLearner(OutcomeLearner):
     def __init__(self, settings: KaplanMeierSettings) -> None:
         self.settings = settings
         label: Literal["outcomes", "classes"] = "outcomes" if settings.censored else "classes"
-        self.wanted = Wanted(label=label, time=True, roles={"by": settings.by}, features=False)
+        roles = {"by": settings.by, "weight": settings.weight}
+        self.wanted = Wanted(label=label, time=True, roles=roles, features=False)
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
         """Raise ConfigError if a site's times or labels do not suit."""
         if not self.settings.censored:
             check_two_values(table, columns["label"], "kaplan-meier", ", or set course.censored for competing events")
         check_times(table, columns)
+        if "weight" in columns:
+            check_weights(table.columns[columns["weight"]].cells, columns["weight"])
 
     def begin(self, design: Design, counts: Mapping[str, list[int]]) -> Question:
         """Ask for the powers of two."""
@@ -129,6 +146,8 @@ class KaplanMeierLearner(OutcomeLearner):
         times, events, size = design.column("time", table), design.labels(table), len(_groups(design))
         groups = design.column("by", table) if self.settings.by else np.zeros(len(table))
         used = (groups < size) & ~np.isnan(times + events)
+        if self.settings.weight:
+            used &= design.column("weight", table) > 0
         if grid is None:
             return Summand({"octaves": octave_counts(times[used])})
         if grid.step < self.settings.step:
@@ -143,20 +162,38 @@ class KaplanMeierLearner(OutcomeLearner):
             counts["persons"] = np.array([persons_in(persons, rows) for rows in (*members, ~used & ~np.isnan(events))])
         if design.graded:
             counts["rounded"] = np.array(grid.rounded(times[used], None if persons is None else persons[used]))
-        return Summand(counts)
+        if not self.settings.weight:
+            return Summand(counts)
+        if (width := size * kinds * grid.size) > _MAX_WEIGHTED:
+            raise CourseError(f"with course.weight, all curves may have {_MAX_WEIGHTED:,} cells; raise course.step")
+        places = (groups * kinds + events)[used].astype(np.int64) * grid.size + grid.cells(times[used])
+        weights = design.column("weight", table)[used]
+        parts = {"weights": weights, "squares": weights * weights}
+        if persons is not None:
+            parts["loads"] = loads_of(weights, persons[used])
+        return Summand(counts, {name: np.bincount(places, each, width).astype(float) for name, each in parts.items()})
 
     def advance(self, state: bytes, total: Total) -> Question | bytes:
         """Settle the grid, or publish."""
         asked = msgspec.msgpack.decode(state, type=_CurveQuestion)
         if asked.grid is not None:
-            return msgspec.json.encode(_result(asked, asked.grid, total.counts, self.settings))
+            return msgspec.json.encode(_result(asked, asked.grid, total, self.settings))
         asked.grid = TimeGrid.over(total.counts["octaves"], self.settings.step, asked.design, whole=asked.whole_times)
         return asked.encoded()
 
 
-def _result(
-    asked: _CurveQuestion, grid: TimeGrid, totals: Mapping[str, Counts], settings: KaplanMeierSettings
-) -> SurvivalResult:
+def _weights(total: Total, shape: tuple[int, ...], kept: list[int], least: int, name: str) -> dict[int, CellWeights]:
+    """Those of the groups that get a curve. Raises CourseError."""
+    parts = {key: np.array(each, np.float64).reshape(shape) for key, each in total.reals.items()}
+    sums, squares = parts["weights"], parts["squares"]
+    loads = parts.get("loads", squares)
+    check_scale(squares[kept].sum((1, 2)).min(), name)
+    check_spread(sums[kept].sum((1, 2)), loads[kept].sum((1, 2)), least)
+    return {group: CellWeights(sums[group], squares[group], loads[group]) for group in kept}
+
+
+def _result(asked: _CurveQuestion, grid: TimeGrid, total: Total, settings: KaplanMeierSettings) -> SurvivalResult:
+    totals = total.counts
     design, whole = asked.design, asked.whole_times
     least, names = max(1, design.min_rows), _groups(design)
     counts = totals["times"].reshape(len(names), -1, grid.size)
@@ -166,18 +203,20 @@ def _result(
     kept = [group for group, count in enumerate(persons) if count >= least]
     if not kept:
         raise CourseError(f"no group has {least} rows with a value in data.time; fill in the times, or add rows")
+    weights = _weights(total, counts.shape, kept, least, settings.weight) if settings.weight else {}
     changes = rounded_times(design, grid, totals["rounded"].tolist() if design.graded else None, whole=whole)
     if sizes[kept].sum() < sizes.sum():  # the count would tell the rows of the small groups
         changes = [dataclasses.replace(each, count=None) for each in changes]
     if left := design.rows - int(counts[kept].sum()):
         by = "by" in design.roles
-        why = "their time is missing" + ", or their group is missing or rare" * by, "data.categories" * by
+        reason = "their time is missing" + ", or their group is missing or rare" * by
+        why = reason + ", or their weight is missing or 0" * bool(weights), "data.categories" * by
         changes.insert(0, DataChange("rows_dropped", None, counted(left, min(left, outside), least), *why))
     if settings.censored and design.label:
         causes = dict(enumerate(design.label.terms()[1 : 2 if settings.event else None], 1))
-        curves = [incidence_of(names[group], counts[group], grid, least, shares[group], causes) for group in kept]
+        curves = [incidence_of(names[at], counts[at], grid, least, shares[at], causes, weights.get(at)) for at in kept]
     else:
-        curves = [curve_of(names[group], counts[group], grid, least, shares[group]) for group in kept]
+        curves = [curve_of(names[at], counts[at], grid, least, shares[at], weights.get(at)) for at in kept]
     end, unit = max(each.end for each in curves), settings.step or 1.0
     marks = unit * np.array(ticks(0.0, end / unit, 8))
     cells = np.unique(grid.cells(marks[marks <= end]))
@@ -187,8 +226,11 @@ def _result(
     notes = sentences(changes) + [REPEATS_NOTE] * (sum(persons) < int(sizes.sum()))
     lacking = [group for group in curves if any(each.events and not each.steps for each in group.causes)]
     lacking += (group for group in curves if group.events and not (group.steps or group.causes))
-    notes += [f"{each.name!r} has too few events for a curve" for each in lacking]
-    test = log_rank(counts[kept]) if len(kept) > 1 and not settings.censored else None
+    uneven = ", or a few of them have most of the weight" * bool(weights)
+    notes += [f"{each.name!r} has too few events for a curve{uneven}" for each in lacking]
+    test = None
+    if len(kept) > 1 and not settings.censored:
+        test = weighted_log_rank(list(weights.values())) if weights else log_rank(counts[kept])
     design = replace(design.changed(Feature.bare), rows=int(sizes[kept].sum()), changes=[*design.changes, *changes])
     return SurvivalResult(design=design, step=grid.step, curves=curves, log_rank=test, risk_times=times, notes=notes)
 

@@ -154,17 +154,20 @@ def _add_moments(column: ColumnStatistics, asked: AskedColumn, totals: ColumnTot
         )
 
 
-def compare_groups(column: ColumnStatistics, rows: Sequence[int]) -> None:
+def compare_groups(column: ColumnStatistics, rows: Sequence[int], *, weighted: bool = False) -> None:
     """Add differences and weights of evidence. `rows`: of each named group. Only published values go into them."""
     named = range(1, len(rows) + 1)
     if column.kind != "categories":
         moments = [(column.mean[group], column.deviation[group]) for group in named]
+        if len(rows) > 2:  # a group without any value is not hidden
+            moments = [moments[at - 1] for at in named if column.parts[-1].counts[at] != rows[at - 1]]
         column.difference = _difference([None if m is None or d is None else (m, d * d) for m, d in moments])
     for part in column.parts:
         counts = zip(part.counts[1:], rows, strict=False)
         shares = [count / size if isinstance(count, int) else None for count, size in counts]
+        shares = part.shares[1 : 1 + len(rows)] if weighted else shares
         part.difference = _difference([None if share is None else (share, share * (1 - share)) for share in shares])
-    if len(rows) != 2:
+    if len(rows) != 2 or weighted:
         return
     weighed, rest = [], list(rows)
     for part in column.parts:
@@ -179,7 +182,12 @@ def compare_groups(column: ColumnStatistics, rows: Sequence[int]) -> None:
 
 
 def _difference(groups: Sequence[tuple[float, float] | None]) -> float | None:
-    """The standardised difference of groups with these means and variances."""
+    """The standardised difference of groups with these means and variances.
+
+    None if one is hidden: that is often the group which differs most, so the others would look too balanced.
+    """
+    if None in groups:
+        return None
     pairs = combinations((group for group in groups if group is not None), 2)
     found = [(b - a) / math.sqrt((u + v) / 2) for (a, u), (b, v) in pairs if u + v > 0]
     return None if not found else found[0] if len(groups) == 2 else max(map(abs, found))

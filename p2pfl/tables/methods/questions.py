@@ -34,6 +34,7 @@ OF_OCTAVES = "\1"
 """The prefix of a column's shares of persons between the powers of two."""
 _Names = Annotated[list[str], Meta(max_length=MAX_CATEGORIES)]
 _Numbers = Annotated[list[float], Meta(max_length=MAX_CATEGORIES)]
+_Unit = Annotated[float, Meta(gt=0)]
 
 
 class AskedColumn(Struct, kw_only=True):
@@ -91,6 +92,8 @@ class Enquiry(Struct, kw_only=True):
     """Whether all sites are `graded`; see SiteNames."""
     octaves: bool = False
     """Whether the stage `products` also counts the values between the powers of two."""
+    weight_units: tuple[_Unit, _Unit] | None = None
+    """With course.weight: the units in which weights and their loads are counted; see weighing.py."""
 
     @property
     def size(self) -> int:

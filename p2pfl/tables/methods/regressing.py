@@ -27,13 +27,14 @@ from p2pfl.data.expressions.formula import MAX_TERMS
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import listed
 from p2pfl.data.site_table import Counts, Numbers, SiteTable
-from p2pfl.errors import CourseError, require
+from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total
 from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.columns.measuring import related_rows
 from p2pfl.tables.columns.persons import Persons, backed, persons_in
 from p2pfl.tables.columns.portable import combined
 from p2pfl.tables.columns.small_cells import coarse, is_small
+from p2pfl.tables.columns.weights import check_weights
 from p2pfl.tables.methods.outcomes import OutcomeLearner, OutcomeSettings
 from p2pfl.tables.methods.questions import OF_PERSONS
 from p2pfl.tables.methods.records import other_values, sentences
@@ -64,9 +65,9 @@ class RegressionSettings(OutcomeSettings):
 
 
 class FitQuestion(Struct, kw_only=True, omit_defaults=True):
-    """A question. The last three fields, and the stages `grid` and `risk`, are for a common baseline of `cox`."""
+    """A question. The last three fields, and the stages `grid`, `risk` and `means`, are for a common baseline."""
 
-    stage: Literal["census", "compared", "weights", "grid", "risk", "step", "last"]
+    stage: Literal["census", "compared", "weights", "grid", "risk", "step", "means", "last"]
     design: Design
     terms: list[Term] = []
     fitted: list[float] = []
@@ -93,6 +94,7 @@ class FitState(Struct, kw_only=True):
     rows: int = 0
     dropped: int = 0
     few_dropped: bool = False
+    persons: int = 0
     repeats: bool = False
     """Whether a person has several complete rows."""
     events: int = 0
@@ -160,9 +162,7 @@ class RegressionLearner(OutcomeLearner):
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
         """Raise ConfigError if a site's weights do not suit."""
         if "weight" in columns:
-            weights, given = table.columns[columns["weight"]].cells, f"course.weight is {columns['weight']!r}"
-            require(not (weights < 0).any(), f"{given}, which has negative numbers; correct these cells")
-            require(bool((weights > 0).any()), f"{given}, which has no positive number here; name another column")
+            check_weights(table.columns[columns["weight"]].cells, columns["weight"])
 
     def begin(self, design: Design, counts: Mapping[str, list[int]]) -> Question:
         """Ask for the census."""
@@ -336,7 +336,8 @@ def _take_census(state: FitState, counts: Mapping[str, Counts], *, zeros: bool) 
     design, least = state.asked.design, state.asked.design.min_rows
     (state.rows, state.events), (*missing, state.dropped) = counts["rows"].tolist(), counts["missing"].tolist()
     state.few_dropped = is_small(int(counts.get(OF_PERSONS, [state.dropped])[0]), least)
-    state.repeats = bool(counts.get(OF_PERSONS + "rows", [state.rows])[0] < state.rows)
+    state.persons = int(counts.get(OF_PERSONS + "rows", [state.rows])[0])
+    state.repeats = state.persons < state.rows
     columns = [each.name for each in (*design.features, *design.roles.values())]
     gaps = listed([name for count, name in sorted(zip(missing, columns, strict=True), reverse=True) if count])
     size = len(design.terms(reference=True))
@@ -392,7 +393,8 @@ def _independent(state: FitState, information: Numbers) -> list[int]:
         changes.append(DataChange("column_dropped", terms[place].name, None, f"the values are {why}"))
     if len(found) == len(terms):
         why = "; ".join(sentences(changes))
-        raise CourseError(f"no term is left to estimate; {why}; add columns that vary within a site")
+        fix = "add columns that vary within a site or, to compare sites in cox, set course.baseline to 'common'"
+        raise CourseError(f"no term is left to estimate; {why}; {fix}")
     state.changes += changes
     return [place for place in range(len(terms)) if place not in found]
 

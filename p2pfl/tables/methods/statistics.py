@@ -8,13 +8,14 @@
     sites       only with course.sites, in the same round: each site tells its own counts and means
 
 questions.py has the answers of a site, totals.py takes them, and publishing.py hides the small cells of the result.
+weighing.py has all that course.weight adds.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 import msgspec
@@ -23,6 +24,7 @@ from p2pfl.data.names import matches
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.sums.protocols.exact import Summand, Total
+from p2pfl.tables.columns.weights import check_weights
 from p2pfl.tables.methods.codings import compared_inputs, naming_notes
 from p2pfl.tables.methods.noisy.statistics import NoisyStatistics
 from p2pfl.tables.methods.publishing import (
@@ -37,9 +39,18 @@ from p2pfl.tables.methods.questions import MAX_CATEGORIES, Enquiry, SiteNames, n
 from p2pfl.tables.methods.records import other_values, sentences
 from p2pfl.tables.methods.screening import SCREENING, screening_summand, take_screening
 from p2pfl.tables.methods.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
+from p2pfl.tables.methods.weighing import (
+    group_weights,
+    positive_rows,
+    take_weights,
+    weigh,
+    weighted_summand,
+    weights_in,
+)
 from p2pfl.tables.summary.description import REST, ColumnStatistics, SiteStatistics, Statistics
 from p2pfl.tables.sums.engine import table_algorithm
 from p2pfl.tables.sums.method import Question, TableSettings, UnmaskedAnswer
+from p2pfl.text import name_key
 
 __all__ = ["STATISTICS", "Describing", "StatisticsSettings"]
 
@@ -62,9 +73,15 @@ class StatisticsSettings(TableSettings):
     site allows it in its policy, with site_statistics."""
     cuts: dict[str, tuple[float, ...]] = field(default_factory=dict)
     """The upper edges of a column's bins, as in {age = [40, 65]}. Other columns get about ten bins of equal size."""
+    weight: str = ""
+    """A column of weights for means, deviations, quantiles, shares and standardised differences. There are then no
+    tests or correlations. Rows with a weight of 0 are dropped."""
 
     def __post_init__(self) -> None:
         TableSettings.__post_init__(self)
+        require(not (self.weight and self.sites), "course.sites has no weighted form; leave it or course.weight out")
+        apart = not self.weight or name_key(self.weight) != name_key(self.by)
+        require(apart, f"course.weight is {self.weight!r}, which is also course.by; change one")
         require(self.rounds >= _ROUNDS, f"course.rounds is {self.rounds}, but statistics takes {_ROUNDS}; leave it out")
         for name, cuts in self.cuts.items():
             rising = all(map(math.isfinite, cuts)) and all(low < high for low, high in pairwise(cuts))
@@ -74,6 +91,7 @@ class StatisticsSettings(TableSettings):
 
 class _State(KnownTotals, kw_only=True):
     agreed: bool = False  # on the columns
+    weights: tuple[tuple[float, float], ...] = ()
     result: Statistics | None = None
 
 
@@ -95,6 +113,12 @@ class Describing:
                 raise unknown(f"{setting}: the column", name, table.columns)
             if setting == "course.cuts" and table.columns[own[name]].values is not None:
                 raise ConfigError(f"course.cuts has {name!r}, which is a column of categories; leave it out")
+        if weight := self.settings.weight:
+            if not (found := matches([weight], table.columns)):
+                raise unknown("course.weight: the column", weight, table.columns)
+            has_numbers = table.columns[found[weight]].as_codes().values is None
+            require(has_numbers, f"course.weight is {weight!r}, which has texts; name numbers")
+            check_weights(weights_in(table, weight), weight)
 
     def start(self) -> Question:
         """Ask for the names of the columns."""
@@ -103,13 +127,22 @@ class Describing:
     def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The share of a site in one of the sums."""
         asked = msgspec.msgpack.decode(question, type=Enquiry)
-        return (screening_summand if asked.stage in SCREENING else summand_of)(asked, table, self.settings.by)
+        by, weight = self.settings.by, self.settings.weight
+        own = (screening_summand if asked.stage in SCREENING else summand_of)(asked, positive_rows(table, weight), by)
+        if not weight:
+            return own
+        more = weighted_summand(asked, table, by, weight)
+        return Summand({**own.counts, **more.counts}, {**own.reals, **more.reals})
 
     def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
         """The names of a site, or its own statistics if the course has them."""
         asked = msgspec.msgpack.decode(question, type=Enquiry)
         least = max(min_rows, self.settings.min_rows, asked.min_rows)
         if asked.stage == "names":
+            if weight := self.settings.weight:
+                table = positive_rows(table, weight)
+                own = matches([weight], table.columns)[weight]
+                table = replace(table, columns={name: each for name, each in table.columns.items() if name != own})
             return msgspec.msgpack.encode(names_of(table, self.settings.by, least, asked.named))
         if asked.stage != "sites" or not self.settings.sites:
             raise CourseError("this site tells its own statistics only in a course with course.sites")
@@ -134,11 +167,13 @@ class Describing:
         elif asked.stage in SCREENING:
             take_screening(known, total)
         elif asked.stage == "counts":
-            take_counts(known, total, self.settings.by, max_pairs=_MAX_PAIRS)
+            take_counts(known, total, self.settings.by, max_pairs=0 if self.settings.weight else _MAX_PAIRS)
         elif asked.stage == "products":
             take_products(known, total)
+            if self.settings.weight:
+                known.weights = take_weights(known, total, self.settings.weight)
         else:
-            known.result, asked.stage = _result(known, total, self.settings.by), "sites"
+            known.result, asked.stage = _result(known, total, self.settings.by, self.settings.weight), "sites"
             if not self.settings.sites:
                 return msgspec.json.encode(known.result)
         return _question(known)
@@ -150,7 +185,7 @@ def _question(state: _State) -> Question:
     return Question(encode(state), encode(state.asked), stage not in ("names", "sites"), same_round=not begins)
 
 
-def _result(state: _State, total: Total, by: str) -> Statistics:
+def _result(state: _State, total: Total, by: str, weight: str) -> Statistics:
     asked, least = state.asked, state.asked.min_rows
     groups = [*asked.groups, *[REST] * asked.rest] if by else []
     cells = {column.name: cells_and_shares(total.counts, column.name) for column in asked.measured}
@@ -158,8 +193,11 @@ def _result(state: _State, total: Total, by: str) -> Statistics:
         published(column, totals, cells.get(column.name), least, len(asked.groups))
         for column, totals in zip(asked.columns, state.totals, strict=True)
     ]
-    for column in columns:
-        compare_groups(column, state.rows[: len(asked.groups)])
+    weights, effective_rows = group_weights(state.weights) if weight else ([], [])
+    for column, own, totals in zip(columns, asked.columns, state.totals, strict=True):
+        if weight:
+            weigh(column, asked, own, totals, total)
+        compare_groups(column, state.rows[: len(asked.groups)], weighted=bool(weight))
         _trim(column, 1 + len(groups))
         for count in (part.counts[0] for part in column.parts[1:] if part.kind == "other"):
             state.changes.append(other_values(column.name, count if isinstance(count, int) else None, least))
@@ -182,6 +220,9 @@ def _result(state: _State, total: Total, by: str) -> Statistics:
         correlations=correlations,
         changes=state.changes,
         notes=[*sentences(state.changes), *state.notes, *notes],
+        weight=weight,
+        weights=weights[: 1 + len(groups)],
+        effective_rows=effective_rows[: 1 + len(groups)],
     )
 
 
@@ -189,7 +230,7 @@ def _trim(column: ColumnStatistics, length: int) -> None:
     """Without `by`, the only group is all rows once more, and is dropped."""
     del column.zeros[length:], column.mean[length:], column.deviation[length:], column.quantiles[length:]
     for part in column.parts:
-        del part.counts[length:]
+        del part.counts[length:], part.shares[length:]
 
 
 def _with_sites(result: Statistics, told: Sequence[UnmaskedAnswer]) -> Statistics:

@@ -16,10 +16,19 @@ from p2pfl.data.site_table import Counts, Numbers
 from p2pfl.errors import CourseError
 from p2pfl.tables.columns.follow_up import FollowUp
 from p2pfl.tables.columns.persons import PERSON, Persons, person_sums, row_shares
+from p2pfl.tables.columns.weights import dominated
 from p2pfl.tables.regression.estimates import Term
 from p2pfl.tables.regression.newton import symmetric, upper_half
 
-__all__ = ["check_compared", "compared_rows", "flag_pairs", "has_small_cell", "is_dominated", "weight_sums"]
+__all__ = [
+    "check_compared",
+    "compared_rows",
+    "flag_pairs",
+    "has_small_cell",
+    "is_dominated",
+    "pooled_rows",
+    "weight_sums",
+]
 
 _ROUNDING = 1e-10
 
@@ -31,8 +40,19 @@ def compared_rows(rows: FollowUp, terms: Sequence[Term], matrix: Numbers) -> Ite
         varies = (1 - _ROUNDING) * sizes * rows.by_moment(own * own) > np.square(rows.by_moment(own))
         yield rows.events & np.append(False, varies)[rows.end]
         compared = rows.by_row(varies.astype(np.float64)) > 0
-        for value in (0, term.centre // 1, term.centre // 1 + 1):
-            yield compared & (own != (value - term.centre) / term.scale)
+        yield from (compared & each for each in _without_each_value(term, own))
+
+
+def pooled_rows(rows: FollowUp, terms: Sequence[Term], matrix: Numbers) -> Iterator[NDArray[np.bool_]]:
+    """The `compared_rows` for a common baseline, under which a term that is constant at this site counts too."""
+    for term, own in zip(terms, matrix.T, strict=True):
+        yield rows.events
+        yield from _without_each_value(term, own)
+
+
+def _without_each_value(term: Term, own: Numbers) -> Iterator[NDArray[np.bool_]]:
+    for value in (0, term.centre // 1, term.centre // 1 + 1):
+        yield own != (value - term.centre) / term.scale
 
 
 def check_compared(persons: ArrayLike, terms: Sequence[Term], least: int, where: str) -> None:
@@ -55,7 +75,7 @@ def weight_sums(weights: Numbers, persons: Persons) -> list[float]:
 def is_dominated(sums: object, least: int) -> bool:
     """Whether Kish's effective size is below half of `least`, in any of these totals of `weight_sums`."""
     totals, squares = np.array(sums, np.float64).reshape(-1, 2).T
-    return bool((totals * totals < least / 2 * squares).any())
+    return bool(dominated(totals, squares, least).any())
 
 
 def _own_flag(values: Numbers, centre: float) -> NDArray[np.bool_]:

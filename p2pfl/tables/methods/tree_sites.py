@@ -7,7 +7,8 @@ question and the table alone. The scores and places of the rows are kept only to
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
 from fractions import Fraction
 
@@ -105,6 +106,15 @@ def _bits_of(task: TreeTask) -> int:
     return min(64, bits + -bits % 4)
 
 
+@contextmanager
+def _reading_question() -> Iterator[None]:
+    """Blame the question for an error. Only checks belong in here: any other error is the site's own."""
+    try:
+        yield
+    except (ValueError, OverflowError) as error:
+        raise CourseError(f"the question about trees is malformed: {error}") from error
+
+
 class _ScoredRows:
     """Some rows, with their scores after some rounds."""
 
@@ -130,8 +140,9 @@ class _ScoredRows:
         return self._scores
 
     def _step(self, entry: bytes) -> Numbers:
-        trees = msgspec.msgpack.decode(entry, type=GrownTrees)
-        nodes = trees.nodes(self._layout, self._outputs)
+        with _reading_question():
+            trees = msgspec.msgpack.decode(entry, type=GrownTrees)
+            nodes = trees.nodes(self._layout, self._outputs)
         return nodes.added(np.array(trees.values), self.places(nodes), self._outputs)
 
 
@@ -153,22 +164,30 @@ class TreeSite:
     def answer(self, rounds: Sequence[bytes], asked: TreeQuestion) -> Summand:
         """The share of this site after these rounds. Raises CourseError."""
         with self._turn:
-            try:
-                loss = self._loss(rounds) if asked.loss else {}
-                if asked.nodes:
-                    sums = self._histograms(rounds, asked).transpose(2, 0, 1).ravel()
-                    return Summand({"histograms": sums}, loss, _bits_of(self.task))
-                return self._metrics(rounds, loss)
-            except (ValueError, OverflowError) as error:
-                raise CourseError(f"the question about trees is malformed: {error}") from error
+            loss = self._loss(rounds) if asked.loss else {}
+            if asked.nodes:
+                sums = self._histograms(rounds, asked).transpose(2, 0, 1).ravel()
+                return Summand({"histograms": sums}, loss, _bits_of(self.task))
+            return self._metrics(rounds, loss)
+
+    def _nodes(self, asked: TreeQuestion) -> TreeNodes:
+        """The trees of a question. Raises CourseError."""
+        outputs = self.task.objective.outputs
+        with _reading_question():
+            nodes = TreeNodes(np.array(asked.splits, np.int64), self.layout)
+            trees = nodes.roots // outputs
+            if nodes.depth >= (self._settings.depth or DEEPEST) or trees > MAX_BATCH or nodes.roots % outputs:
+                raise ValueError("its trees are deeper than course.depth, or too many")
+            are_known = 0 <= min(asked.nodes) <= max(asked.nodes) < len(nodes.splits)
+            if len(asked.nodes) * self.layout.cells > MAX_CELLS or not are_known:
+                raise ValueError("it asks for too many nodes, or for some that its trees do not have")
+            if not 0 <= asked.first < 1 << 31:
+                raise ValueError("the number of its first tree is impossible")
+        return nodes
 
     def _histograms(self, rounds: Sequence[bytes], asked: TreeQuestion) -> Counts:
-        nodes, outputs = TreeNodes(np.array(asked.splits, np.int64), self.layout), self.task.objective.outputs
+        nodes, outputs = self._nodes(asked), self.task.objective.outputs
         many, trees = len(asked.nodes), nodes.roots // outputs
-        if nodes.depth >= (self._settings.depth or DEEPEST) or trees > MAX_BATCH or nodes.roots % outputs:
-            raise ValueError("its trees are deeper than course.depth, or too many")
-        if many * self.layout.cells > MAX_CELLS or not 0 <= min(asked.nodes) <= max(asked.nodes) < len(nodes.splits):
-            raise ValueError("it asks for too many nodes, or for some that its trees do not have")
         values, drawn = self._derivatives(rounds, range(asked.first, asked.first + trees))
         numbers = np.full(len(nodes.splits), -1)
         numbers[asked.nodes] = np.arange(many)

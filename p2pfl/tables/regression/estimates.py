@@ -27,7 +27,12 @@ __all__ = [
 ]  # fmt: skip
 
 _SMALLEST_P, _MAX_LOG = 1e-4, 709
-_ERRORS = {"model": "", "robust": "Errors are robust (HC0).", "noise": "Errors are robust, and include the noise."}
+_ERRORS = {
+    "model": "Errors are model-based.",
+    "robust": "Errors are robust (HC0).",
+    "noise": "Errors are robust, and include the noise.",
+}
+_AS_COUNTS = ' They hold for weights that are counts or precisions; for any others, set course.errors = "robust".'
 _ROLES = {"weight": "are weighted by", "entry": "are at risk after"}
 _MODELS = {
     "binomial": ("logistic regression", "odds ratio"),
@@ -303,8 +308,12 @@ class GlmResult(_Regression, kw_only=True):
 
     def shown(self) -> ShownResult:
         """The table of estimates, and their forest plot."""
-        clusters = " Each person is a cluster." * (self.errors == "robust" and self.design.by_person)
-        return self._shown(_MODELS[self.family][0], _ERRORS[self.errors] + clusters)
+        legend = _ERRORS[self.errors] + " Each person is a cluster." * (
+            self.errors == "robust" and self.design.by_person
+        )
+        if weight := self.design.roles.get("weight"):
+            legend = f"Rows are weighted by {weight.name}. {legend}" + _AS_COUNTS * (self.errors == "model")
+        return self._shown(_MODELS[self.family][0], legend)
 
     def linear_predictor(self) -> str:
         """The linear predictor as an expression for data.derive, as propensity weights need it. Raises ConfigError."""
@@ -359,6 +368,8 @@ class CoxResult(_Regression, kw_only=True):
         legend += "".join(f" Rows {verb} {roles[role].name}." for role, verb in _ROLES.items() if role in roles)
         if self.errors == "robust":
             legend += " Errors are robust." + " Each person is a cluster." * self.design.by_person
+        else:
+            legend += f" {_ERRORS['model']}" + _AS_COUNTS * ("weight" in roles)
         shown = self._shown(model, legend)
         if self.ph_tests:
             title = f"Test of proportional hazards (transform of time: {self.ph_transform})"

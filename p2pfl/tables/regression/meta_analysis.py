@@ -50,7 +50,7 @@ class TermBySite(Struct):
     term: str
     sites: list[SiteEstimate]
     pooled: RandomEffects | None
-    """None with a single site."""
+    """None with a single site, and if any site is left out."""
 
 
 class _Weighted:

@@ -21,12 +21,13 @@ from p2pfl.tables.columns.small_cells import HIDDEN, Count, is_small, shown_coun
 from p2pfl.tables.regression.estimates import event_of, worded_p
 from p2pfl.tables.regression.tails import NORMAL_95, chi_squared_tail
 from p2pfl.tables.regression.time_grid import TimeGrid, merged_cells
+from p2pfl.tables.regression.weighted_survival import CellWeights, log_rank_parts
 from p2pfl.tables.results.method_result import MethodResult, Sheet
 from p2pfl.tables.results.shown import ShownResult, StepCurve, StepCurves, TextTable, worded
 
 __all__ = [
     "IncidenceCurve", "IncidenceStep", "LogRank", "SurvivalCurve", "SurvivalResult", "SurvivalStep", "curve_of",
-    "incidence_of", "log_rank", "numbers_at_risk",
+    "incidence_of", "log_rank", "numbers_at_risk", "weighted_log_rank",
 ]  # fmt: skip
 
 _ROUNDING = 1e-10
@@ -117,7 +118,37 @@ def _merged(events: Counts, shares: Counts, least: int) -> list[tuple[int, int]]
     return list(zip(lasts, np.add.reduceat(events, starts).tolist(), strict=True))
 
 
-def curve_of(name: str, counts: Counts, grid: TimeGrid, least: int, shares: Counts | None = None) -> SurvivalCurve:
+def _steps(
+    counts: Counts, shares: Counts, cause: int, cells: Counts, least: int, weights: CellWeights | None
+) -> list[tuple[int, int]]:
+    """The result of `_merged` for the events of a cause in these cells. With weights, fewer steps may stay."""
+    if weights is None:
+        return _merged(counts[cause, cells], shares[cause, cells], least)
+    left = _at_risk(shares)[cells] - shares[1:, cells].sum(0)
+    # A value would tell the weight of the few who are left after it. That can only be the last one.
+    cells = cells[(left == 0) | (left >= least * PERSON)]
+    merged = _merged(counts[cause, cells], shares[cause, cells], least)
+    lasts = np.array([at for at, _ in merged], np.int64)
+    lasts = lasts[weights.spread_steps(cause, cells[lasts], least)]
+    sizes = np.diff(np.cumsum(counts[cause, cells])[lasts], prepend=0)
+    return list(zip(lasts.tolist(), sizes.tolist(), strict=True))
+
+
+def _weighted_band(weights: CellWeights, cause: int, cells: Counts, *, rising: bool) -> Numbers:
+    """The weighted incidence or survival in these cells, and the edges of its robust band."""
+    curve, variance = (each[cells] for each in weights.incidence(cause))
+    curve = curve if rising else np.where(curve < 1 - _ROUNDING, 1 - curve, 0.0)
+    return _log_log(curve, variance / np.square(curve.clip(_ROUNDING)))
+
+
+def curve_of(
+    name: str,
+    counts: Counts,
+    grid: TimeGrid,
+    least: int,
+    shares: Counts | None = None,
+    weights: CellWeights | None = None,
+) -> SurvivalCurve:
     """The curve for (2, cells) censorings and events of at least `least` rows. Steps have at least `least` events.
 
     Merging leaves out steps, and does not change the values of those that stay. With the `shares` of persons in
@@ -127,8 +158,9 @@ def curve_of(name: str, counts: Counts, grid: TimeGrid, least: int, shares: Coun
     seen = int((_at_risk(shares) >= max(1, least) * PERSON).sum())
     cells = np.flatnonzero(counts[1, :seen])
     events = counts[1, cells]
-    values, so_far = _with_band(events, at_risk[cells]), np.cumsum(shares[1, cells]) // PERSON
-    merged = _merged(events, shares[1, cells], least)
+    values = _weighted_band(weights, 1, cells, rising=False) if weights else _with_band(events, at_risk[cells])
+    so_far = np.cumsum(shares[1, cells]) // PERSON
+    merged = _steps(counts, shares, 1, cells, least, weights)
     steps = [SurvivalStep(grid.time(cells[at]), size, *values[:, at].tolist()) for at, size in merged]
     firsts = [int((line > 0.5 + _ROUNDING).cumprod().sum()) for line in values]
     median, low, high = (grid.time(cells[at]) if at < len(cells) and so_far[at] >= least else None for at in firsts)
@@ -160,15 +192,22 @@ def _incidence(counts: Counts, cause: int) -> Numbers:
 
 
 def incidence_of(
-    name: str, counts: Counts, grid: TimeGrid, least: int, shares: Counts, causes: Mapping[int, str]
+    name: str,
+    counts: Counts,
+    grid: TimeGrid,
+    least: int,
+    shares: Counts,
+    causes: Mapping[int, str],
+    weights: CellWeights | None = None,
 ) -> SurvivalCurve:
     """Like `curve_of`, for the censorings and the events of each cause. `causes`: the lines to publish, with names."""
     seen, curves = int((_at_risk(shares) >= least * PERSON).sum()), []
     censored, *totals = backed(counts.sum(1), shares.sum(1) // PERSON, least).tolist()
     untold = censored + sum(total for at, total in enumerate(totals, 1) if total < least or at not in causes)
     for cause, title in causes.items():
-        cells, values = np.flatnonzero(counts[cause, :seen]), _incidence(counts, cause)
-        merged = _merged(counts[cause, cells], shares[cause, cells], least)
+        cells = np.flatnonzero(counts[cause, :seen])
+        values = _weighted_band(weights, cause, cells, rising=True) if weights else _incidence(counts, cause)
+        merged = _steps(counts, shares, cause, cells, least, weights)
         steps = [IncidenceStep(grid.time(cells[at]), size, *values[:, at].tolist()) for at, size in merged]
         events = shown_count(totals[cause - 1], least, hidden=is_small(censored, least) or is_small(untold, least))
         curves.append(IncidenceCurve(title, events, steps))
@@ -197,7 +236,17 @@ def log_rank(counts: Counts) -> LogRank | None:
     happened, rows = events.sum(0).astype(np.float64), at_risk.sum(0)
     shares, spread = at_risk / rows, happened * (rows - happened) / np.maximum(rows - 1, 1)
     excess, own = events.sum(1) - combined(shares, happened), combined(shares, spread)
-    inverse, kept = swept(np.diag(own) - gram(shares.T, spread), _ROUNDING * own)
+    return _test(excess, np.diag(own) - gram(shares.T, spread), own)
+
+
+def weighted_log_rank(groups: list[CellWeights]) -> LogRank | None:
+    """The same with weights and a robust variance."""
+    excess, covariance = log_rank_parts(groups)
+    return _test(excess, covariance, covariance.diagonal())
+
+
+def _test(excess: Numbers, covariance: Numbers, sizes: Numbers) -> LogRank | None:
+    inverse, kept = swept(covariance, _ROUNDING * sizes)
     if not kept.any():
         return None
     statistic = math.fsum(excess[kept] * combined(inverse[np.ix_(kept, kept)], excess[kept]))
@@ -237,6 +286,9 @@ class SurvivalResult(MethodResult, kw_only=True):
         if least > 1:
             legend += f". Each step merges {least} or more events. "
             legend += f"A curve ends when fewer than {least} rows are at risk"
+        if weight := self.design.roles.get("weight"):
+            legend += f". Rows are weighted by {weight.name}, and errors are robust. "
+            legend += "Rows, events and numbers at risk are not weighted"
         rows = f"{sum(each.rows for each in self.curves):,} rows of {self.design.site_count} sites"
         title = "cumulative incidence of" if self._causes else "survival until"
         return ShownResult(
@@ -255,7 +307,8 @@ class SurvivalResult(MethodResult, kw_only=True):
         ]  # fmt: skip
         tables = [TextTable("Survival", ["group", "rows", "events", f"median {time}", "95 % interval"], lines)]
         if test := self.log_rank:
-            line = ["log-rank", worded(test.statistic), str(test.freedom), worded_p(test.p)]
+            name = "robust weighted log-rank" if "weight" in self.design.roles else "log-rank"
+            line = [name, worded(test.statistic), str(test.freedom), worded_p(test.p)]
             tables.append(TextTable("How the groups differ", ["test", "chi-squared", "freedom", "p"], [line]))
         drawn = [_drawn(each, each.steps, 1.0) for each in self.curves if each.steps or each.events == 0]
         return tables, [StepCurves("Survival with 95 % bands", time, drawn)]

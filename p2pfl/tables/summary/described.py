@@ -22,6 +22,12 @@ _TESTS = (
     "and take all rows as independent. A test that "
     "needs a hidden value has none; ~ marks one that guesses a small count of missing cells."
 )
+_WEIGHTED = (
+    " Means, deviations, quantiles, percentages and differences are weighted by {}; counts are those of rows. There "
+    "are no tests, as the usual ones do not hold under weights. A value is also hidden if a few rows have most of its "
+    "weight, or if it would tell the weight of a few."
+)
+_MERGED = " An information value counts hidden parts as one, and may then be too low."
 
 
 class DescribedColumns(Statistics, MethodResult):
@@ -34,13 +40,22 @@ class DescribedColumns(Statistics, MethodResult):
             if column.kind != "categories":
                 numbers.append([column.name, group, column.mean[at], column.deviation[at], *column.quantiles[at]])
             counts += ([column.name, group, each.kind, each.name, each.upper, each.counts[at]] for each in column.parts)
-        return {
+        sheets: dict[str, Sheet] = {
             "numbers": (["column", "group", "mean", "deviation", *(f"{share:.0%}" for share in QUANTILES)], numbers),
             "counts": (["column", "group", "kind", "value", "upper", "rows"], counts),
         }
+        if self.weight:
+            shares: list[list[object]] = [
+                [column.name, group, part.kind, part.name, share]
+                for column in self.columns
+                for part in column.parts
+                for group, share in zip(_group_names(self), part.shares, strict=False)
+            ]
+            sheets["shares"] = (["column", "group", "kind", "value", "share"], shares)
+        return sheets
 
     def table_one(self) -> TableOne:
-        """Means and deviations, or counts and shares, by group and with tests."""
+        """Means and deviations, or counts and shares, by group: with tests or, under weights, with differences."""
         whole, tests = self.shown(), _tests(self)
         text = ShownResult(whole.sentence, whole.legend, whole.notes, [_without_empty_columns(_table_one(self))])
         return TableOne(text=text, tests=tests).with_origin(self.origin)
@@ -60,7 +75,11 @@ class DescribedColumns(Statistics, MethodResult):
             )
         elif least <= 1:
             legend = "No small count is hidden."
-        legend += _TESTS * (len(self.groups) > 1 and self.margin is None)
+        if self.weight:
+            legend += _WEIGHTED.format(self.weight)
+        elif len(self.groups) > 1 and self.margin is None:
+            legend += _TESTS
+        legend += _MERGED * any(map(_has_merged_value, self.columns))
         groups = [_table_one(self)] if self.groups else []
         tables = (*groups, _numbers(self), *_parts(self), _separation(self), _pairs(self), _sites(self))
         return ShownResult(
@@ -76,6 +95,11 @@ def _without_empty_columns(whole: TextTable) -> TextTable:
     return TextTable(whole.title, [whole.columns[at] for at in kept], [[row[at] for at in kept] for row in whole.rows])
 
 
+def _has_merged_value(column: ColumnStatistics) -> bool:
+    hides = any(isinstance(count, str) for part in column.parts for count in part.counts[1:3])
+    return hides and column.information_value is not None
+
+
 def _group_names(result: Statistics) -> list[str]:
     return ["all", *(f"{result.by} = {name}" for name in result.groups)]
 
@@ -85,24 +109,54 @@ def _tests(result: Statistics) -> dict[str, GroupTest]:
 
 
 def _table_one(result: Statistics) -> TextTable:
-    rows, tests = [["rows", "", *(_count(size, result.rows[0]) for size in result.rows), ""]], _tests(result)
+    """The last column has the tests or, under weights, the standardised differences."""
+    tests = _tests(result)
+    rows = [["rows", "", *(_count(size, 0 if result.weight else result.rows[0]) for size in result.rows), ""]]
+    if result.weight:
+        rows.append(["sum of weights", "", *map(worded, result.weights), ""])
+        rows.append(["effective rows", "", *(f"{each:,.0f}" for each in result.effective_rows), ""])
     for column in result.columns:
-        parts = [each for each in column.parts if each.kind != "bin" and any(each.counts)]
-        lines = [[each.name or f"({each.kind})", *map(_count, each.counts, result.rows)] for each in parts]
-        if column.kind != "categories":
-            moments = ((_mean(result, column, at), worded(each)) for at, each in enumerate(column.deviation))
-            lines.insert(0, ["mean (SD)", *(f"{mean} ({spread})" if spread else mean for mean, spread in moments)])
-        p = "~" * test.approximate + worded_p(test.p) if (test := tests.get(column.name)) else ""
-        rows += (["", *line, ""] if at else [column.name, *line, p] for at, line in enumerate(lines))
-    return TextTable("Groups", ["column", "value", *_group_names(result), "p"], rows)
+        lines = list(_lines(result, column))
+        if test := tests.get(column.name):
+            lines[0][-1] = "~" * test.approximate + worded_p(test.p)
+        rows += (["" if at else column.name, *line] for at, line in enumerate(lines))
+    last = "std. difference" if result.weight else "p"
+    return TextTable("Groups", ["column", "value", *_group_names(result), last], rows)
+
+
+def _lines(result: Statistics, column: ColumnStatistics) -> Iterator[list[str]]:
+    """The lines of a column in Table 1, without its name and its test."""
+    if column.kind != "categories":
+        moments = ((_mean(result, column, at), worded(each)) for at, each in enumerate(column.deviation))
+        cells = (f"{mean} ({spread})" if spread else mean for mean, spread in moments)
+        yield ["mean (SD)", *cells, _fixed(column.difference if result.weight else None)]
+        if any(each is not None for each in column.margin):
+            yield ["noise in the mean", *(_margin(column, at).strip() for at in range(len(column.margin))), ""]
+    for part in column.parts:
+        if part.kind != "bin" and any(part.counts):
+            difference = _fixed(part.difference if result.weight else None)
+            yield [part.name or f"({part.kind})", *_counts(result, part), difference]
+
+
+def _counts(result: Statistics, part: ColumnPart) -> list[str]:
+    """The counts of a part, each with its share of the rows or of the weight."""
+    if not result.weight:
+        return [*map(_count, part.counts, result.rows)]
+    cells = [*map(_count, part.counts)]
+    for at, (count, share) in enumerate(zip(part.counts, part.shares, strict=False)):
+        if isinstance(count, int) and count:
+            cells[at] += f" ({HIDDEN})" if share is None else f" ({share:.0%})"
+    return cells
 
 
 def _mean(result: Statistics, column: ColumnStatistics, group: int) -> str:
     is_empty = column.parts[-1].counts[group] == result.rows[group]
-    mean = "" if is_empty else _value(column, column.mean[group], column.deviation[group]) or HIDDEN
-    if column.margin and (margin := column.margin[group]) is not None:
-        mean += f" ± {worded(float(f'{margin:.2g}'))}"
-    return mean
+    return "" if is_empty else _value(column, column.mean[group], column.deviation[group]) or HIDDEN
+
+
+def _margin(column: ColumnStatistics, group: int) -> str:
+    margin = column.margin[group] if column.margin else None
+    return "" if margin is None else f" ± {worded(float(f'{margin:.2g}'))}"
 
 
 def _numbers(result: Statistics) -> TextTable:
@@ -116,7 +170,7 @@ def _numbers(result: Statistics) -> TextTable:
                     name if result.groups else "",
                     _count(missing),
                     "" if column.kind == "date" else _count(column.zeros[group]),
-                    _mean(result, column, group),
+                    _mean(result, column, group) + _margin(column, group),
                     worded(deviation) + " days" * (column.kind == "date" and deviation is not None),
                     *(_value(column, value, deviation) for value in column.quantiles[group]),
                 ]
@@ -131,7 +185,7 @@ def _parts(result: Statistics) -> Iterator[TextTable]:
         for column in (each for each in result.columns if (each.kind == "categories") == (heading == "value")):
             for place, part in enumerate(column.parts):
                 if part.kind != "missing" or part.counts[0]:
-                    counts = (_count(count, size) for count, size in zip(part.counts, result.rows, strict=True))
+                    counts = _counts(result, part)
                     difference = _fixed(part.difference) if heading == "value" else ""
                     label = _label(column, part, column.parts[place - 1].upper if place else None)
                     rows.append(["" if place else column.name, label, *counts, difference, _fixed(part.evidence)])

@@ -31,6 +31,8 @@ class ColumnPart(Struct, kw_only=True):
     """A bin has the values above the previous bin's `upper`, up to this one. The last bin has none."""
     counts: list[Count]
     """By group."""
+    shares: list[float | None] = []
+    """By group, with weights and in a column of categories: its share of the weight."""
     difference: float | None = None
     """The standardised difference of its share; see ColumnStatistics."""
     evidence: float | None = None
@@ -100,6 +102,12 @@ class Statistics(Struct, kw_only=True):
     notes: list[str] = []
     margin: float | None = None
     """With noise: it has moved the count of a category by at most this, with a probability of 95 %."""
+    weight: str = ""
+    """The column that weights the means, deviations, quantiles, shares and differences, if any. Counts are of rows."""
+    weights: list[float] = []
+    """By group: their sum."""
+    effective_rows: list[float] = []
+    """By group: Kish's effective sample size."""
 
     def __post_init__(self) -> None:
         """A result may come from a peer or a file, so the lengths of its lists are checked."""
@@ -108,6 +116,8 @@ class Statistics(Struct, kw_only=True):
         by_group += (part.counts for column in self.columns for part in column.parts)
         by_group += (each for own in numbers for each in (own.zeros, own.mean, own.deviation, own.quantiles))
         by_group += (own.margin for own in numbers if own.margin)
+        by_group += (part.shares for column in self.columns for part in column.parts if part.shares)
+        by_group += (self.weights, self.effective_rows) if self.weight else ()
         lengths: list[tuple[Sequence[Sized], int]] = [
             (by_group, 1 + len(self.groups)),
             ([each for column in numbers for each in column.quantiles], len(QUANTILES)),

@@ -43,10 +43,10 @@ class TableOne(MethodResult, kw_only=True):
 
 
 def group_test(result: Statistics, column: ColumnStatistics) -> GroupTest | None:
-    """The test over the named groups, without missing cells. None with noise, or if a needed value is hidden."""
+    """The test over the named groups, without missing cells. None with noise, weights or a hidden value."""
     missing = column.parts[-1].counts
     groups = [at for at, name in enumerate(result.groups, 1) if name != REST and missing[at] != result.rows[at]]
-    if len(groups) < 2 or result.margin is not None:
+    if len(groups) < 2 or result.margin is not None or result.weight:
         return None
     with np.errstate(all="ignore"):  # a result from a peer may have any numbers
         return _pearson(column, groups) if column.kind == "categories" else _welch(result, column, groups)

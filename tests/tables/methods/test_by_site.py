@@ -69,7 +69,15 @@ def test_a_site_with_a_small_cell_is_silent_and_a_second_is_hidden(values):
     frames = sites()
     frames[0]["horTh"] = values + ["yes"] * (len(frames[0]) - len(values))
     result = fitted("cox", frames, SURVIVAL, by_site=True)
-    assert [len(term.sites) for term in result.by_site] == [2, 2] and len(result.notes) == 2
+    assert [len(term.sites) for term in result.by_site] == [2, 2] and len(result.notes) == 3
+    assert not any(term.pooled for term in result.by_site) and "random effects" not in str(result)
+    assert result.frame("meta_analysis").empty
+
+
+def test_a_site_whose_weights_are_whole_has_the_errors_of_the_pooled_model():
+    frames = [each.assign(w=2 + (at > 0) / 2) for at, each in enumerate(sites())]
+    usual, robust = (fitted("cox", frames, SURVIVAL, by_site=True, weight="w", errors=e) for e in ("auto", "robust"))
+    assert usual.by_site == robust.by_site
 
 
 def test_a_site_keeps_to_its_own_limit_and_course_whatever_the_question_says():

@@ -174,6 +174,15 @@ def test_a_site_refuses_a_malformed_question(asked):
         new_site().answer((), asked)
 
 
+def test_a_site_does_not_blame_the_question_for_its_own_error(monkeypatch):
+    def failing(*_):
+        raise ValueError("a fault of this site")
+
+    monkeypatch.setattr("p2pfl.tables.methods.tree_sites.histograms", failing)
+    with pytest.raises(ValueError, match="a fault of this site"):
+        new_site().answer((), TreeQuestion(0, [-1], [0]))
+
+
 def test_whoever_adds_reads_the_labels_of_rows_that_are_alone_in_a_cell():
     """In the last level of the first tree, a cell with one row has the first derivative 0.5 - label."""
     site, table = new_site(), table_of(frame("two"))

@@ -12,6 +12,7 @@ import numpy as np
 
 from p2pfl.data.names import matches
 from p2pfl.data.site_table import Numbers
+from p2pfl.errors import require
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, RowTerms, SumNoise
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.tables.columns.design import Feature
@@ -48,6 +49,7 @@ class NoisyStatistics(ListedMethod):
     result = Statistics
 
     def __init__(self, context: SeatContext) -> None:
+        require(not context.settings.weight, "course.weight has no form with noise in statistics; leave one out")
         super().__init__(context, PublicColumns(context.data, context.seed, "none", {"by": context.settings.by}))
 
     def steps(self, noise: SumNoise) -> Generator[NoisyQuestion, NoisyTotal, Statistics]:

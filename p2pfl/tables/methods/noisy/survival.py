@@ -53,6 +53,7 @@ class NoisyCurves(ListedMethod):
     def __init__(self, context: SeatContext) -> None:
         data, settings = context.data, context.settings
         require(bool(data.time), "data.time is empty, but kaplan-meier needs it; name a column")
+        require(not settings.weight, "course.weight has no form with noise in kaplan-meier; leave one out")
         roles = {"time": data.time, "by": settings.by}
         super().__init__(context, PublicColumns(data, context.seed, "classes", roles, False, settings.event))
         require(len(data.labels) == 2, f"data.labels has {len(data.labels)} classes, but kaplan-meier needs two")

@@ -13,6 +13,7 @@ from itertools import combinations
 
 import numpy as np
 
+from p2pfl.data.expression_syntax import parse
 from p2pfl.data.input_comparison import absence_notes, check_inputs, check_units, difference_notes, unit_notes
 from p2pfl.data.names import FLAG_WORDS, lacking, listed, value_key
 from p2pfl.data.site_table import Counts, SiteColumn, SiteTable
@@ -72,10 +73,15 @@ def _other_namings(sites: Sequence[SiteNames]) -> dict[str, str]:
     return found
 
 
-def check_named_values(sites: Sequence[SiteNames], label: str) -> None:
-    """Raise CourseError if the two values of a column have other names at some site."""
+def check_named_values(sites: Sequence[SiteNames], label: str, derive: Mapping[str, str]) -> None:
+    """Raise CourseError if the two values of a column have other names at some site.
+
+    Crossed columns are exempt: sites that each have one arm of a trial share no combination of arm and sex.
+    """
+    crossed = {name_key(name) for name, text in derive.items() if parse(text).kind == "interaction"}
     for name, how in _other_namings(sites).items():
-        raise _refusal(name, how, label=name == label)
+        if name_key(name) not in crossed:
+            raise _refusal(name, how, label=name == label)
 
 
 def naming_notes(sites: Sequence[SiteNames]) -> list[str]:

@@ -344,7 +344,7 @@ class PreparedMethod:
         check_width(sum(len(each.values or [each.name]) for each in asked.columns if each.name in features))
         sites = [decoded(each, SiteNames) for each in told]
         if not self.is_dealt:
-            check_named_values(sites, self.data.label)
+            check_named_values(sites, self.data.label, self.data.derive)
         if self.learner.infers_event:
             check_event([each for site in sites for each in site.columns if each.name == self.data.label])
         derived = known_values(self.data.derive)

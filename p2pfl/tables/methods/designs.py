@@ -67,9 +67,9 @@ def group_blocks(
 
 
 def summary_rows(
-    asked: Enquiry, table: SiteTable, rows: Counts, groups: Counts, shaped: Collection[str], weights: Numbers | None
+    asked: Enquiry, table: SiteTable, groups: Counts, shaped: Collection[str], weights: Numbers | None
 ) -> AddedRows:
-    """The design of `statistics`. `table` and `groups`: as from `selected_rows`, with these `rows` of the site.
+    """The design of `statistics`. `table` and `groups`: as from `selected_rows`.
 
     `shaped`: the columns that the course derives, and their inputs. The others are left out: nobody has chosen their
     values, and a wide table of them would seem to fit every row.
@@ -84,4 +84,4 @@ def summary_rows(
     for column in asked.columns:
         places = np.where(np.isnan(table.columns[column.name].cells), asked.size, groups)
         behind += ((column.name, int(count)) for count in persons_at(table.persons, places, asked.size + 1)[:-1])
-    return AddedRows(group_blocks(names, rows, groups, columns, weights), asked.min_rows, behind)
+    return AddedRows(group_blocks(names, table.origins, groups, columns, weights), asked.min_rows, behind)

@@ -26,8 +26,6 @@ class AddedBlock:
     weights: Numbers | None = None
     strata: Counts | None = None
     """If rows are compared only within strata of this site: the stratum of each."""
-    is_told_alone: bool = False
-    """Whether the site also tells its own result, so that the rows of other sites hide none of these."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -40,6 +38,8 @@ class AddedRows:
     """For each published number: its name, and the persons of this site who count in it."""
     hides_few: bool = True
     """Whether the method hides such a number if all sites together have few persons."""
+    is_told_alone: bool = False
+    """Whether the site also tells its own result, so that the rows of other sites hide none of these."""
 
 
 @runtime_checkable

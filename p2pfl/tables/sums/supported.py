@@ -124,7 +124,7 @@ class SupportedMethod:
         own = []
         for block, fit, total in zip(added.blocks, fits, _totals(asked.support, fits), strict=True):
             among, share = fit.among(total)
-            fitted[block.rows] |= among if self._is_masked and not block.is_told_alone else fit.alone
+            fitted[block.rows] |= among if self._is_masked and not added.is_told_alone else fit.alone
             alone[block.rows] |= fit.alone
             if share > _OWN_SHARE and len(np.unique(owners[block.rows])) >= added.min_rows:
                 own.append(block.name)

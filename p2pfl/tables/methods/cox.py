@@ -36,6 +36,7 @@ from p2pfl.tables.columns.persons import person_sums, persons_in
 from p2pfl.tables.columns.portable import gram, portable_log, product
 from p2pfl.tables.columns.weights import check_scale
 from p2pfl.tables.methods.cluster_notes import cluster_notes
+from p2pfl.tables.methods.designs import at_risk
 from p2pfl.tables.methods.knots import FittedWithKnots
 from p2pfl.tables.methods.outcomes import REPEATS_NOTE, check_times, check_two_values
 from p2pfl.tables.methods.preparing import Wanted, learning_algorithm
@@ -47,6 +48,7 @@ from p2pfl.tables.regression.newton import Curvature, symmetric, upper_half
 from p2pfl.tables.regression.partial_likelihood import PartialLikelihood, hazards_tests, trend_sums
 from p2pfl.tables.regression.risk_sets import Hazards, RiskRows, RiskSets, own_curvature
 from p2pfl.tables.regression.time_grid import TimeGrid, TimeIntervals, octave_counts
+from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.method import Question
 
 __all__ = ["COX", "CoxLearner", "CoxSettings"]
@@ -196,6 +198,10 @@ class CoxLearner(RegressionLearner):
         fit = PartialLikelihood(FollowUp(rows.roles, rows.labels), rows.terms, rows.linear)
         found = trend_sums(fit, self._trend(rows)) if tests else {}
         return found | _scores(rows, fit.residuals()) if robust else found
+
+    def compared(self, added: AddedRows, roles: Mapping[str, Numbers], labels: Numbers) -> AddedRows:
+        """A common baseline compares the rows of all sites."""
+        return added if self._common else at_risk(added, FollowUp(roles, labels))
 
     def share(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
         """The share of a site. Sums by time leave it only if its course has a common baseline."""

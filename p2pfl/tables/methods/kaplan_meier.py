@@ -16,16 +16,18 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from p2pfl.bounds import bounded
 from p2pfl.data.changes import DataChange
 from p2pfl.data.names import listed, places_of
-from p2pfl.data.site_table import SiteTable
+from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Summand, Total
 from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.columns.persons import PERSON, persons_in
 from p2pfl.tables.columns.weights import check_scale, check_spread, check_weights, loads_of
+from p2pfl.tables.methods.designs import group_blocks
 from p2pfl.tables.methods.noisy.survival import NoisyCurves
 from p2pfl.tables.methods.outcomes import (
     REPEATS_NOTE,
@@ -48,6 +50,7 @@ from p2pfl.tables.regression.survival import (
 from p2pfl.tables.regression.time_grid import TimeGrid, octave_counts
 from p2pfl.tables.regression.weighted_survival import CellWeights
 from p2pfl.tables.results.layout import ticks
+from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.method import Question
 
 __all__ = ["KAPLAN_MEIER", "KaplanMeierLearner", "KaplanMeierSettings"]
@@ -138,16 +141,34 @@ class KaplanMeierLearner(OutcomeLearner):
             first += [values.pop(place)] if value else []
         return replace(design, label=replace(design.label, values=first + values))
 
+    def _members(self, design: Design, table: SiteTable) -> tuple[Numbers, NDArray[np.bool_]]:
+        """The group of each row, and the rows that count."""
+        groups = design.column("by", table) if self.settings.by else np.zeros(len(table))
+        used = (groups < len(_groups(design))) & ~np.isnan(design.column("time", table) + design.labels(table))
+        if self.settings.weight:
+            used &= design.column("weight", table) > 0
+        return groups, used
+
+    def design_key(self, question: bytes) -> bytes:
+        """See DesignedMethod."""
+        return msgspec.msgpack.encode(msgspec.msgpack.decode(question, type=_CurveQuestion).design)
+
+    def added(self, question: bytes, table: SiteTable) -> AddedRows:
+        """See DesignedMethod. The steps of a curve are merged, so only its rows and their weights can show a person."""
+        design = msgspec.msgpack.decode(question, type=_CurveQuestion).design
+        self.own_limit(design, table)
+        groups, used = self._members(design, table)
+        weights = design.column("weight", table)[used] if self.settings.weight else None
+        blocks = group_blocks(_groups(design), np.flatnonzero(used), groups[used].astype(np.int64), [], weights)
+        return AddedRows(blocks, design.min_rows)
+
     def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The counts of a site. It counts on no finer grid than that of its course."""
         asked = msgspec.msgpack.decode(question, type=_CurveQuestion)
         design, grid = asked.design, asked.grid
         self.own_limit(design, table)
         times, events, size = design.column("time", table), design.labels(table), len(_groups(design))
-        groups = design.column("by", table) if self.settings.by else np.zeros(len(table))
-        used = (groups < size) & ~np.isnan(times + events)
-        if self.settings.weight:
-            used &= design.column("weight", table) > 0
+        groups, used = self._members(design, table)
         if grid is None:
             return Summand({"octaves": octave_counts(times[used])})
         if grid.step < self.settings.step:

@@ -9,6 +9,8 @@ As in R, rows with a missing cell are left out, and so is a term that is a linea
 
 from __future__ import annotations
 
+import dataclasses
+import hashlib
 import math
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
@@ -20,6 +22,7 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from p2pfl.bounds import bounded
 from p2pfl.data.changes import DataChange
@@ -35,6 +38,7 @@ from p2pfl.tables.columns.persons import Persons, backed, persons_in
 from p2pfl.tables.columns.portable import combined
 from p2pfl.tables.columns.small_cells import coarse, is_small
 from p2pfl.tables.columns.weights import check_weights
+from p2pfl.tables.methods.designs import model_rows
 from p2pfl.tables.methods.outcomes import OutcomeLearner, OutcomeSettings
 from p2pfl.tables.methods.questions import OF_PERSONS
 from p2pfl.tables.methods.records import other_values, sentences
@@ -44,6 +48,7 @@ from p2pfl.tables.regression.interactions import check_products, formula_terms, 
 from p2pfl.tables.regression.newton import Curvature, Newton, aliases
 from p2pfl.tables.regression.risk_sets import Hazards, RiskSets
 from p2pfl.tables.regression.time_grid import TimeGrid, TimeIntervals
+from p2pfl.tables.sums.added import AddedRows, check_cells
 from p2pfl.tables.sums.method import Question
 
 __all__ = ["FitQuestion", "FitRows", "FitState", "RegressionLearner", "RegressionSettings"]
@@ -139,6 +144,30 @@ class FitRows:
     units: RowUnits | None = None
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class _CompleteRows:
+    """The cells of the rows that a model uses."""
+
+    used: NDArray[np.bool_]
+    missing: Counts
+    """The empty cells of each feature and role, among all rows."""
+    cells: list[Numbers]
+    labels: Numbers
+    roles: dict[str, Numbers]
+
+    @classmethod
+    def of(cls, design: Design, table: SiteTable) -> _CompleteRows:
+        cells, labels = design.cells(table), design.labels(table)
+        roles = {role: design.column(role, table) for role in design.roles}
+        missing = np.isnan([*cells, *roles.values(), labels])
+        used = np.asarray(~missing.any(0) & (roles.get("weight", 1.0) > 0))
+        roles = {role: column[used] for role, column in roles.items()}
+        return cls(used, missing.sum(1)[:-1], [each[used] for each in cells], labels[used], roles)
+
+    def matrix(self, terms: Sequence[Term], site: int) -> Numbers:
+        return term_matrix(terms, self.cells, len(self.labels), site)
+
+
 class RegressionLearner(OutcomeLearner):
     """A model that is fitted by Newton's method. A subclass has its likelihood."""
 
@@ -178,11 +207,8 @@ class RegressionLearner(OutcomeLearner):
         asked = msgspec.msgpack.decode(question, type=FitQuestion)
         design, least = asked.design, self.own_limit(asked.design, table)
         check_products(self.formula, design, asked.terms)
-        cells, labels = design.cells(table), design.labels(table)
-        roles = {role: design.column(role, table) for role in design.roles}
-        missing = np.isnan([*cells, *roles.values(), labels])
-        used = ~missing.any(0) & (roles.get("weight", 1.0) > 0)
-        cells, labels = [each[used] for each in cells], labels[used]
+        complete = _CompleteRows.of(design, table)
+        cells, labels, roles, used = complete.cells, complete.labels, complete.roles, complete.used
         persons = None if table.persons is None else table.persons[used]
         checks = asked.stage == "census" or self.settings.privacy == "plain"
         census = _census(design, cells, labels, persons) if checks else {}
@@ -191,9 +217,8 @@ class RegressionLearner(OutcomeLearner):
             _refuse_few(design, census, size, least, where := "at this site, whose sums are not masked", asked.terms)
             _refuse_rare_label(design, census, least, where, zeros=True)
         centres, scales = np.array([(term.centre, term.scale) for term in asked.terms]).reshape(-1, 2).T
-        matrix = term_matrix(asked.terms, cells, len(labels), table.place)
+        matrix = complete.matrix(asked.terms, table.place)
         terms = (matrix - centres if self.is_centred else matrix) / scales
-        roles = {role: column[used] for role, column in roles.items()}
         units = related_rows(table)
         linear = combined(terms, asked.fitted)
         rows = FitRows(labels, roles, terms, linear, table.place, persons, units and units.take(np.asarray(used)))
@@ -208,7 +233,30 @@ class RegressionLearner(OutcomeLearner):
             return own
         if persons is not None:
             census[OF_PERSONS] = np.array([persons_in(table.persons, np.asarray(~used))])
-        return Summand({**own.counts, **census, "missing": [*missing.sum(1)[:-1], (~used).sum()]}, own.reals)
+        return Summand({**own.counts, **census, "missing": [*complete.missing, (~used).sum()]}, own.reals)
+
+    def design_key(self, question: bytes) -> bytes:
+        """See DesignedMethod. The census settles the terms."""
+        asked = msgspec.msgpack.decode(question, type=FitQuestion)
+        if asked.stage == "census":
+            return b""
+        return hashlib.sha256(msgspec.msgpack.encode((asked.design, asked.terms))).digest()
+
+    def added(self, question: bytes, table: SiteTable) -> AddedRows:
+        """See DesignedMethod."""
+        asked = msgspec.msgpack.decode(question, type=FitQuestion)
+        design, terms = asked.design, asked.terms
+        self.own_limit(design, table)
+        check_products(self.formula, design, terms)
+        rows = _CompleteRows.of(design, table)
+        check_cells(len(rows.labels), len(terms))
+        added = model_rows(design, terms, table, rows.used, rows.matrix(terms, table.place), rows.labels, rows.roles)
+        added = self.compared(added, rows.roles, rows.labels)
+        return dataclasses.replace(added, is_told_alone=self.settings.by_site)
+
+    def compared(self, added: AddedRows, roles: Mapping[str, Numbers], labels: Numbers) -> AddedRows:
+        """The design, as far as the likelihood compares its rows."""
+        return added
 
     def advance(self, state: bytes, total: Total) -> Question | bytes:
         """Take a total, and go on."""

@@ -22,10 +22,12 @@ import msgspec
 
 from p2pfl.data.names import matches
 from p2pfl.data.site_table import SiteTable
+from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.sums.protocols.exact import Summand, Total
 from p2pfl.tables.columns.weights import check_weights
 from p2pfl.tables.methods.codings import compared_inputs, naming_notes
+from p2pfl.tables.methods.designs import summary_rows
 from p2pfl.tables.methods.noisy.statistics import NoisyStatistics
 from p2pfl.tables.methods.publishing import (
     cells_and_shares,
@@ -35,7 +37,15 @@ from p2pfl.tables.methods.publishing import (
     published,
     site_notes,
 )
-from p2pfl.tables.methods.questions import MAX_CATEGORIES, Enquiry, SiteNames, names_of, own_statistics, summand_of
+from p2pfl.tables.methods.questions import (
+    MAX_CATEGORIES,
+    Enquiry,
+    SiteNames,
+    names_of,
+    own_statistics,
+    selected_rows,
+    summand_of,
+)
 from p2pfl.tables.methods.records import other_values, sentences
 from p2pfl.tables.methods.screening import SCREENING, screening_summand, take_screening
 from p2pfl.tables.methods.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
@@ -48,6 +58,7 @@ from p2pfl.tables.methods.weighing import (
     weights_in,
 )
 from p2pfl.tables.summary.description import REST, ColumnStatistics, SiteStatistics, Statistics
+from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.engine import table_algorithm
 from p2pfl.tables.sums.method import Question, TableSettings, UnmaskedAnswer
 from p2pfl.text import name_key
@@ -102,6 +113,7 @@ class Describing:
     settings: StatisticsSettings
     is_dealt: bool = False
     """See PreparedMethod."""
+    data: DataSpec = field(default_factory=DataSpec)
     result = Statistics
 
     def check(self, table: SiteTable) -> None:
@@ -133,6 +145,23 @@ class Describing:
             return own
         more = weighted_summand(asked, table, by, weight)
         return Summand({**own.counts, **more.counts}, {**own.reals, **more.reals})
+
+    def design_key(self, question: bytes) -> bytes:
+        """See DesignedMethod. The counts settle the groups, and the means then change only in their last digits."""
+        asked = msgspec.msgpack.decode(question, type=Enquiry)
+        if asked.stage not in ("products", "cells"):
+            return b""
+        columns = [(each.name, each.bounds, each.unit, each.mean is None) for each in asked.columns]
+        return msgspec.msgpack.encode((asked.groups, asked.rest, asked.min_rows, columns))
+
+    def added(self, question: bytes, table: SiteTable) -> AddedRows:
+        """See DesignedMethod."""
+        asked, weight = msgspec.msgpack.decode(question, type=Enquiry), self.settings.weight
+        chosen, groups = selected_rows(asked, positive_rows(replace(table, taken=None), weight), self.settings.by)
+        weights = weights_in(table, weight)[chosen.origins] if weight else None
+        added = summary_rows(asked, chosen, groups, (*self.data.derive, *self.data.inputs), weights)
+        # Sites tell their own means of all groups together, which only derived columns can aim at a row.
+        return replace(added, is_told_alone=self.settings.sites and bool(self.data.derive))
 
     def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
         """The names of a site, or its own statistics if the course has them."""
@@ -247,7 +276,10 @@ def _with_sites(result: Statistics, told: Sequence[UnmaskedAnswer]) -> Statistic
 
 
 STATISTICS = table_algorithm(
-    "statistics", StatisticsSettings, lambda context: Describing(context.settings, context.is_dealt), NoisyStatistics
+    "statistics",
+    StatisticsSettings,
+    lambda context: Describing(context.settings, context.is_dealt, context.data),
+    NoisyStatistics,
 )
 """Describes the columns of all sites before anybody trains: counts, missing cells, means, quantiles, bins and
 correlations, also by group and by site. Small cells are hidden."""

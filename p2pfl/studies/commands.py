@@ -19,7 +19,7 @@ from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
 from p2pfl.studies.control import SiteClient
-from p2pfl.studies.jobs import JobView, local_time
+from p2pfl.studies.jobs import JobView, StudyView, local_time
 from p2pfl.text import one_line
 
 __all__ = ["jobs_command", "publish_command", "sites_command", "submit_command"]
@@ -53,16 +53,19 @@ class SubmitOptions(SitesOptions):
     """The job ends after this time, if a site is still away or has not agreed."""
     wait: bool = True
     """Wait for the end of the job."""
+    study: str = ""
+    """The beginning of the id of your study that the job belongs to, as `p2pfl jobs` shows it."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobsOptions(SitesOptions):
-    """List the jobs of this site, or act on one."""
+    """List the studies and jobs of this site, or act on one."""
 
     action: Positional[Literal["list", "show", "approve", "refuse", "cancel", "fetch", "page"]] = "list"
-    """`show` prints a job's terms, `fetch` stores its result, and `page` prints the link of the approval page."""
+    """`show` prints terms and a study's log, `cancel` also ends a study, `fetch` stores a result, and `page` prints the
+    link of the approval page."""
     job: Positional[str] = ""
-    """The beginning of the job's id."""
+    """The beginning of the id of a job or a study."""
     runs: Path = Path("runs")
     """The folder for fetched results."""
 
@@ -86,7 +89,7 @@ def sites_command(arguments: list[str]) -> int:
         for offer in site.offers:
             left = [] if offer.epsilon_left is None else [f"epsilon left: {offer.epsilon_left:.3g}"]
             lines += [f"  {offer.name}, version {offer.version}: {', '.join(offer.columns)}"]
-            lines += [f"    {'; '.join((*offer.rules, *left))}"]
+            lines += [f"    {offer.answers}", f"    {'; '.join((*offer.rules, *left))}"]
         _print(display, lines)
     return 0
 
@@ -97,7 +100,8 @@ def submit_command(arguments: list[str]) -> int:
     require(bool(options.data), "--data is missing; name the data, as `p2pfl sites` shows them")
     service, display = options.opened()
     tables = written_tables(options.course)
-    job = service.job(service.submit(tables, options.data, 3600 * options.expires_hours, at=options.at))
+    seconds = 3600 * options.expires_hours
+    job = service.job(service.submit(tables, options.data, seconds, at=options.at, study=options.study))
     _print(display, [f"job {job.id[:8]} at {', '.join(job.sites)}; it goes on without this command"])
     job = service.follow(job.id, display.line) if options.wait else job
     display.row("job", **msgspec.to_builtins(job))
@@ -121,7 +125,7 @@ def jobs_command(arguments: list[str]) -> int:
         require(bool(options.job), f"the job is missing; write p2pfl jobs {action} ID, with an id from `p2pfl jobs`")
         act = {"approve": service.approve, "refuse": service.refuse, "cancel": service.cancel}.get(action, service.job)
         jobs = [job := service.wait(options.job, 0) if action == "fetch" else act(options.job)]
-        _print(display, [f"job {job.id[:8]}: {job.standing}", *(_details(job) if action == "show" else ())])
+        _print(display, [f"{job.title}: {job.standing}", *(_details(job) if action == "show" else ())])
         if action == "fetch":
             _fetch(service, display, job, options.runs)
     for job in jobs:
@@ -147,7 +151,20 @@ def _summary(job: JobView) -> list[str]:
     return lines
 
 
+def _study_details(job: JobView, study: StudyView) -> list[str]:
+    lines = [f"{job.submitter} asks about {job.data}, until {local_time(job.expires)}", *job.question()]
+    for title, names in (("columns", study.columns), ("methods", study.methods), ("partners", job.sites)):
+        lines.append(f"{title}: {', '.join(map(one_line, names))}")
+    lines += (f"  - {each}" for each in job.terms)
+    if job.needs_approval:
+        return [*lines, f"decide with `p2pfl jobs approve {job.id[:8]}`, or `refuse`"]
+    lines.append(f"log of small differences at this site:{' none' * (not study.log)}")
+    return [*lines, *(f"  {each.line}" for each in study.log)]
+
+
 def _details(job: JobView) -> list[str]:
+    if job.study is not None:
+        return _study_details(job, job.study)
     asked = f"{job.submitter} asks for {job.method} on {job.data} at {', '.join(job.sites)}"
     objections = (f"objection: {each}" for each in job.objections)
     absent = (f"{name} is left out: {reason}" for name, reason in job.left_out.items())

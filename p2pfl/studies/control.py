@@ -16,6 +16,7 @@ import msgspec
 from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.errors import ConfigError, CourseError, require_posix
 from p2pfl.studies.jobs import EXPIRES_SECONDS, JobView, PublishedData, SiteView
+from p2pfl.studies.proposing import StudyScope
 from p2pfl.text import one_line
 
 __all__ = ["SiteClient", "socket_address"]
@@ -59,18 +60,28 @@ class SiteClient:
         """All members, with the data that they offer."""
         return self._call(list[SiteView], "sites")
 
+    def propose(self, data: str, scope: StudyScope) -> str:
+        """Propose a study to all sites that offer these data. Returns its id, or that of an equal earlier study."""
+        return self._call(str, "propose", data, *msgspec.structs.astuple(scope))
+
     def submit(
-        self, tables: Mapping[str, Any], data: str, expires_seconds: float = EXPIRES_SECONDS, *, at: Sequence[str] = ()
+        self,
+        tables: Mapping[str, Any],
+        data: str,
+        expires_seconds: float = EXPIRES_SECONDS,
+        *,
+        at: Sequence[str] = (),
+        study: str = "",
     ) -> str:
         """Give a course to the sites named in `at`, or to all with these data. Returns the id of a new or equal job."""
-        return self._call(str, "submit", tables, data, expires_seconds, at)
+        return self._call(str, "submit", tables, data, expires_seconds, at, study)
 
     def jobs(self) -> list[JobView]:
-        """All jobs, the oldest first."""
+        """All jobs and studies, the oldest first."""
         return self._call(list[JobView], "jobs")
 
     def job(self, job_id: str) -> JobView:
-        """One job."""
+        """One job, or one study."""
         return self._call(JobView, "job", job_id)
 
     def wait(self, job_id: str, seconds: float | None = None) -> JobView:
@@ -101,15 +112,15 @@ class SiteClient:
             raise ConfigError(f"{to} cannot be written ({error.strerror or error}); name a new folder") from error
 
     def approve(self, job_id: str) -> JobView:
-        """Accept a job that waits for a person at this site."""
+        """Accept a job or a study that waits for a person at this site."""
         return self._call(JobView, "approve", job_id)
 
     def refuse(self, job_id: str) -> JobView:
-        """Refuse a job that waits for a person at this site."""
+        """Refuse a job or a study that waits for a person at this site."""
         return self._call(JobView, "refuse", job_id)
 
     def cancel(self, job_id: str) -> JobView:
-        """End a job at all sites. One that has ended stays as it is."""
+        """End a job at all sites, or a study at this site. A study's submitter ends it at all sites."""
         return self._call(JobView, "cancel", job_id)
 
     def publish(self, data: str, *, erase: bool = False) -> PublishedData:

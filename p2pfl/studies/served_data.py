@@ -243,7 +243,7 @@ class ServedData:
             cause = few if changes.persons < policy.rows else "a question may cover only a few of the changed rows"
             yield (
                 f"note: {cause}, so an answer before and one after could show their values; the first such job will "
-                "wait for your approval, which covers later jobs on the same rows"
+                "go into the log of its study, or else wait for your approval, which covers later jobs on the same rows"
             )
 
     def _findings(self) -> list[str]:
@@ -353,7 +353,7 @@ class ServedData:
                 left = max(0.0, limit.epsilon - ledger.spent.epsilon(limit.delta))
         told = tuple(f"{name} = {toml_value(value)}" for name, value in rules.items())
         person = policy.person and theirs.get(spelt[policy.person], policy.person)
-        return DataOffer(self.name, self.version, tuple(columns), person, told, left)
+        return DataOffer(self.name, self.version, tuple(columns), person, told, left, self.rules.is_noise_only)
 
     def reader(self, course: Config[Any]) -> SiteData:
         """The reader that a host with this site's policy and names would have."""

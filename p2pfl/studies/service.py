@@ -19,7 +19,6 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import ConfigError, CourseError, P2pflError, PolicyError, require, unknown
 from p2pfl.node.node import Node
 from p2pfl.studies.consent import LEFT_OUT_TERMS, OWN_TOTALS, SiteConsent
-from p2pfl.studies.coverage import covering_study
 from p2pfl.studies.erasure import erase_traces
 from p2pfl.studies.exchange import JobExchange
 from p2pfl.studies.federation import Federation
@@ -45,6 +44,7 @@ from p2pfl.studies.review import (
 from p2pfl.studies.runner import JobRunner
 from p2pfl.studies.served_data import ServedData
 from p2pfl.studies.site_file import read_site_file
+from p2pfl.studies.site_studies import SiteStudies, StudyRuling
 from p2pfl.studies.standing_aside import (
     StandsAside,
     latest,
@@ -55,9 +55,9 @@ from p2pfl.studies.standing_aside import (
     too_few_left,
     without,
 )
-from p2pfl.studies.store import JobRecord, JobStore
+from p2pfl.studies.store import JobRecord, JobStore, StudyRecord
 from p2pfl.studies.submission import chosen_of, offers_of, planned_job
-from p2pfl.studies.table_jobs import ASK_AGAIN, NoResult, TableJobs
+from p2pfl.studies.table_jobs import NeedsRareCells, NoResult, TableJobs
 from p2pfl.studies.training_jobs import TrainingJobs
 from p2pfl.text import one_line
 
@@ -96,11 +96,13 @@ class SiteService:
         self.exchange = JobExchange(node, self.store, self.federation, self._changed, now)
         self.tables = TableJobs(self.data, self.store, self.federation)
         self.consent = SiteConsent(self.store, self.federation, now)
+        self.studies = SiteStudies(self.store, self.exchange, self.federation, self.data, now)
         self.trainings = TrainingJobs(node, self.site.training, self.data, self.store)
         self.calls: dict[str, Callable[..., Awaitable[Any]]] = {name: getattr(self, name) for name in _CALLS}
         self.calls["fetch"] = self.trainings.fetch
+        self.calls["propose"] = self.studies.propose
         self.report: Callable[[JobView], None] = lambda view: None
-        """Gets each job that has ended, or has begun to wait for a person."""
+        """Gets each job that has ended, and each job or study that has begun to wait for a person."""
         self._open = {each.id: each for each in self.store.records.values() if each.ending is None}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._deciding = asyncio.Lock()  # a yes changes what the next job is compared with
@@ -123,7 +125,9 @@ class SiteService:
                     with suppress(asyncio.CancelledError):
                         self._tasks.pop(job_id).result()
                 for record in list(self._open.values()):
-                    if self._now() < record.job.expires:
+                    if self.studies.has_lost_its_study(record):
+                        self._say(record, "cancelled", "the study has ended there; ask again, as a single job")
+                    elif self._now() < record.job.expires:
                         self._begin(record)
                     elif record.id not in overdue or self._now() >= caught_up:
                         waits = "; ".join(f"{site} {why}" for site, why in self._waits(record).items())
@@ -155,8 +159,10 @@ class SiteService:
         if self._owes_consent(record) and record.id + _CONSENT not in self._tasks:
             self._tasks[record.id + _CONSENT] = asyncio.create_task(self._give_consent(record))
 
-    def _changed(self, record: JobRecord) -> None:
-        if record.ending is None:
+    def _changed(self, record: JobRecord | StudyRecord) -> None:
+        if isinstance(record, StudyRecord):
+            self.studies.announce(record, self.report)
+        elif record.ending is None:
             self._open[record.id] = record
         elif self._open.pop(record.id, None):
             if record.id in self._tasks and (record.state != "done" or not record.is_accepted):
@@ -183,11 +189,17 @@ class SiteService:
 
     async def _take_part(self, record: JobRecord) -> None:
         try:
+            standing = self.studies.standing(record)
             review = await self._decide(record)
             while not record.is_accepted:
-                await self.node.change()
+                if self.node.id in record.keys or standing == self.studies.standing(record):
+                    await self.node.change()
+                else:
+                    standing = self.studies.standing(record)
+                    review = await self._decide(record)
             if record.ending is None:
-                result = await self._runner(record.job.tables).run(replace(review.local, keys=record.keys))
+                local = replace(review.local, keys=record.keys, policy=self.studies.policy(record, review.local.policy))
+                result = await self._runner(record.job.tables).run(local)
                 if record.job.leader == self.node.id:
                     self._say(record, "done", result=result)
             await record.ended.wait()
@@ -201,21 +213,27 @@ class SiteService:
             objections = tuple(member_objections(record, data, self.federation, self.store.records.values()))
             review = await asyncio.to_thread(review_course, self.node, record, data, self._runner(record.job.tables))
             if self.node.id in record.keys or record.ending is not None:
-                if not {each.text for each in review.lifts} <= {*record.stored.approved}:
+                if self.studies.ruling(record, review.local.config, review.lifts).is_held(record):
                     raise OpenRefusal("its policy has become stricter since it agreed; submit again")
                 return review
             await asyncio.to_thread(self.consent.check_groups, record, data)
             needs, of_sites = self.consent.needs(record, data, review.local.config)
-            texts = tuple(each.text for each in (*objections, *of_sites, *review.objections))
-            terms = (*party_terms(record.job, self.federation.name_of), *review.terms)
-            if set(texts) <= set(record.stored.approved):
+            ruling = self.studies.ruling(record, review.local.config, (*objections, *of_sites, *review.objections))
+            terms = (*ruling.terms, *party_terms(record.job, self.federation.name_of), *review.terms)
+            if not ruling.is_held(record):
                 if review.sets is not None:
                     data.rows.add(review.sets)
-                self._say(record, "yes", key=review.key, needs=needs, terms=terms, objections=texts)
+                self._say(record, "yes", key=review.key, needs=needs, terms=terms, **ruling.notes(record))
             else:
-                self._say(record, "asks", terms=terms, objections=texts)
-                self.report(self._view(record))
+                self._ask(record, ruling, terms=terms, objections=ruling.texts)
             return review
+
+    def _ask(self, record: JobRecord, ruling: StudyRuling, **notes: Any) -> None:
+        """Hold a job for a person, who approves either the job or its study."""
+        if ruling.defers:
+            self.studies.bring_up(record)
+        self._say(record, "asks", ruling.reason, defers=ruling.defers, **notes)
+        self.report(self._view(record))
 
     def _owes_consent(self, record: JobRecord) -> bool:
         """Whether another yes depends on this site's consent. A site in the job first decides on the job itself."""
@@ -227,15 +245,15 @@ class SiteService:
         """Consent as soon as an approved study or a person allows it."""
         try:
             async with self._deciding:
-                data, config = await asyncio.to_thread(self.consent.review, record, self.data)
+                _, config = await asyncio.to_thread(self.consent.review, record, self.data)
             while self._owes_consent(record):
                 stored, seen = record.stored, self.node.changes
-                if OWN_TOTALS.text in stored.approved or covering_study(self.store, record, data, config, self._now()):
-                    self._say(record, "consents")
+                ruling = self.studies.ruling(record, config, (OWN_TOTALS,))
+                if not ruling.is_held(record):
+                    self._say(record, "consents", within=stored.within or ruling.within)
                 elif OWN_TOTALS.text not in stored.objections:
                     terms = stored.terms or LEFT_OUT_TERMS
-                    self._say(record, "asks", terms=terms, objections=(*stored.objections, OWN_TOTALS.text))
-                    self.report(self._view(record))
+                    self._ask(record, ruling, terms=terms, objections=(*stored.objections, OWN_TOTALS.text))
                 else:
                     await self.node.change(seen)
         except Exception as error:  # noqa: BLE001 - no job may stop the service
@@ -270,9 +288,10 @@ class SiteService:
         if not isinstance(error, P2pflError):
             log.error("job %s has failed", record.id[:8], exc_info=error)
         answer = "refused" if isinstance(error, PolicyError) else "failed"
-        self._say(record, answer, reason, objections=tuple(str(error).splitlines()))
+        objections = tuple(str(error).splitlines())
+        self._say(record, answer, reason, wants_rare_cells=isinstance(error, NeedsRareCells), objections=objections)
 
-    def _say(
+    def _say(  # noqa: PLR0913 - the fields of a decision
         self,
         record: JobRecord,
         answer: Any,
@@ -281,12 +300,16 @@ class SiteService:
         result: bytes = b"",
         needs: tuple[str, ...] = (),
         aside: LeftOut | None = None,
+        *,
+        wants_rare_cells: bool = False,
         **notes: object,
     ) -> None:
         """Sign, store and spread a decision, unless the job has ended."""
         if record.ending is None:
             digest = hashlib.sha256(result).hexdigest() if answer == "done" else ""
-            decision = SiteDecision(record.id, self.node.id, answer, reason[:_MAX_REASON], key, digest, needs, aside)
+            decision = SiteDecision(
+                record.id, self.node.id, answer, reason[:_MAX_REASON], key, digest, needs, aside, wants_rare_cells
+            )
             self.exchange.enter(record, [SignedText.of(decision, self.federation.signer)], result, **notes)
             self.exchange.spread(record)
 
@@ -299,7 +322,7 @@ class SiteService:
             elif member in awaited and not federation.is_online(member):
                 waits[member] = "is offline"
             elif member in record.job.sites and member not in record.keys:
-                waits[member] = "needs a person's approval" if record.has_said(member, "asks") else "has not decided"
+                waits[member] = self.studies.awaited_approval(record, member) or "has not decided"
             elif member in record.needed - record.consenting:
                 waits[member] = "must consent, as answers with and without a site show its totals"
         return {federation.name_of(member): why for member, why in waits.items()}
@@ -319,7 +342,8 @@ class SiteService:
         return JobView(
             id=record.id, state=record.state, method=one_line(CourseShape(tables).algorithm), data=one_line(job.data),
             submitter=name_of(job.submitter), sites=tuple(map(name_of, job.sites)), created=job.created,
-            expires=job.expires, reason=reason, waits_for=self._waits(record), needs_approval=self._is_held(record),
+            expires=job.expires, reason=reason, waits_for=self._waits(record), wants_rare_cells=record.wants_rare_cells,
+            needs_approval=self._is_held(record) and not self.studies.stands_in_for(record),
             objections=record.stored.objections, terms=record.stored.terms, course=tables, folder=str(record.folder),
             left_out=reasons_of(job, name_of), replaced_by=following.id if following else "",
         )  # fmt: skip
@@ -330,7 +354,12 @@ class SiteService:
         return self.federation.views()
 
     async def submit(
-        self, tables: dict[str, Any], data: str, expires_seconds: float = EXPIRES_SECONDS, at: Sequence[str] = ()
+        self,
+        tables: dict[str, Any],
+        data: str,
+        expires_seconds: float = EXPIRES_SECONDS,
+        at: Sequence[str] = (),
+        study: str = "",
     ) -> str:
         is_span = isinstance(expires_seconds, int | float) and 0 < expires_seconds <= _MAX_EXPIRY_SECONDS
         require(is_span, f"the expiry is {expires_seconds!r} seconds; give a span above 0, and of at most a year")
@@ -343,15 +372,16 @@ class SiteService:
         offers = {site: offer for site, offer in offers.items() if site not in (each.site for each in lacking)}
         versions, revision = tuple(each.version for each in offers.values()), shape.entry.revision
         job = StudyJob(course, data, tuple(offers), versions, self.node.id, revision, now, now + expires_seconds)
-        job = msgspec.structs.replace(job, left_out=left_out)
+        job = msgspec.structs.replace(job, left_out=left_out, study=self.studies.own_id(study, data))
         course_of(job, code)
         for old in self.store.records.values():
             if _question_of(old.job) != _question_of(job):
                 continue
             last = latest(old, self.store.records.values())
-            if last.ending is not None and last.ending.reason.endswith(ASK_AGAIN):
+            if last.wants_rare_cells:
                 job = msgspec.structs.replace(job, rare_cells=True)
-            if last.state == "done" or (last.ending is None and now < last.job.expires):
+            is_open = last.ending is None and now < last.job.expires
+            if last.state == "done" or (is_open and last.job.study == job.study):
                 return last.id
         while (signed := SignedText.of(job, self.federation.signer)).id in self.store.records:  # the clock stood still
             job = msgspec.structs.replace(job, created=job.created + 0.001)
@@ -360,10 +390,11 @@ class SiteService:
         return record.id
 
     async def jobs(self) -> list[JobView]:
-        return [self._view(record) for record in self.store.records.values()]
+        return self.studies.among([self._view(record) for record in self.store.records.values()])
 
     async def job(self, job_id: str) -> JobView:
-        return self._view(self.store.find(job_id))
+        study = self.store.find_study(job_id)
+        return self.studies.view(study) if study else self._view(self.store.find(job_id))
 
     async def wait(self, job_id: str, seconds: float | None = None) -> JobView:
         record, records = self.store.find(job_id), self.store.records.values()
@@ -382,6 +413,8 @@ class SiteService:
         return self.store.records[view.id].result_file.read_bytes()
 
     async def approve(self, job_id: str) -> JobView:
+        if study := self.store.find_study(job_id):
+            return self.studies.approve(study)
         if self._owes_consent(record := self.store.find(job_id)):
             self._require_held(record)
             self.store.audit("approved", job=record.id, objections=(OWN_TOTALS.text,))
@@ -399,6 +432,8 @@ class SiteService:
         return self._view(record)
 
     async def refuse(self, job_id: str) -> JobView:
+        if study := self.store.find_study(job_id):
+            return self.studies.refuse(study)
         if (record := self.store.find(job_id)).state != "refused":
             self._require_held(record)
             self._say(record, "refused", "a person has refused the job")
@@ -409,6 +444,8 @@ class SiteService:
         require(self._is_held(record), sentence)
 
     async def cancel(self, job_id: str) -> JobView:
+        if study := self.store.find_study(job_id):
+            return self.studies.end(study)
         record = latest(self.store.find(job_id), self.store.records.values())
         self._say(record, "cancelled", "a person has cancelled the job")
         return self._view(record)

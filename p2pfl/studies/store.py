@@ -169,6 +169,11 @@ class JobRecord(SignedRecord):
         """Whether all sites have said yes, and all that they name consent. Until then, nothing of the data leaves."""
         return len(self.keys) == len(self.job.sites) and self.needed <= self.consenting
 
+    @property
+    def wants_rare_cells(self) -> bool:
+        """Whether it has failed over rare values, which sites can allow."""
+        return self.ending is not None and self.ending.wants_rare_cells
+
     def gets_result(self, member: str) -> bool:
         """Whether a member takes part or asks, and is not just left out."""
         return member == self.job.submitter or member in self.job.sites

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import logging
 import re
 from collections import Counter
@@ -19,7 +20,8 @@ from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require
 from p2pfl.studies.control import SiteClient
-from p2pfl.studies.jobs import DataOffer, SiteView
+from p2pfl.studies.jobs import DataOffer, JobView, SiteView
+from p2pfl.studies.proposing import StudyScope, scope_of
 from p2pfl.studies.submission import chosen_of
 from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.text import name_key
@@ -36,15 +38,22 @@ __all__ = ["Study", "study"]
 log = logging.getLogger("p2pfl.app")
 
 
-def study(
+def study(  # noqa: PLR0913 - all but the name are optional keywords
     name: str = "",
     *,
+    purpose: str = "",
+    columns: Sequence[str] | None = None,
+    methods: Sequence[str] | None = None,
+    until: datetime.date | str | None = None,
     data: Sequence[Any] | None = None,
     folder: str | Path = ".",
     epsilon: float | None = None,
     settings: Mapping[str, Any] | None = None,
 ) -> Study:
     """Open the data that sites offer under `name`, through the service that runs in `folder`.
+
+    With a `purpose`, this asks each site at once to approve a study of these `columns` (by default all) and `methods`
+    (the usual four), `until` a day (in 180 days). Without one, it asks only when a question would otherwise wait.
 
     `data`: in place of a name, a data frame for each site, to rehearse here. `epsilon`: each question has noise, and
     costs so much. `settings`: for all questions, such as {"data.ranges": {"age": [0, 100]}}. Raises ConfigError.
@@ -53,11 +62,18 @@ def study(
     are_frames = isinstance(data, list | tuple) and len(data) > 1 and all(hasattr(each, "columns") for each in data)
     require(data is None or are_frames, "data must have a data frame for each of two or more sites; give a list")
     noise = {"privacy.mode": "ddp", "privacy.unit": "example", "privacy.epsilon": epsilon}
-    opened = Study(
-        name, SiteClient(folder), tuple(data or ()), {**({} if epsilon is None else noise), **(settings or {})}
-    )
+    given = {**({} if epsilon is None else noise), **(settings or {})}
+    scope = scope_of(purpose, columns, methods, until)
+    service = SiteClient(folder)
+    opened = Study(name, service, tuple(data or ()), given, _scope=scope)
     require(bool(opened.columns), f"no site offers the data {name!r}; `p2pfl sites` lists the names")
-    return opened
+    if data is not None or not scope.purpose:
+        return opened
+    proposed = service.job(service.propose(name, scope))
+    if proposed.waits_for or proposed.is_final:
+        way = f"; each site's user decides with `p2pfl jobs show {proposed.id[:8]}`" * (not proposed.is_final)
+        log.warning("%s", f"{proposed.title}: {proposed.standing}{way}")
+    return replace(opened, _proposed=proposed.id)
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,6 +88,9 @@ class Study:
     _frames: tuple[Any, ...] = field(repr=False)
     settings: Mapping[str, Any]
     _sites: tuple[str, ...] = ()
+    _scope: StudyScope = field(default_factory=StudyScope, repr=False)
+    _proposed: str = field(default="", repr=False)
+    """The id of the study with a purpose that its questions name."""
 
     @property
     def columns(self) -> list[str]:
@@ -156,13 +175,18 @@ class Study:
         if self._frames:
             answer = _rehearsed(settings, self._frames)
         else:
-            job_id = self._service.submit(with_settings({}, settings), self.name, at=self._sites)
-            job = self._service.follow(job_id, log.warning)
+            job = self._job(with_settings({}, settings))
+            if job.wants_rare_cells and self._proposed:  # it ran before the last approval of the study
+                job = self._job(with_settings({}, settings))
             answer = self._service.result(job.id)
             for site, reason in job.left_out.items():
                 if not self._sites or site in self._sites:
                     log.warning("the answer is without %s: %s", site, reason)
         return cast("MethodResult", result_of(result_entries(method, answer)))
+
+    def _job(self, tables: dict[str, Any]) -> JobView:
+        study = self._proposed or self._service.propose(self.name, self._scope)
+        return self._service.follow(self._service.submit(tables, self.name, at=self._sites, study=study), log.warning)
 
     @property
     def _derived(self) -> dict[str, str]:

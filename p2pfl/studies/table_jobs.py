@@ -30,13 +30,13 @@ from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.sums.exact.contributor import SumRouter
 from p2pfl.sums.exact.messages import SumRequest
 from p2pfl.sums.protocols.exact import MIN_MASKED
-from p2pfl.tables.methods.rare_cells import ALLOW
+from p2pfl.tables.methods.rare_cells import RareCells
 from p2pfl.tables.results.origin import ResultOrigin
 from p2pfl.tables.sums.engine import TableNode
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
 
-__all__ = ["ASK_AGAIN", "NoResult", "TableJobs"]
+__all__ = ["ASK_AGAIN", "NeedsRareCells", "NoResult", "TableJobs"]
 
 ASK_AGAIN = "or ask again, and the job will wait for a person at each such site"
 _PREPARED = 8  # jobs whose tables stay in memory between their review and their run
@@ -44,6 +44,10 @@ _PREPARED = 8  # jobs whose tables stay in memory between their review and their
 
 class NoResult(CourseError):
     """A job has failed for a reason that is written for other sites: it quotes no cell and no small count."""
+
+
+class NeedsRareCells(NoResult):
+    """The same question can have a result if its job asks the sites to allow sums over rare values."""
 
 
 class TableJobs(SumRouter):
@@ -163,8 +167,10 @@ class TableJobs(SumRouter):
                 raise NoResult("its privacy budget is spent") from error
             except CourseError as error:
                 raise NoResult(str(error)) from error
+            if isinstance(role.failure, RareCells):
+                raise NeedsRareCells(f"{role.failure.finding}, {ASK_AGAIN}")
             if role.failure is not None:
-                raise NoResult(str(role.failure).replace(ALLOW, ASK_AGAIN))
+                raise NoResult(str(role.failure))
             return self._origin(local).added_to(role.result)
 
     async def reply(self, ask: SumRequest, peer: Peer | None) -> Any:

@@ -69,7 +69,11 @@ def one_held_job():
     async def refuse(_):
         raise ConfigError(f"too late {MARKUP}")
 
-    service = SimpleNamespace(view=view, approved=[], calls={}, jobs=jobs, job=job, approve=approve, refuse=refuse)
+    async def sites():
+        return []
+
+    calls = {"sites": sites, "jobs": jobs, "job": job, "approve": approve, "refuse": refuse}
+    service = SimpleNamespace(view=view, approved=[], calls={}, **calls)
     return service
 
 

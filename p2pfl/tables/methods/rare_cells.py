@@ -24,12 +24,19 @@ from p2pfl.sums.protocols.exact import Summand, Total
 from p2pfl.tables.columns.persons import persons_at
 from p2pfl.tables.methods.questions import AskedColumn, Enquiry, selected_rows, usual_values
 
-__all__ = ["ALLOW", "COUNTING", "cell_summand", "check_own_cells", "check_pairs", "take_singles"]
+__all__ = ["COUNTING", "RareCells", "cell_summand", "check_own_cells", "check_pairs", "take_singles"]
 
 COUNTING = ("singles", "pairs")
-ALLOW = "or let that site allow it with --single-rows (single_rows in its policy)"
 _MAX_VALUES = 2000  # of all columns
 Interactions = Sequence[Sequence[str]]
+
+
+class RareCells(CourseError):
+    """Sums that only a site's rule against single rows forbids. `finding` lacks the way to lift that rule."""
+
+    def __init__(self, finding: str) -> None:
+        super().__init__(f"{finding}, or let that site allow it with --single-rows (single_rows in its policy)")
+        self.finding = finding
 
 
 def _places(asked: AskedColumn, column: SiteColumn) -> Counts:
@@ -122,10 +129,10 @@ def check_pairs(
     names.append("course.site_intercepts")
     rule = f"a site's policy forbids totals of single rows, but {where}, fewer than {least} rows or persons"
     if counts["rows"][0] < least:
-        raise CourseError(f"{rule} have no missing cell; list columns with missing cells in data.drop, {ALLOW}")
+        raise RareCells(f"{rule} have no missing cell; list columns with missing cells in data.drop")
     if small := [sorted({*map(int, key.split())}) for key, cells in counts.items() if cells[cells < least].any()]:
         columns = " together with one of ".join(names[at] for at in min(small, key=len))
-        raise CourseError(f"{rule} have one value of {columns}; list a column in data.drop, merge rare values, {ALLOW}")
+        raise RareCells(f"{rule} have one value of {columns}; list a column in data.drop, merge rare values")
 
 
 def check_own_cells(asked: Enquiry, table: SiteTable, time: str, interactions: Interactions = ()) -> None:

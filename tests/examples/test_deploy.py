@@ -18,13 +18,17 @@ from typing import Any
 
 import pytest
 
+from p2pfl.app.commands.main import main
 from p2pfl.app.host.options import host_command
+from p2pfl.app.host.service.network_access import new_invitation
 from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.status.progress import CourseProgress
 from p2pfl.app.status.prometheus import NodeMetrics
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.diagnostics.loop_lag import LoopLag
+from p2pfl.studies.serve_command import ServeOptions
+from p2pfl.studies.site_file import read_site_file
 from tests.node.kit import make
 
 DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"
@@ -52,25 +56,42 @@ def yaml_of(name: str) -> Any:
     return pytest.importorskip("yaml").safe_load(read(name))
 
 
-@pytest.fixture
-def unit() -> ConfigParser:
+@pytest.fixture(params=["p2pfl-node.service", "p2pfl-site.service"])
+def unit(request: pytest.FixtureRequest) -> ConfigParser:
+    return read_unit(request.param)
+
+
+def read_unit(name: str) -> ConfigParser:
     parser = ConfigParser(interpolation=None, strict=True, delimiters=("=",), comment_prefixes=("#",))
     parser.optionxform = str  # type: ignore[method-assign,assignment]  # names of systemd have capitals
-    parser.read_string(re.sub(r"\\\n\s*", "", read("p2pfl-node.service")))
+    parser.read_string(re.sub(r"\\\n\s*", "", read(name)))
     return parser
 
 
 # -- systemd -----------------------------------------------------------------------------------------------------------
 
 
-def test_the_unit_starts_a_node_of_this_version(unit: ConfigParser) -> None:
-    program, command, *arguments = shlex.split(unit["Service"]["ExecStart"])
+def test_the_unit_starts_a_node_of_this_version() -> None:
+    program, command, *arguments = shlex.split(read_unit("p2pfl-node.service")["Service"]["ExecStart"])
     assert (Path(program).name, command) == ("p2pfl", "node")
     options, course, data = host_command(arguments)
     assert options.peers
     assert options.monitor.metrics_listen.startswith(":")  # this host only
     assert course is None
     assert data.source
+
+
+def test_the_unit_starts_a_site_of_this_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    line = read_unit("p2pfl-site.service")["Service"]["ExecStart"].replace("/srv/p2pfl", str(tmp_path))
+    program, *arguments = shlex.split(line)
+    started: list[ServeOptions] = []
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("p2pfl.app.host.service.process.run_program", lambda options, _: started.append(options) or 0)
+    (tmp_path / "heart.csv").write_text("age,ill\n50,1\n")
+    (tmp_path / "invitation.txt").write_text(new_invitation("founder.example:7700").text)
+    assert Path(program).name == "p2pfl" and main(arguments) == 0
+    assert started[0].peers == ("founder.example:7700",) and started[0].listen
+    assert [*read_site_file(tmp_path).data] == ["heart"]
 
 
 def test_the_unit_goes_by_the_exit_codes(unit: ConfigParser) -> None:

@@ -100,11 +100,12 @@ def test_no_invitation_guesses_the_address_of_a_starting_service(tmp_path, monke
     assert not printed.out and "--address" in printed.err
 
 
-@pytest.mark.parametrize("scope", ["pooled over 3 sites", "pooled over 2 sites", "of this site only"])
+@pytest.mark.parametrize("sites", [3, 2, 0])
 @pytest.mark.parametrize("mode", ["plain", "ddp"])
-def test_a_submitter_gets_only_the_metrics_of_all_sites(tmp_path, scope, mode):
+def test_a_submitter_gets_only_the_metrics_of_all_sites(tmp_path, sites, mode):
     quality = {"rows": 90, "by": "auc", "metrics": {"auc": 0.875}, "guessing": {"auc": 0.5}}
-    own = {"quality": quality, "scope": scope, "split": "", "cause": "secret", "notes": ["secret"]}
+    scope = {"scope": "pooled over 3 sites in seats 0, 1, 2", "pooled_sites": sites}
+    own = {"quality": quality, **scope, "split": "", "cause": "secret", "notes": ["secret"]}
     course = {"topology": {"n": 3}, "privacy": {"mode": mode}}
     told = str(common_report(Result(tmp_path, "", "", [], {"model_hash": "", "verdict": own}, config=course), []))
-    assert ("0.875" in told) == ("3" in scope and mode == "plain") and "secret" not in told
+    assert ("0.875" in told) == (sites == 3 and mode == "plain") and "secret" not in told

@@ -75,6 +75,8 @@ class Verdict:
     quality: Quality | None = None
     scope: str = ""
     """Whose rows were measured, such as "pooled over 3 sites"; without a quality, the reason for that."""
+    pooled_sites: int = 0
+    """The number of hosts whose metrics `metrics.pooled` has added; 0 if the quality is not from that sum."""
     split: str = ""
     """The rows that were held out, such as "whole persons"."""
     on_training_rows: bool = False

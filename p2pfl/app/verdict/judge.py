@@ -233,7 +233,14 @@ class Judge:
             notes.append('accuracy says little about rare labels; add "auc" to metrics.own')
         share = None if isinstance(found, str) else repeated_share([rows for _, rows in self._measured], self._trained)
         split = "" if quality is None else self._split()
-        return Verdict(quality=quality, scope=scope, split=split, repeated_share=share, notes=(*filter(None, notes),))
+        return Verdict(
+            quality=quality,
+            scope=scope,
+            pooled_sites=0 if pooled.quality is None else pooled.sites,
+            split=split,
+            repeated_share=share,
+            notes=(*filter(None, notes),),
+        )
 
     def _split(self) -> str:
         """Words for the way in which the measured rows were held out."""

@@ -113,7 +113,9 @@ def common_report(run: Result, classes: Sequence[str]) -> dict[str, Any]:
     """The published report.json. It has no metric of a single site, and none in a course with noise."""
     shape, own = CourseShape(run.config), run.report.get("verdict", {})
     verdict = Verdict(scope="metrics leave the sites only if metrics.pooled covers them all, in a course without noise")
-    if shape.noise_mode == "plain" and own.get("scope") == f"pooled over {shape.seats} sites":
+    if shape.noise_mode == "plain" and own.get("pooled_sites") == shape.seats:
         cause = own["cause"] and "the sites' own verdicts name the likely cause"
-        verdict = Verdict(quality=quality_in(run), scope=own["scope"], split=own["split"], cause=cause)
+        verdict = Verdict(
+            quality=quality_in(run), scope=own["scope"], pooled_sites=shape.seats, split=own["split"], cause=cause
+        )
     return {"model_hash": run.report["model_hash"], "verdict": verdict.entries(classes), "fetched": True}

@@ -1,4 +1,7 @@
-"""The members of a federation: their signed profiles, their names, and who is the founder."""
+"""The members of a federation: their signed profiles, their names, and who is the founder.
+
+Only the founder says who votes on its successor. If others could add voters, one of them could make up a majority.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,10 @@ class MemberProfile(msgspec.Struct, frozen=True):
     """Only the founder's count."""
     former_founders: tuple[str, ...] = ()
     """Their invitations stay valid."""
+    voters: tuple[str, ...] = ()
+    """The sites that vote if there are no managers. Only the founder's count."""
+    adopted: tuple[str, ...] = ()
+    """The keys of the invitations that outlast the removal of a former founder. Only the founder's count."""
 
 
 class _Kept(msgspec.Struct):
@@ -41,6 +48,8 @@ class _Kept(msgspec.Struct):
     former_founders: tuple[str, ...] = ()
     profiles: dict[str, SignedText] = {}
     addresses: dict[str, list[str]] = {}  # of all that this node has been linked to
+    voters: tuple[str, ...] = ()
+    adopted: tuple[str, ...] = ()
 
 
 class Federation:
@@ -53,7 +62,7 @@ class Federation:
         self._entries, self.signer = node.guard.entries, node.transport.signer
         self.kept = load(file, _Kept) or _Kept(self._entries.author or node.id)
         self.profiles = {member: each.read(MemberProfile) for member, each in self.kept.profiles.items()}
-        self._saved, self._appointed = b"", tuple[str, ...]()
+        self._saved, self._appointed = b"", tuple[object, ...]()
 
     @property
     def invited(self) -> dict[str, str]:
@@ -67,6 +76,14 @@ class Federation:
     def members(self) -> set[str]:
         """Those too that have come by a shared invitation."""
         return {self._node.id, *self.invited, *self.kept.addresses} - self._entries.barred.keys()
+
+    @property
+    def voters(self) -> set[str]:
+        """The members of whom more than half can replace the founder, which is one of them."""
+        kept = self.kept
+        if kept.managers:
+            return {kept.founder, *kept.managers} - self._entries.barred.keys()
+        return {kept.founder, *kept.voters}  # only the founder shortens this list, or removals could make a majority
 
     def ids_of(self, listed: Collection[str]) -> set[str]:
         """The ids for a list in site.toml. A name that two members have stands for neither."""
@@ -113,30 +130,68 @@ class Federation:
                 node.dialler.want_peer(member)
                 if self.is_online(member.id):
                     kept.addresses[member.id] = node.relay.places(member) or kept.addresses.get(member.id, [])
-        self._follow_founder()
+        self._follow_founder(offers)
         old, vote = self.profiles.get(node.id, MemberProfile()), min(self.ids_of([self._site.founder]), default="")
-        managers = kept.managers if kept.founder == node.id else None
-        if (new := MemberProfile(old.number, node.name, offers, vote, managers, kept.former_founders)) != old:
+        new = MemberProfile(old.number, node.name, offers, vote, former_founders=kept.former_founders)
+        if kept.founder == node.id:
+            new = msgspec.structs.replace(new, managers=kept.managers, voters=kept.voters, adopted=kept.adopted)
+        if new != old:
             self.learn([SignedText.of(msgspec.structs.replace(new, number=old.number + 1), self.signer)])
         if is_new := (content := msgspec.json.encode(kept)) != self._saved:
             save(self._file, content)
             self._saved = content
         return is_new
 
-    def _follow_founder(self) -> None:
+    def _follow_founder(self, offers: tuple[DataOffer, ...]) -> None:
         kept = self.kept
-        voters = {kept.founder, *(kept.managers or ())} - self._entries.barred.keys()
-        votes = Counter(self.profiles[each].vote for each in voters & self.profiles.keys())
-        for chosen in voters - {kept.founder}:
-            if 2 * votes[chosen] > len(voters):
-                kept.founder, kept.former_founders = chosen, tuple(sorted({*kept.former_founders, kept.founder}))
+        if successor := self._elected():
+            kept.former_founders = tuple(sorted({*kept.former_founders, kept.founder}))
+            kept.founder = successor
+            if successor == self._node.id and kept.voters:
+                kept.adopted = self._used_invitations()
         if kept.founder == self._node.id:
             listed = self._site.managers
             inherited = kept.managers if listed is None and kept.former_founders else None
             kept.managers = inherited or tuple(sorted(self.ids_of(listed or ())))
+            has_voters = self._site.outlive_founder or (kept.former_founders and kept.voters)
+            kept.voters = self._voting_sites(offers) if has_voters else ()
         elif (told := self.profiles.get(kept.founder)) and told.managers is not None:
             kept.managers, kept.former_founders = told.managers, told.former_founders
-        appointed = (kept.founder, *(kept.managers or ()), *kept.former_founders)
-        if kept.managers is not None and appointed != self._appointed:
+            kept.voters = told.voters
+            kept.adopted = told.adopted
+        inviters = (*(kept.managers or ()), *kept.former_founders)
+        if kept.managers is not None and (appointed := (kept.founder, inviters, kept.adopted)) != self._appointed:
             self._appointed = appointed
-            self._appoint(kept.founder, appointed[1:])
+            self._entries.adopted = frozenset(kept.adopted)
+            self._appoint(kept.founder, inviters)
+
+    def _elected(self) -> str:
+        """The member whom a majority wants in place of the founder; empty if there is none."""
+        voters = self.voters
+        present = voters - self._entries.barred.keys()
+        votes = Counter(self.profiles[each].vote for each in present & self.profiles.keys())
+        return next((each for each in present - {self.kept.founder} if 2 * votes[each] > len(voters)), "")
+
+    def _used_invitations(self) -> tuple[str, ...]:
+        """The keys of the invitations by which former founders have admitted the present members."""
+        entries = self._entries
+        used = (voucher for voucher, holders in entries.invitations.items() if holders)
+        used = (voucher for voucher in used if voucher.inviter in self.kept.former_founders)
+        return tuple(sorted(voucher.key for voucher in used if not entries.why_void(voucher)))
+
+    def _voting_sites(self, offers: tuple[DataOffer, ...]) -> tuple[str, ...]:
+        """At the founder: the sites with data that it has invited itself, and those that had a vote before.
+
+        Anybody can claim to have data. So a new voter must offer one of the founder's data sets, where all see it.
+        """
+        kept, own = self.kept, self._node.id
+        invitations = self._entries.invitations.items()
+        admitted = {holder for voucher, holders in invitations if voucher.inviter == own for holder in holders}
+        served = {offer.name for offer in offers}
+        voters = set()
+        for member in self.invited.keys() & self.profiles.keys():
+            offered = {offer.name for offer in self.profiles[member].offers}
+            shared = offered & served if served else offered
+            if (member in admitted and shared) or (member in kept.voters and offered):
+                voters.add(member)
+        return tuple(sorted({own, *voters}))

@@ -15,10 +15,13 @@ from typing import Any
 import msgspec
 
 from p2pfl.app.course.config import from_mapping
+from p2pfl.app.host.service.newcomer_port import open_port
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import access_of
 from p2pfl.errors import P2pflError, UserError, require
+from p2pfl.journal.disk import Folder
+from p2pfl.journal.journal import Journal
 from p2pfl.studies.approval_page import approval_page
 from p2pfl.studies.control import socket_address
 from p2pfl.studies.jobs import JobView
@@ -28,12 +31,14 @@ __all__ = ["ServingSite", "controlled"]
 
 log = logging.getLogger("p2pfl.app")
 _MAX_REQUEST = 1 << 24
+_LISTENING = "listening"  # the folder that keeps the port
 
 
 class ServingSite:
     """The HostProgram of `p2pfl serve`, in the working folder."""
 
     def __init__(self, options: ProcessOptions, ledgers: Path) -> None:
+        self._options = options
         self._process = NodeProcess(options, bar=False)
         self.node, self._display = self._process.node, self._process.display
         access = access_of(self.node)
@@ -44,6 +49,7 @@ class ServingSite:
             self._process.close()
             raise
         self.service.report = self._report
+        access.known_names = lambda: self.service.federation.invited
         from_mapping({"course": {"name": "glm", "formula": "y ~ x"}})  # loads now what the first job would wait for
         gc.freeze()  # or collections during jobs would search all that was loaded
 
@@ -52,6 +58,7 @@ class ServingSite:
         service, display = self.service, self._display
         async with AsyncExitStack() as held:
             await held.enter_async_context(self._process.up())
+            await self._listen()
             link = await held.enter_async_context(approval_page(service))
             await held.enter_async_context(controlled(service))
             service.federation.refresh(tuple(data.offer() for data in service.data.values()))
@@ -63,10 +70,37 @@ class ServingSite:
                     display.line(f"note: {data.source.name} has changed; jobs read its old copy until you publish it")
             if service.federation.kept.founder == self.node.id:
                 display.line("admit each site and analyst with `p2pfl invite --name NAME` in this folder")
+            display.line(self._without_founder())
             is_logged = not (sys.stdout.isatty() and sys.stderr.isatty())  # others may read a log
             display.line(f"approve jobs in a browser: {'`p2pfl jobs page` prints the link' if is_logged else link}")
             display.row("serving", data=list(service.data))
             await service.run()
+
+    async def _listen(self) -> None:
+        """Open a port for the other members, so that they need no founder to reach this site. A relay does that too."""
+        service, node = self.service, self.node
+        is_wanted = service.site.outlive_founder and service.data and self._options.peers
+        if is_wanted and not (node.relay.doors or self._options.dial_only):
+            folder = service.store.folder / _LISTENING
+            folder.mkdir(exist_ok=True)
+            await open_port(node, self._options, Journal(Folder(folder), _LISTENING), self._display.line)
+
+    def _without_founder(self) -> str:
+        """A line that says what this member does if the founder is gone, and how to change that."""
+        site, node = self.service.site, self.node
+        if self.service.federation.kept.founder == node.id:
+            if site.managers or site.outlive_founder or len(self.service.federation.voters) > 1:
+                voters = "managers" if self.service.federation.kept.managers or site.managers else "sites with data"
+                return f'a majority of the {voters} can replace this founder, with founder = "NAME" in their site.toml'
+            return "note: nobody can replace this founder; to allow that, set outlive_founder = true in site.toml"
+        if node.relay.doors:
+            return "the relay keeps this member linked if the founder is gone"
+        if node.given_addresses:
+            reached = f"other members reach this one at {', '.join(node.given_addresses)}, also if the founder is gone"
+            return f"{reached}; --listen chooses the port, and --dial-only opens none"
+        has_not_chosen = bool(self.service.data) and not site.outlive_founder
+        cure = "; set outlive_founder = true in site.toml to open one" * has_not_chosen
+        return f"this member opens no port, so it needs the founder or another member that listens{cure}"
 
     def _report(self, view: JobView) -> None:
         state = f"waits for you: p2pfl jobs show {view.id[:8]}" if view.needs_approval else view.state

@@ -30,7 +30,9 @@ _USUAL = ("coefficients", "hazards", "summary", "curves")  # the results of the 
 _EXPORT = [each for each in fields(OwnExport) if each.name != "dictionary"]  # that has a file of its own
 _HEAD = """\
 # The data that this site offers, and its rules. Restart `p2pfl serve` after a change.
-# managers = ["north", "south"]  # at the founder: the members that may invite, remove, and replace the founder
+outlive_founder = true  # sites with data listen for each other, and a majority of them can replace the founder
+# founder = "north"  # this site's vote for a new founder
+# managers = ["north", "south"]  # at the founder: these may invite and remove too, and only they vote
 # training = { slots = 1, hours = 24, memory_gb = 8 }  # limits for jobs that train a network
 """
 _TABLE = """
@@ -85,7 +87,9 @@ class SiteFile:
     data: dict[str, DataRules] = field(default_factory=dict)
     managers: tuple[str, ...] | None = None
     founder: str = ""
-    """A manager's vote for another founder."""
+    """A vote for another founder."""
+    outlive_founder: bool = False
+    """At the founder: the sites with data may vote. At another site with data: it listens. New files set it."""
     training: TrainingLimits = field(default_factory=TrainingLimits)
 
 

@@ -5,6 +5,7 @@ import stat
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -16,7 +17,7 @@ from p2pfl.studies.control import SiteClient
 from tests.app.test_without_torch import COMMAND as WITHOUT_TORCH
 from tests.app.test_without_torch import python
 from tests.end_to_end.process import free_port
-from tests.studies.kit import GLM, Processes, usual_frames
+from tests.studies.kit import GLM, SITES, Processes, patients, usual_frames
 from tests.studies.test_service import TABLE_ONE, assert_pooled_fit
 
 pytestmark = pytest.mark.sockets(patient=True)
@@ -71,6 +72,35 @@ def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
         sites.until(lambda: str(known("north")["founder"]) == str(known("south")["founder"]) == north)
         sites.add("ben", None, sites.command("north", "invite", "--name", "ben"))
         sites.until(lambda: {v.name for v in sites["ben"].sites() if v.is_online} == {"ben", "north", "south"})
+
+
+@pytest.mark.slow
+def test_a_new_federation_outlives_its_founder(tmp_path: Path) -> None:
+    def online(name: str) -> set[str]:
+        return {view.name for view in sites[name].sites() if view.is_online}
+
+    def known(name: str) -> dict[str, Any]:
+        return dict(json.loads((tmp_path / name / SITE_STATE / "members.json").read_bytes()))
+
+    with Processes(tmp_path, {"hub": patients(3), **{name: usual_frames()[name] for name in SITES}}) as sites:
+        sites.until(lambda: all(len(known(name)["voters"]) == 4 for name in SITES))
+        sites.until(lambda: all(sum(map(bool, known(name)["addresses"].values())) == 3 for name in SITES))
+        for name in ("hub", *SITES):
+            sites.kill(name)
+        for name in SITES:
+            file = tmp_path / name / "site.toml"
+            file.write_text(f'founder = "north"\n{file.read_text()}')
+            sites.start(name)
+        sites.until(lambda: all(known(name)["adopted"] and online(name) == {*SITES} for name in SITES))
+        assert "out too" not in sites.command("north", "remove", "hub")
+        sites.until(lambda: all(len(sites[name].sites()) == 3 for name in SITES))
+        assert_pooled_fit(sites["south"].result(sites["south"].wait(sites["south"].submit(GLM, "heart"), 90).id))
+        sites.add("ben", patients(4), sites.command("north", "invite", "--name", "ben"))
+        sites.until(lambda: online("ben") == {"ben", *SITES})
+        sites.command("north", "remove", "ben")
+        assert sites.running.pop("ben").wait(60) != 0
+        sites.until(lambda: online("south") == {*SITES})
+    assert not [name for name in sites if "Traceback" in (tmp_path / name / "log.txt").read_text()]
 
 
 @pytest.mark.slow

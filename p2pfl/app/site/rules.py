@@ -310,9 +310,8 @@ def single_rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
             continue
         ask = f"ask the hub {each.cure}, or " if each.cure else ""
         if each.needs_budget:
-            ask = (
-                "set a budget with --example-epsilon-max, or " if terms.is_noisy else "ask the hub for more noise, or "
-            )
+            cure = "set a budget with --example-epsilon-max" if terms.is_noisy else "ask the hub for more noise"
+            ask = f"{cure}, or "
         if rule:
             finding = f"the policy has {rule}, but {each.sentence}"
             yield Breach(rule, f"{finding}; {ask}allow it with --single-rows", finding=finding)

@@ -4,6 +4,7 @@ The result depends only on the set of statements, not on their order, so all nod
 
 - The author and the managers that the course names may invite and remove.
 - Nobody can remove the author, and only the author can remove a manager. A former manager's statements are void.
+- Removing a manager voids its invitations, except those that the author has adopted.
 - An invitation that two identities have used is void for both.
 
 There is one exception, because a signature does not show when it was made. A node that has witnessed a removal while
@@ -40,6 +41,8 @@ class AccessList:
         """The ids that the course lets invite and remove, with the author."""
         self.in_office: frozenset[str] = frozenset()
         """The managers that the author has not removed."""
+        self.adopted: frozenset[str] = frozenset()
+        """The keys of the invitations that outlast the removal of their inviter. It counts from the next `appoint`."""
         self.held: list[Removal] = []
         """The removals by former managers that are in force at this node."""
         self.barred: dict[str, str] = {}
@@ -121,7 +124,7 @@ class AccessList:
 
     def why_void(self, voucher: Voucher) -> str:
         """The reason why an invitation admits nobody any more; empty if there is none."""
-        if voucher.inviter in self._against:
+        if voucher.inviter in self._against and voucher.key not in self.adopted:
             return f"its inviter {voucher.inviter[:10]} was removed"
         if (removal := self._against.get(voucher.key)) is not None:
             return _removed_by(removal)

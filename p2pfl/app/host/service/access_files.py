@@ -55,10 +55,13 @@ class NodeCard:
     since: int = 0
     """The number of the author's run that it has entered last; one more if it has finished that run."""
     relays: tuple[str, ...] = ()
+    adopted: tuple[str, ...] = ()
+    """See AccessList."""
 
     def access_list(self) -> AccessList:
         """An empty list for this node's network, with its managers."""
         entries = AccessList(verify_signed, f"{self.network}/{self.shared}", self.shared)
+        entries.adopted = frozenset(self.adopted)
         if self.author:
             entries.appoint(self.author, self.managers)
         return entries

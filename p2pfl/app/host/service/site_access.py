@@ -7,6 +7,7 @@ import logging
 import re
 import time
 from collections import deque
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -135,6 +136,8 @@ class SiteAccess:
         self._looked = False  # whether the node has run
         self._admits = False  # whether newcomers need no other node than this one
         self._trouble = ""
+        self.known_names: Callable[[], Mapping[str, str]] = dict
+        """Gives the names of further nodes by id, so that `p2pfl remove` also finds one that is gone."""
         node.add(self)
 
     def check(self, author: str, run: str, sender: str) -> None:
@@ -237,9 +240,11 @@ class SiteAccess:
         if not self._has_course and node.id not in entries.managers:
             return card
         card = replace(card, author=entries.author, managers=tuple(sorted(entries.managers)), digest=entries.digest)
+        card = replace(card, adopted=tuple(sorted(entries.adopted)))
         if node.id not in entries.managers:
             return replace(card, links=None, since=self._since, addresses=node.given_addresses * self._admits)
-        names = card.names | {member.id: member.name for member in node.members if member.id != node.id}
+        names = {**self.known_names(), **{member.id: member.name for member in node.members}}
+        names = card.names | {peer: name for peer, name in names.items() if peer != node.id}
         names = dict(list(names.items())[-_MAX_NAMES:])
         seated = {member.id: seat for member in node.members if (seat := node.members.seat_of(member.id)) is not None}
         seats = {peer: seat for peer, seat in (card.seats | seated).items() if peer in names or peer == node.id}

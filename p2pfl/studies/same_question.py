@@ -55,12 +55,19 @@ def _course_meaning(tables: dict[str, Any]) -> dict[str, Any]:
     for setting in _UNORDERED:
         data[setting] = sorted(data.get(setting, ()))
     meaning = tables | {"course": course, "data": data}
+    meaning["compress"] = {way: _effective(table) for way, table in tables.get("compress", {}).items()}
     for table, settings in _COLUMN_SETTINGS.items():
         for setting in meaning[table].keys() & settings:
             meaning[table][setting] = _renamed(meaning[table][setting], names)
     if shape.result == "summary" and not shape.noise.plain:  # only the order of the lines, which is worth no epsilon
         data["use"] = sorted(data.get("use", ()))
     return meaning
+
+
+def _effective(compression: dict[str, Any]) -> dict[str, Any]:
+    """A table of [compress] without the fraction that earlier releases wrote although all entries are sent."""
+    is_idle = compression.get("select", "all") == "all"
+    return {name: value for name, value in compression.items() if not (is_idle and name == "fraction")}
 
 
 def _computed_names(formula: Formula) -> _Names:

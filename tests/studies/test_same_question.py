@@ -68,6 +68,15 @@ def test_different_questions_differ() -> None:
     assert not [pair for pair in combinations(keys, 2) if keys[pair[0]] == keys[pair[1]]]
 
 
+@pytest.mark.parametrize("select", ["all", "top-k"])
+def test_an_earlier_release_wrote_a_fraction_without_effect(select: str) -> None:
+    def with_up(**up: Any) -> str:
+        tables = {"course": {"name": "fedavg"}, "data": {}, "compress": {"up": {"select": select, **up}}}
+        return question_key(msgspec.json.encode(tables).decode())
+
+    assert (with_up(fraction=0.01) == with_up()) == (select == "all")
+
+
 def test_a_stored_spelling_that_is_no_longer_read_matches_only_itself() -> None:
     old = '{"course": {"name": "glm", "formula": "y ~ ~"}, "data": {}}'
     assert question_key(old) == old

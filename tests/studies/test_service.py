@@ -132,7 +132,8 @@ async def test_each_question_is_charged_once_until_the_budget_is_spent(tmp_path:
         return min(o.epsilon_left for v in await sites["anna"].sites() for o in v.offers if o.epsilon_left is not None)
 
     async with in_memory(tmp_path) as sites:
-        await sites.configure("south", policy="example_epsilon_max = 3.2")
+        for name, budget in zip(SITES, (8.0, 8.0, 3.2), strict=True):
+            await sites.configure(name, policy=f"example_epsilon_max = {budget}")
         assert await left() == 3.2
         job_id = await under_way(sites, NOISY)
         await sites.stop(lost)
@@ -159,6 +160,8 @@ async def test_a_kill_just_after_the_charge_loses_nothing(tmp_path: Path, monkey
 
     monkeypatch.setattr(Account, "charge", dying)
     async with in_memory(tmp_path) as sites:
+        for name in SITES:
+            await sites.configure(name, policy="example_epsilon_max = 8.0")
         job_id = await sites["anna"].submit(NOISY, "heart")
         async with asyncio.timeout(20):
             await killed.wait()
@@ -330,8 +333,12 @@ async def test_subsets_that_differ_by_one_patient_need_a_person(tmp_path: Path) 
 @pytest.mark.slow
 async def test_noise_without_a_budget_does_not_pass_the_record_of_rows(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
-        assert (await sites.ask(up_to(140, NOISY))).state == "done"
-        assert await objections(sites, "north", view := await sites.ask(up_to(160, NOISY))) == ["min_rows"]
+        for name in ("east", "south"):
+            await sites.configure(name, policy="example_epsilon_max = 8.0")
+        await sites["north"].approve((first := await sites.ask(up_to(140, NOISY))).id)
+        assert await states(sites, first.id) == {"done"}
+        view = await sites.ask(up_to(160, NOISY))
+        assert await objections(sites, "north", view) == ["example_epsilon_max", "min_rows"]
         await sites.configure("north", policy="example_epsilon_max = 8.0")
         assert await states(sites, view.id) == {"done"}
 

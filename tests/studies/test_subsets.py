@@ -117,6 +117,8 @@ async def test_too_few_sites_get_a_cure_that_works(tmp_path: Path) -> None:
 
 async def test_under_noise_no_row_decides_who_stands_aside(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames(acre=patients(3).with_columns(age=1))) as sites:
+        for name in ("acre", *SITES):
+            await sites.configure(name, policy="example_epsilon_max = 8.0")
         view = await ask(sites, NOISY | {"data": NOISY["data"] | {"where": "age > 10"}})
         assert (view.state, len(view.sites)) == ("done", 4), view.standing
         assert json.loads(await sites["anna"].result(view.id))["origin"]["sites_with_rows"] is None

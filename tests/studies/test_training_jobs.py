@@ -100,7 +100,8 @@ def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_p
         sites.until(lambda: all(is_gone(child.pid) for child in lost))
         assert sites["anna"].job(job).state == "running"
         sites.start(killed)
-        assert_one_model(sites, job)
+        fetched = json.loads((assert_one_model(sites, job) / "report.json").read_bytes())
+        assert fetched["verdict"]["quality"] is not None
         assert rounds(sites, killed, job)[:2] == before[:2]
         counts = sorted(row["participants"] for row in rounds(sites, "south", job))
         assert counts in ([3] * 8, [0] + [3] * 7)  # a secure sum that was cut off gives no update

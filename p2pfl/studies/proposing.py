@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+from collections import ChainMap
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -66,12 +67,11 @@ def proposal_of(
     offered = [*dict.fromkeys(column for offer in offers.values() for column in offer.columns)]
     columns = offered
     if scope.columns is not None:
-        columns = []
+        spelt = ChainMap(*(matches(scope.columns, offer.columns) for offer in offers.values()))
         for name in scope.columns:
-            spellings = [own for offer in offers.values() for own in matches([name], offer.columns).values()]
-            if not spellings:
+            if name not in spelt:
                 raise unknown("columns:", name, offered)
-            columns.append(spellings[0])
+        columns = [spelt[name] for name in scope.columns]
     on_tables = [name for name, entry in CATALOGUE.items() if entry.kind == "tables"]
     methods = scope.methods or DataRules("").methods
     for name in methods:

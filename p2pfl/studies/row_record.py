@@ -14,7 +14,7 @@ from functools import reduce
 from itertools import chain
 from operator import or_
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -53,6 +53,8 @@ class RowSets:
     """The site's columns that the job reads."""
     edits: Mapping[str, Mapping[int, int]] = field(default_factory=dict)
     """For those of them with corrected cells: the rows in which each version has changed them."""
+    job: str = ""
+    """The job's id, by which a study's log names it."""
 
 
 class _Answered(msgspec.Struct, frozen=True):
@@ -63,6 +65,14 @@ class _Answered(msgspec.Struct, frozen=True):
     sets: list[bytes]
     repeated: list[bytes] = []
     """The digests of further sets, which another file has."""
+    job: str = ""
+
+
+class _Reason(NamedTuple):
+    sentence: str
+    persons: int
+    other: int = 0
+    """The set that the job's set is close to, if any."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +94,7 @@ class RowRecord:
         self._known = dict[int, set[_Reading]]()
         self._by_size = defaultdict[int, list[int]](list)
         self._bytes = 0
+        self._first_jobs = dict[int, str]()
         try:
             for file in path.glob("*.rows"):
                 sets = msgspec.msgpack.decode(file.read_bytes(), type=list[bytes])
@@ -93,6 +104,7 @@ class RowRecord:
                 answered = msgspec.msgpack.decode(file.read_bytes(), type=_Answered)
                 self._note(map(int.from_bytes, answered.sets), reading := _Reading(answered.version, answered.columns))
                 repeated.append((answered.repeated, reading))
+                self._first_jobs |= dict.fromkeys(map(int.from_bytes, answered.sets), answered.job)
             by_digest = {_digest(rows): rows for rows in self._known}
             for digests, reading in repeated:
                 self._note([by_digest[each] for each in digests], reading)
@@ -124,24 +136,24 @@ class RowRecord:
     def objections(self, job: RowSets) -> list[Objection]:
         """One objection with the reasons to ask a person, or none. Only a job on few persons waits in a study too."""
         few, fewer = _FewPersons(job.persons, self._least), f"fewer than {self._least} persons"
-        reasons = list[tuple[str, int]]()
+        reasons = list[_Reason]()
         earlier = dict[int, str]()
         is_about_few = False
         for rows, name in job.sets.items():
             if rows not in self._known:
                 if persons := few.count(rows):
-                    reasons.append((f"{name} are those of {fewer}", persons))
+                    reasons.append(_Reason(f"{name} are those of {fewer}", persons))
                     is_about_few |= name == _JOB_ROWS
                 elif near := few.nearest(rows, chain(self._alike(rows, few.most_rows), earlier)):
                     other = earlier.get(near[0], "those of an earlier job")
-                    reasons.append((f"{name} and {other} differ by {fewer}", near[1]))
+                    reasons.append(_Reason(f"{name} and {other} differ by {fewer}", near[1], near[0]))
             earlier[rows] = name
             for column, edits in job.edits.items():
-                differences = self._differences(rows, column, edits, few.most_rows)
-                if persons := min(filter(None, map(few.count, differences)), default=0):
-                    corrected = f"{name} differ from an earlier job's in {fewer}, as {column!r} was corrected since"
-                    reasons.append((corrected, persons))
-        found = _objections(reasons, "waits" if is_about_few else "logged")
+                corrected = f"{name} differ from an earlier job's in {fewer}, as {column!r} was corrected since"
+                for answered, differing in self._differences(rows, column, edits, few.most_rows):
+                    if persons := few.count(differing):
+                        reasons.append(_Reason(corrected, persons, answered))
+        found = self._objections(reasons, "waits" if is_about_few else "logged")
         if self._is_full and not job.sets.keys() <= self._known.keys():
             full = "the record of rows is full, so later jobs cannot be compared with the rows of this one"
             found.append(Objection("min_rows", full, "logged"))
@@ -154,18 +166,28 @@ class RowRecord:
             others = (each for each in self._alike(rows, few.most_rows) if each not in prepared)
             if rows not in self._known and (near := few.nearest(rows, others)):
                 sentence = f"{name} and those of an earlier job differ by fewer than {self._least} persons"
-                reasons.append((sentence, near[1]))
-        return _objections(reasons, "logged")
+                reasons.append(_Reason(sentence, near[1], near[0]))
+        return self._objections(reasons, "logged")
 
-    def _differences(self, rows: int, column: str, edits: Mapping[int, int], most_rows: int) -> Iterator[int]:
-        """For each set that was answered before a column was corrected: the rows in which the column differs now."""
+    def _objections(self, reasons: Sequence[_Reason], in_study: Literal["logged", "waits"]) -> list[Objection]:
+        if not reasons:
+            return []
+        sentences = "; ".join(dict.fromkeys(each.sentence for each in reasons))
+        fewest = min(each.persons for each in reasons)
+        jobs = tuple(dict.fromkeys(filter(None, (self._first_jobs.get(each.other) for each in reasons))))
+        return [Objection("min_rows", f"{sentences}; the answers can show these persons", in_study, fewest, jobs)]
+
+    def _differences(
+        self, rows: int, column: str, edits: Mapping[int, int], most_rows: int
+    ) -> Iterator[tuple[int, int]]:
+        """Each set that was answered before a column was corrected, with the rows in which the column differs now."""
         if any(each.version >= max(edits) and each.has(column) for each in self._known.get(rows, ())):
             return
         for other in self._alike(rows, most_rows):
             for version in {each.version for each in self._known[other] if each.has(column)}:
                 since = reduce(or_, (edited for number, edited in edits.items() if number > version), 0)
                 if since & rows & other:
-                    yield (rows ^ other) | (since & rows)
+                    yield other, (rows ^ other) | (since & rows)
 
     def add(self, job: RowSets) -> None:
         """Save the sets of a job that this site accepts."""
@@ -174,10 +196,11 @@ class RowRecord:
         repeated = [rows for rows in unnoted if rows in self._known]
         new = [] if self._is_full else [rows for rows in unnoted if rows not in self._known]
         if new or repeated:
-            answered = _Answered(job.version, job.columns, [*map(_bytes, new)], [*map(_digest, repeated)])
+            answered = _Answered(job.version, job.columns, [*map(_bytes, new)], [*map(_digest, repeated)], job.job)
             content = msgspec.msgpack.encode(answered)
             save(self._path / f"{hashlib.sha256(content).hexdigest()[:32]}.sets", content)
             self._note((*new, *repeated), reading)
+            self._first_jobs |= dict.fromkeys(new, job.job)
 
 
 class _FewPersons:
@@ -204,13 +227,6 @@ class _FewPersons:
         """The first of the others that differs by too few persons, and the fewest by which any does."""
         near = {other: persons for other in others if (persons := self.count(rows ^ other))}
         return (next(iter(near)), min(near.values())) if near else None
-
-
-def _objections(reasons: Sequence[tuple[str, int]], in_study: Literal["logged", "waits"]) -> list[Objection]:
-    if not reasons:
-        return []
-    sentence = f"{'; '.join(dict(reasons))}; the answers can show these persons"
-    return [Objection("min_rows", sentence, in_study, min(persons for _, persons in reasons))]
 
 
 def _bytes(rows: int) -> bytes:

@@ -288,12 +288,18 @@ class CoxLearner(RegressionLearner):
         else:
             found = state.sets.completed(Curvature.of(total)) if state.sets else Curvature.of(total)
             self.take_step(state, replace(found, deviance=math.inf) if total.counts["overshot"][0] else found)
-        if self._common and asked.stage == "step":
+        if self._common:
+            self._ask_by_time_first(state)
+        return state.question()
+
+    def _ask_by_time_first(self, state: FitState) -> None:
+        """With a common baseline, a step and the robust errors each need another sum before them."""
+        asked = state.asked
+        if asked.stage == "step":
             asked.stage = "risk" if asked.intervals else "grid"
             asked.hazards = state.sets = None
-        elif self._common and asked.stage == "last" and self._needs_scores(asked.design):
+        elif asked.stage == "last" and self._needs_scores(asked.design):
             asked.stage = "means"
-        return state.question()
 
     def _result(self, state: FitState, total: Total) -> CoxResult:
         asked, least = state.asked, state.asked.design.min_rows

@@ -127,7 +127,9 @@ def weigh(column: ColumnStatistics, asked: Enquiry, own: AskedColumn, totals: Co
         return
     assert asked.weight_units is not None, "`take_weights` runs first"
     tallies = total.counts[_OF_WEIGHTS + own.name].reshape(2, asked.size, -1)
-    weights, loads = (_all_first(each * unit) for each, unit in zip(tallies, asked.weight_units, strict=True))
+    weights, loads = (
+        _all_first(np.asarray(each * unit, np.float64)) for each, unit in zip(tallies, asked.weight_units, strict=True)
+    )
     counts = totals.backed(asked.min_rows)
     if own.values is not None:
         _add_shares(column, counts[:, :-1], weights, loads, asked.min_rows)

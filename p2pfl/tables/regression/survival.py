@@ -118,16 +118,21 @@ def _merged(events: Counts, shares: Counts, least: int) -> list[tuple[int, int]]
     return list(zip(lasts, np.add.reduceat(events, starts).tolist(), strict=True))
 
 
+def _seen(shares: Counts, least: int, *, weighted: bool) -> int:
+    """The cells that a curve covers. A weighted one ends before events that leave few, whose weight it would tell."""
+    at_risk = _at_risk(shares)
+    seen = int((at_risk >= max(1, least) * PERSON).sum())
+    left = int(at_risk[seen - 1] - shares[1:, seen - 1].sum())
+    return seen - 1 if weighted and is_small(left, least * PERSON) else seen
+
+
 def _steps(
     counts: Counts, shares: Counts, cause: int, cells: Counts, least: int, weights: CellWeights | None
 ) -> list[tuple[int, int]]:
     """The result of `_merged` for the events of a cause in these cells. With weights, fewer steps may stay."""
-    if weights is None:
-        return _merged(counts[cause, cells], shares[cause, cells], least)
-    left = _at_risk(shares)[cells] - shares[1:, cells].sum(0)
-    # A value would tell the weight of the few who are left after it. That can only be the last one.
-    cells = cells[(left == 0) | (left >= least * PERSON)]
     merged = _merged(counts[cause, cells], shares[cause, cells], least)
+    if weights is None:
+        return merged
     lasts = np.array([at for at, _ in merged], np.int64)
     lasts = lasts[weights.spread_steps(cause, cells[lasts], least)]
     sizes = np.diff(np.cumsum(counts[cause, cells])[lasts], prepend=0)
@@ -155,7 +160,7 @@ def curve_of(
     the same cells, `least` counts persons.
     """
     at_risk, shares = _at_risk(counts), counts * PERSON if shares is None or least <= 1 else shares
-    seen = int((_at_risk(shares) >= max(1, least) * PERSON).sum())
+    seen = _seen(shares, least, weighted=weights is not None)
     cells = np.flatnonzero(counts[1, :seen])
     events = counts[1, cells]
     values = _weighted_band(weights, 1, cells, rising=False) if weights else _with_band(events, at_risk[cells])
@@ -172,7 +177,7 @@ def curve_of(
         rows=int(counts.sum()),
         events=shown_count(happened, least, hidden=is_small(censored, least)),
         steps=steps,
-        end=grid.time(seen - 1),
+        end=grid.time(max(0, seen - 1)),
         median=median,
         median_low=low,
         median_high=high,
@@ -201,7 +206,7 @@ def incidence_of(
     weights: CellWeights | None = None,
 ) -> SurvivalCurve:
     """Like `curve_of`, for the censorings and the events of each cause. `causes`: the lines to publish, with names."""
-    seen, curves = int((_at_risk(shares) >= least * PERSON).sum()), []
+    seen, curves = _seen(shares, least, weighted=weights is not None), []
     censored, *totals = backed(counts.sum(1), shares.sum(1) // PERSON, least).tolist()
     untold = censored + sum(total for at, total in enumerate(totals, 1) if total < least or at not in causes)
     for cause, title in causes.items():
@@ -211,7 +216,7 @@ def incidence_of(
         steps = [IncidenceStep(grid.time(cells[at]), size, *values[:, at].tolist()) for at, size in merged]
         events = shown_count(totals[cause - 1], least, hidden=is_small(censored, least) or is_small(untold, least))
         curves.append(IncidenceCurve(title, events, steps))
-    rows, end = int(counts.sum()), grid.time(seen - 1)
+    rows, end = int(counts.sum()), grid.time(max(0, seen - 1))
     return SurvivalCurve(name=name, rows=rows, events=HIDDEN, steps=[], end=end, causes=curves)
 
 

@@ -125,7 +125,7 @@ def test_no_step_of_a_curve_is_nearly_one_weight(row):
 def test_a_curve_does_not_tell_the_weight_of_the_last_row():
     frame = table(time=np.minimum(ROWS + 1, 280), cens=1 * (ROWS < 299))
     (curve,) = study(frame).kaplan_meier("Surv(time, cens) ~ 1", weight="w").curves
-    assert curve.steps[-1].time == 279
+    assert curve.steps[-1].time == curve.end == 279
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ def check_rows(
     if used.units < least:
         inputs = _sparse(whole, spec.inputs, least) if whole.units >= least else ()
         why = LeftOut(site, "few_values", inputs) if inputs else LeftOut(site, "few_rows")
-        raise StandsAside(why, f"the job's rows are those of {used.units} persons, and it needs {least}")
+        raise StandsAside(why, f"its table, within data.where, has {used.units} persons, and it needs {least}")
     features = spec.use or ((*sorted(shared), *spec.derive) if shape.result != "curves" else ())
     own = matches((*features, *role_columns(config)), used.columns)
     if sparse := _sparse(used, own, least):
@@ -155,4 +155,4 @@ def too_few_left(absent: Sequence[LeftOut], fewest: int, name_of: Callable[[str]
     """The sentence for a question that too few sites can answer, with each way to win one of them back."""
     reasons = ", ".join(f"{name_of(each.site)} ({reason_of(each)})" for each in absent)
     cures = dict.fromkeys(map(_cure_of, absent))
-    return f"fewer than {fewest} sites can answer without {reasons}; {', or '.join(cures)}"
+    return f"fewer than {fewest} sites remain without {reasons}; {', or '.join(cures)}"

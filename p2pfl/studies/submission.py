@@ -7,21 +7,30 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
+from p2pfl.app.course.config import from_mapping, to_mapping, with_settings
 from p2pfl.app.course.identity import portable
 from p2pfl.app.course.references import refuse_algorithm
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.data.names import matches
-from p2pfl.data.specs import calendar_columns
-from p2pfl.errors import require
+from p2pfl.data.specs import DataSpec, calendar_columns
+from p2pfl.errors import ConfigError, require
 from p2pfl.studies.federation import Federation
 from p2pfl.studies.jobs import DataOffer, LeftOut
 from p2pfl.studies.runner import JobRunner
 from p2pfl.studies.standing_aside import too_few_left
 from p2pfl.sums.protocols.exact import MIN_MASKED
 
-__all__ = ["chosen_of", "offers_of", "planned_job"]
+__all__ = ["chosen_of", "completed_course", "offers_of", "planned_job"]
 
 _SIMULATED = ("world", "network", "devices", "availability")
+
+
+class _ColumnsLacking(ConfigError):
+    """Some sites do not offer a column of a course. `lacks`: these columns, by the name of the site."""
+
+    def __init__(self, lacks: dict[str, tuple[str, ...]]) -> None:
+        super().__init__(f"{', '.join(lacks)} must offer all columns of the course; `p2pfl sites` lists them")
+        self.lacks = lacks
 
 
 def offers_of(federation: Federation, data: str, partners: Collection[str] | None) -> dict[str, DataOffer]:
@@ -56,29 +65,22 @@ def planned_job(
     code: Collection[str],
     name_of: Callable[[str], str],
 ) -> tuple[str, list[LeftOut]]:
-    """The course as JSON, with all defaults and no path, and the sites that it leaves out as they lack a column.
-
-    `offers`: of the chosen sites, by id. Raises ConfigError.
-    """
-    config = _completed(given, offers.values(), runner, code)
-    needed = config.data.underived((*runner.columns(config), *config.data.inputs, *config.data.use))
-    offered = {site: matches(needed, (*each.columns, *calendar_columns(config.data))) for site, each in offers.items()}
-    for column in needed:
-        is_offered = any(column in each for each in offered.values())
-        require(is_offered, f"no site offers a column {column!r}; `p2pfl sites` lists the columns")
-    lacks = {site: tuple(column for column in needed if column not in each) for site, each in offered.items()}
-    if absent := [LeftOut(site, "no_column", columns) for site, columns in lacks.items() if columns]:
-        fewest = runner.fewest_sites(config.shape, len(offers))
-        offers = {site: offer for site, offer in offers.items() if not lacks[site]}
-        require(len(offers) >= fewest, too_few_left(absent, fewest, name_of))
-        config = _completed(given, offers.values(), runner, code)
-    runner.check(config, [*map(name_of, offers)])
-    return msgspec.json.encode(portable(to_mapping(config))).decode(), absent
+    """`completed_course` for the chosen sites, by id, and those that it leaves out for the lack of a column."""
+    named = {name_of(site): offer for site, offer in offers.items()}
+    try:
+        return completed_course(given, named, runner, code), []
+    except _ColumnsLacking as error:
+        lacks = error.lacks
+    absent = [LeftOut(site, "no_column", lacks[name_of(site)]) for site in offers if name_of(site) in lacks]
+    fewest = runner.fewest_sites(CourseShape(given), len(offers))
+    require(len(offers) - len(absent) >= fewest, too_few_left(absent, fewest, name_of))
+    return completed_course(given, {name: named[name] for name in named if name not in lacks}, runner, code), absent
 
 
-def _completed(
-    given: Mapping[str, Any], offers: Collection[DataOffer], runner: JobRunner, code: Collection[str]
-) -> Config[Any]:
+def completed_course(
+    given: Mapping[str, Any], offers: Mapping[str, DataOffer], runner: JobRunner, code: Collection[str]
+) -> str:
+    """The course as JSON, with all defaults and no path. `offers`: by the sites' names. Raises ConfigError."""
     tables = {name: table for name, table in given.items() if name not in _SIMULATED}
     filled: dict[str, dict[str, Any]] = {
         "course": {},
@@ -91,6 +93,20 @@ def _completed(
         tables[name] = tables[name] | values
     refuse_algorithm("the job", tables, code)
     if not from_mapping(tables, check=False).data.person:
-        person = next((each.person for each in offers if each.person), "")
+        person = next((each.person for each in offers.values() if each.person), "")
         tables = with_settings(tables, {"data.person": person})
-    return from_mapping(runner.complete(tables))
+    config = from_mapping(runner.complete(tables))
+    _check_columns(config.data, runner.columns(config), offers)
+    runner.check(config, list(offers))
+    return msgspec.json.encode(portable(to_mapping(config))).decode()
+
+
+def _check_columns(spec: DataSpec, roles: Sequence[str], offers: Mapping[str, DataOffer]) -> None:
+    needed = spec.underived((*roles, *spec.inputs, *spec.use))
+    offered = {site: matches(needed, (*each.columns, *calendar_columns(spec))) for site, each in offers.items()}
+    for column in needed:
+        is_offered = any(column in each for each in offered.values())
+        require(is_offered, f"no site offers a column {column!r}; `p2pfl sites` lists the columns")
+    lacks = {site: tuple(column for column in needed if column not in each) for site, each in offered.items()}
+    if any(lacks.values()):
+        raise _ColumnsLacking({site: columns for site, columns in lacks.items() if columns})

@@ -263,9 +263,9 @@ async def test_another_set_of_sites_needs_one_approval(tmp_path: Path) -> None:
         await sites.start("west", patients(3))
         await asyncio.sleep(2)
         view = await sites.ask(GLM)
-        for name in SITES:
-            assert await objections(sites, name, view) == ["sites"]
-            await sites[name].approve(view.id)
+        assert await objections(sites, "west", view) == ["sites"] and view.waits_for.keys() == {"west"}
+        await sites["west"].approve(view.id)
+        await sites["anna"].wait(view.id, 20)
         view = await sites.ask(GLM | {"seed": 1})
         assert_pooled_fit(await sites["anna"].result(view.id), [patients(seed) for seed in range(4)])
 

@@ -46,9 +46,9 @@ async def held_at(sites: MemorySites, view: JobView) -> set[str]:
 
 
 async def approved(sites: MemorySites, view: JobView) -> JobView:
-    for name in await held_at(sites, view):
-        await sites[name].approve(view.id)
-    await asyncio.sleep(5)
+    while held := await held_at(sites, view):
+        await sites[min(held)].approve(view.id)
+        await asyncio.sleep(2)
     return await sites["anna"].wait(view.id, 20)
 
 
@@ -167,7 +167,7 @@ async def test_a_chain_needs_the_site_that_is_never_left_out(tmp_path: Path) -> 
         await ask(sites, GLM)
         await approved(sites, await ask(sites, GLM, "acre", "east", "north"))
         view = await ask(sites, GLM, "acre", "east", "south")
-        assert {"acre", "east", "north"} <= await held_at(sites, view)  # acre + east follows, and each knows its own
+        assert {"acre", "east"} <= await held_at(sites, view)  # their sum follows, and each knows its own share
         assert (await approved(sites, view)).state == "done"
 
 

@@ -16,8 +16,8 @@ def study_terms(study: StudyProposal, federation: Federation, min_rows: int) -> 
         "together can show one person's values.",
         "The partner that adds the sums sees the totals of all sites, also those with small counts, which can show "
         "single rows. All partners get the results.",
-        "A question may leave out sites. Answers with and without this site show this site's own totals, and a "
-        "question may also ask for this site's own estimates.",
+        "A question may leave out sites. Answers with and without this site show this site's own totals. So can "
+        "those without other sites, or a category that few sites have. A question may also ask for its own estimates.",
         f"Questions whose rows differ by fewer than {min_rows} persons go into a log here. One that is about so few "
         "persons, or fits rows exactly, still waits for you or is refused. You can end the study at any time.",
     ]

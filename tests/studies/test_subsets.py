@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
+from itertools import combinations
 from pathlib import Path
 from typing import Any
 
 import polars as pl
 import pytest
 
+import p2pfl
+from p2pfl.app.commands.main import main
 from p2pfl.app.runs.method_results import result_entries, result_of, shown_result
 from p2pfl.errors import ConfigError
 from p2pfl.studies.jobs import JobView
 from p2pfl.studies.site_sets import exposed_sites
-from tests.studies.kit import GLM, SITES, MemorySites, in_memory, patients, usual_frames
+from tests.studies.kit import GLM, SITES, MemorySites, Processes, in_memory, patients, usual_frames
 from tests.studies.test_service import NOISY, assert_pooled_fit, sent
 
 FORMULA: dict[str, Any] = {"course": {"name": "glm", "formula": "ill ~ age + kg + sex"}}
@@ -32,8 +35,8 @@ def with_kg_in(rows: int, seed: int = 3) -> pl.DataFrame:
     return patients(seed).with_columns(kg=pl.when(rows > ROW).then("kg"))
 
 
-async def ask(sites: MemorySites, tables: dict[str, Any], *at: str) -> JobView:
-    job_id = await sites["anna"].submit(tables, "heart", at=at)
+async def ask(sites: MemorySites, tables: dict[str, Any], *at: str, study: str = "") -> JobView:
+    job_id = await sites["anna"].submit(tables, "heart", at=at, study=study)
     await sites["anna"].wait(job_id, 20)
     await asyncio.sleep(1)
     return await sites["anna"].wait(job_id, 0)
@@ -202,3 +205,60 @@ async def test_no_difference_shows_a_small_group(tmp_path: Path, order: tuple[tu
             assert (await approved(sites, await ask(sites, by_sex("kg"), *SITES))).state == "done"
         else:
             assert (view.state, view.sites) == ("done", SITES)
+
+
+async def test_an_approved_study_is_consent(tmp_path: Path) -> None:
+    async with in_memory(tmp_path, frames()) as sites:
+        study = await sites["anna"].calls["propose"]("heart", {"purpose": "leave one out"})
+        await asyncio.sleep(2)
+        for name in ("acre", *SITES):
+            await sites[name].approve(study)
+        for at in ((), *combinations(("acre", *SITES), 3)):
+            assert (await ask(sites, GLM, *at, study=study)).state == "done"
+        await sites.stop("acre")  # the others have its signed approval, but only it knows its small groups
+        assert (await ask(sites, FORMULA, *SITES, study=study)).state == "done"
+        grouped = await ask(sites, MEANS | {"course": {"name": "statistics", "by": "sex"}}, *SITES, study=study)
+        assert grouped.waits_for == {"acre": "is offline"}
+        await sites.start("acre")
+        assert (await sites["anna"].wait(grouped.id, 90)).state == "done"
+        await sites["acre"].cancel(study)
+        await asyncio.sleep(2)
+        assert await held_at(sites, await ask(sites, GLM | {"seed": 1}, *SITES, study=study)) == {"acre"}
+        await sites.stop("acre")
+        assert (await ask(sites, GLM | {"seed": 2}, *SITES, study=study)).waits_for == {"acre": "is offline"}
+
+
+async def test_a_site_that_no_longer_serves_is_protected_by_the_others(tmp_path: Path) -> None:
+    async with in_memory(tmp_path, frames()) as sites:
+        await ask(sites, GLM)
+        await sites.stop("acre")
+        (tmp_path / "acre" / "site.toml").write_text("")
+        await sites.start("acre")
+        await asyncio.sleep(60)
+        view = await ask(sites, GLM)
+        assert await held_at(sites, view) == set(SITES)
+        await approved(sites, view)
+        assert (await ask(sites, FORMULA)).state == "done"
+
+
+@pytest.mark.slow
+@pytest.mark.sockets(patient=True)
+def test_an_analyst_chooses_sites(tmp_path: Path, monkeypatch: Any, capsys: Any, caplog: Any) -> None:
+    own = {name: patients(seed) for seed, name in enumerate(SITES)} | {"acre": with_kg_in(2)}
+    with Processes(tmp_path, own) as sites:
+        monkeypatch.chdir(tmp_path / "south")
+        sites.until(
+            lambda: all(len(each.sites()) == 4 and all(v.offers for v in each.sites()) for each in sites.values())
+        )
+        study = p2pfl.study("heart")
+        fit = study.where("age > 10").glm("ill ~ kg")
+        assert fit.rows == 600 and fit.origin and [*fit.origin.left_out] == ["acre"] and "without acre" in caplog.text
+        assert study.at(*SITES).glm("ill ~ age").rows == 600
+        with pytest.raises(ConfigError, match="'west'"):
+            study.at("west", *SITES)
+        (course := tmp_path / "c.toml").write_text('course.name = "glm"\ncourse.formula = "ill ~ kg + sex"')
+        for more in ((), ("--at", *SITES)):
+            assert main(["submit", str(course), "--data", "heart", *more]) == 0
+            assert "acre is left out" in capsys.readouterr().out
+    (run,) = Path("runs").iterdir()
+    assert main(["report", str(run)]) == 0 and "north (version 1)" in capsys.readouterr().out

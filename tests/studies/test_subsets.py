@@ -209,7 +209,7 @@ async def test_no_difference_shows_a_small_group(tmp_path: Path, order: tuple[tu
 
 async def test_an_approved_study_is_consent(tmp_path: Path) -> None:
     async with in_memory(tmp_path, frames()) as sites:
-        study = await sites["anna"].calls["propose"]("heart", {"purpose": "leave one out"})
+        study = await sites["anna"].calls["propose"]("heart", "leave one out")
         await asyncio.sleep(2)
         for name in ("acre", *SITES):
             await sites[name].approve(study)

@@ -134,7 +134,9 @@ class SiteDecision(Struct, frozen=True):
 
     job: str
     site: str
-    answer: Literal["yes", "asks", "consents", "aside", "done", "refused", "failed", "cancelled", "expired"]
+    answer: Literal[
+        "yes", "asks", "consents", "pauses", "resumes", "aside", "done", "refused", "failed", "cancelled", "expired"
+    ]
     reason: Annotated[str, Meta(max_length=2000)] = ""
     key: _Name = ""
     """With a yes to a training: the peer id of the site's child process."""

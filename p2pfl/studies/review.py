@@ -17,6 +17,7 @@ from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.node.node import Node
 from p2pfl.studies.federation import Federation
+from p2pfl.studies.job_limits import excess_work
 from p2pfl.studies.jobs import StudyJob
 from p2pfl.studies.objections import Objection
 from p2pfl.studies.row_record import RowSets
@@ -147,6 +148,8 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
             f"{setting} differs from its data dictionary, which no job can change; leave it out, or ask the site to "
             "correct its dictionary"
         )
+    excess = excess_work(config.data, len(data.grid.lines))
+    _demand(not excess, excess)
     local = LocalJob(
         node=node, id=record.id, job=job, folder=record.folder, config=config, policy=policy,
         ledgers=data.options.ledgers, ended=record.ended,
@@ -182,10 +185,19 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     sets = None if policy.epsilon_rules else data.sets_of(local.config)
     if sets is not None:
         objections += data.rows.objections(sets)
+        objections += (each for each in _held_by_a_release(record) if each.text not in {own.text for own in objections})
     facts = replace(facts, reads_later=facts.rows is None)
     lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
     lines += _misfit_lines(data.table(local.config)) if terms.has_noisy_tables else []
     return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets, lifts)
+
+
+def _held_by_a_release(record: JobRecord) -> Iterator[Objection]:
+    """Releases before 0.5.0 guessed at sets of rows that are now judged later. A job that they held stays held."""
+    for text in record.stored.objections if record.job.left_out is None else ():
+        rule, _, sentence = text.partition(": ")  # they stored only texts
+        if rule == "min_rows":
+            yield Objection(rule, sentence)
 
 
 def _misfit_lines(table: SiteTable) -> list[str]:

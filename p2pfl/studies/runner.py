@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
@@ -15,6 +15,7 @@ from p2pfl.node.node import Node
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.policy import Policy
 from p2pfl.studies.jobs import StudyJob
+from p2pfl.tables.sums.supported import DesignFindings
 
 __all__ = ["JobRunner", "LocalJob"]
 
@@ -35,6 +36,8 @@ class LocalJob:
     keys: Mapping[str, str] = field(default_factory=dict)
     """The key in each site's yes, by the site's id."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+    admit: Callable[[DesignFindings], Awaitable[None]] | None = None
+    """Gets each final design before anything is added on it, and may wait for a person. None: noise protects."""
 
     @property
     def seat(self) -> int:

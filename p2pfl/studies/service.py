@@ -9,6 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import ConfigError, CourseError, P2pflError, PolicyError, require, unknown
 from p2pfl.node.node import Node
 from p2pfl.studies.consent import LEFT_OUT_TERMS, OWN_TOTALS, SiteConsent
+from p2pfl.studies.design_holds import DesignHolds
 from p2pfl.studies.erasure import erase_traces
 from p2pfl.studies.exchange import JobExchange
 from p2pfl.studies.federation import Federation
@@ -106,6 +108,7 @@ class SiteService:
         self._open = {each.id: each for each in self.store.records.values() if each.ending is None}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._deciding = asyncio.Lock()  # a yes changes what the next job is compared with
+        self._holds = DesignHolds(self.data, self.studies, self._deciding, self._say, self._report)
         self._renew_offers()
         node.add(self.exchange, self.tables)
 
@@ -199,6 +202,8 @@ class SiteService:
                     review = await self._decide(record)
             if record.ending is None:
                 local = replace(review.local, keys=record.keys, policy=self.studies.policy(record, review.local.policy))
+                if review.sets is not None:
+                    local = replace(local, admit=partial(self._holds.admit, record, review))
                 result = await self._runner(record.job.tables).run(local)
                 if record.job.leader == self.node.id:
                     self._say(record, "done", result=result)
@@ -233,6 +238,9 @@ class SiteService:
         if ruling.defers:
             self.studies.bring_up(record)
         self._say(record, "asks", ruling.reason, defers=ruling.defers, **notes)
+        self.report(self._view(record))
+
+    def _report(self, record: JobRecord) -> None:
         self.report(self._view(record))
 
     def _owes_consent(self, record: JobRecord) -> bool:
@@ -321,13 +329,15 @@ class SiteService:
                 waits[member] = "is no member"
             elif member in awaited and not federation.is_online(member):
                 waits[member] = "is offline"
-            elif member in record.job.sites and member not in record.keys:
+            elif (member in record.job.sites and member not in record.keys) or record.is_paused_at(member):
                 waits[member] = self.studies.awaited_approval(record, member) or "has not decided"
             elif member in record.needed - record.consenting:
                 waits[member] = "must consent, as answers with and without a site show its totals"
         return {federation.name_of(member): why for member, why in waits.items()}
 
     def _is_held(self, record: JobRecord) -> bool:
+        if record.stored.is_paused:
+            return record.ending is None and not {*record.stored.objections} <= {*record.stored.approved}
         if self._owes_consent(record):
             return OWN_TOTALS.text in record.stored.objections and OWN_TOTALS.text not in record.stored.approved
         is_undecided = self.node.id in record.job.sites and self.node.id not in record.keys
@@ -419,6 +429,10 @@ class SiteService:
             self._require_held(record)
             self.store.audit("approved", job=record.id, objections=(OWN_TOTALS.text,))
             self._say(record, "consents", approved=(*record.stored.approved, OWN_TOTALS.text))
+        elif record.stored.is_paused and self._is_held(record):
+            self.store.audit("approved", job=record.id, objections=record.stored.objections)
+            record.change(approved=(*record.stored.approved, *record.stored.objections))
+            self.node.notify_change()
         elif self.node.id not in {*record.keys, *record.consenting}:
             self._require_held(record)
             self.store.audit("approved", job=record.id, objections=record.stored.objections)

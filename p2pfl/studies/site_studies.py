@@ -133,7 +133,8 @@ class SiteStudies:
     def awaited_approval(self, record: JobRecord, site: str) -> str:
         """Words for the approval that a job needs at a site; empty if that site has not asked a person."""
         study = self._store.studies.get(record.job.study)
-        asks = next((each for each in record.decisions if (each.site, each.answer) == (site, "asks")), None)
+        answer = "pauses" if site in record.keys else "asks"
+        asks = next((each for each in record.decisions if (each.site, each.answer) == (site, answer)), None)
         if asks is None:
             return ""
         if asks.reason:

@@ -74,6 +74,8 @@ class StoredJob(msgspec.Struct, frozen=True):
     """The id of the study on whose approval this site has said yes."""
     logged: tuple[Objection, ...] = ()
     """The job's entries in the log of that study. They are saved with the yes, so no answer can lack them."""
+    is_paused: bool = False
+    """Whether this site has objected to the final design, after its yes."""
 
 
 @dataclass(eq=False)
@@ -174,6 +176,10 @@ class JobRecord(SignedRecord):
         """Whether it has failed over rare values, which sites can allow."""
         return self.ending is not None and self.ending.wants_rare_cells
 
+    def is_paused_at(self, site: str) -> bool:
+        """Whether a site has said that it holds the final design for a person, and not yet that it goes on."""
+        return self.has_said(site, "pauses") and not self.has_said(site, "resumes")
+
     def gets_result(self, member: str) -> bool:
         """Whether a member takes part or asks, and is not just left out."""
         return member == self.job.submitter or member in self.job.sites
@@ -182,7 +188,7 @@ class JobRecord(SignedRecord):
     def state(self) -> JobState:
         """How the job stands."""
         if self.ending is None:
-            return "running" if self.is_accepted else "waiting"
+            return "running" if self.is_accepted and not any(map(self.is_paused_at, self.job.sites)) else "waiting"
         return cast("JobState", self.ending.answer)
 
     def note_sent(self, what: str, to: list[str], size: int) -> None:

@@ -20,6 +20,7 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.sent import kind_of
 from p2pfl.node.peer import Peer
+from p2pfl.studies.design_gate import judged
 from p2pfl.studies.federation import Federation
 from p2pfl.studies.review import OpenRefusal
 from p2pfl.studies.runner import LocalJob
@@ -155,7 +156,8 @@ class TableJobs(SumRouter):
             roles = setup.roles(local.seat, Inline(), journal=journal, floors=floors)
             role = next(each for each in roles if isinstance(each, TableNode))
             held.callback(self.contributors.pop, local.id, None)
-            contributor = role.serve(node, local.id, lambda peer: peer == job.leader, check)
+            admit = judged(role, local)
+            contributor = role.serve(node, local.id, lambda peer: peer == job.leader, check, admit)
             if local.seat:
                 await local.ended.wait()
                 return b""

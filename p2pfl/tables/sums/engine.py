@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -77,6 +78,8 @@ class TableNode(SumRouter):
         self.result = b""
         """The result of the method as a JSON object; empty until the end."""
         self.failure: CourseError | None = None  # the reason why the totals allow no result
+        self.busy_seconds = 0.0
+        """The time that this site has spent on its shares in sums."""
         self._answered = 0  # the round of the last question
         self._ended = asyncio.Event()
         self._through = {context.seat}  # the seats that have the result
@@ -144,9 +147,13 @@ class TableNode(SumRouter):
             with self._answering(node, question) as content:
                 if admit is not None:
                     await admit(content, table)
+                began = time.monotonic()
                 if noisy is not None:
-                    return await noisy.answer(contributor.history, content)
-                return await offload(size, method.answer, content, table, contributor.history)
+                    share = await noisy.answer(contributor.history, content)
+                else:
+                    share = await offload(size, method.answer, content, table, contributor.history)
+                self.busy_seconds += time.monotonic() - began
+                return share
 
         async def tell(question: bytes) -> bytes:
             with self._answering(node, question) as content:

@@ -65,13 +65,6 @@ def _of_one_answer(found: DesignFindings, least: int) -> Iterator[Objection]:
             "or columns is nearly zero for everybody else; it can show their values"
         )
         yield Objection("min_rows", exact, "waits", persons)
-    if found.scarce:
-        persons = min(count for _, count in found.scarce)
-        few = (
-            f"fewer than {found.added.min_rows} persons of all sites, {persons} of them here, decide the estimate of "
-            f"{listed([name for name, _ in found.scarce])}; it can show their values"
-        )
-        yield Objection("min_rows", few, "waits", persons)
 
 
 def _of_own_estimates(found: DesignFindings, local: LocalJob) -> Iterator[Objection]:

@@ -103,14 +103,6 @@ async def test_the_rows_of_other_sites_hide_a_rare_category_unless_a_site_tells_
         assert list(await objections(sites, job)) == ["east"]
 
 
-async def test_a_term_with_few_persons_at_all_sites_waits(tmp_path):
-    async with in_memory(tmp_path, frames()) as sites:
-        job = await sites.ask(
-            course(formula="kg ~ bs(day, knots = 591, Boundary.knots = c(0, 600))"), study=await approved_study(sites)
-        )
-        assert "4 of them here" in (await objections(sites, job)).get("east", job.reason)
-
-
 @pytest.mark.parametrize(
     "tables",
     [
@@ -119,7 +111,7 @@ async def test_a_term_with_few_persons_at_all_sites_waits(tmp_path):
         course(formula="kg ~ age", weight="w"),
         course("cox", formula="Surv(days, ill) ~ kg + I(age * (region - 3))"),
         course("kaplan-meier", formula="Surv(days, ill) ~ region"),
-        course("statistics", data={"derive": {"v": "kg + log(region - 3)"}, "use": ["v", "age"]}),
+        course("statistics", by="sex", data={"derive": {"v": "kg + log(region - 3 + (sex == 'f'))"}, "use": ["v"]}),
     ],
 )
 async def test_own_estimates_in_disguise_need_a_study(tmp_path, tables):

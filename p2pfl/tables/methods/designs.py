@@ -12,7 +12,7 @@ from p2pfl.data.names import matches
 from p2pfl.data.site_table import Counts, Numbers, SiteTable
 from p2pfl.tables.columns.design import Design
 from p2pfl.tables.columns.follow_up import FollowUp
-from p2pfl.tables.columns.persons import persons_at, persons_in
+from p2pfl.tables.columns.persons import persons_at
 from p2pfl.tables.methods.questions import Enquiry
 from p2pfl.tables.regression.estimates import Term
 from p2pfl.tables.summary.description import REST
@@ -26,7 +26,6 @@ _UNIT = 2.0**32  # a column's usual size, in AskedColumn.unit
 def model_rows(
     design: Design,
     terms: Sequence[Term],
-    table: SiteTable,
     used: NDArray[np.bool_],
     matrix: Numbers,
     labels: Numbers,
@@ -37,13 +36,11 @@ def model_rows(
     scale = design.label.deviation or 1.0
     columns = [np.ones(len(labels)), (labels - design.label.mean) / scale]
     columns += [roles["offset"] / scale] if "offset" in roles else []
-    persons, behind = None if table.persons is None else table.persons[used], []
     for term, own in zip(terms, matrix.T, strict=True):
         if term.kind != "intercept":
             columns.append((own - term.centre) / term.scale)
-            behind.append((term.name, persons_in(persons, own != 0)))
     block = AddedBlock("the model", np.flatnonzero(used), np.column_stack(columns), roles.get("weight"))
-    return AddedRows([block], design.min_rows, behind, hides_few=False)
+    return AddedRows([block], design.min_rows)
 
 
 def at_risk(added: AddedRows, rows: FollowUp) -> AddedRows:

@@ -250,7 +250,7 @@ class RegressionLearner(OutcomeLearner):
         check_products(self.formula, design, terms)
         rows = _CompleteRows.of(design, table)
         check_cells(len(rows.labels), len(terms))
-        added = model_rows(design, terms, table, rows.used, rows.matrix(terms, table.place), rows.labels, rows.roles)
+        added = model_rows(design, terms, rows.used, rows.matrix(terms, table.place), rows.labels, rows.roles)
         added = self.compared(added, rows.roles, rows.labels)
         return dataclasses.replace(added, is_told_alone=self.settings.by_site)
 

@@ -35,9 +35,7 @@ class AddedRows:
     blocks: Sequence[AddedBlock]
     min_rows: int
     behind: Sequence[tuple[str, int]] = ()
-    """For each published number: its name, and the persons of this site who count in it."""
-    hides_few: bool = True
-    """Whether the method hides such a number if all sites together have few persons."""
+    """For each published number that no block has: its name, and the persons of this site who count in it."""
     is_told_alone: bool = False
     """Whether the site also tells its own result, so that the rows of other sites hide none of these."""
 

@@ -29,10 +29,9 @@ _OWN_SHARE = 0.99  # of all that decides an estimate
 
 
 class _Support(Struct):
-    """The total. Of the counts, sites learn only the places of those that are small, or come from one site."""
+    """The total. `lone`: the places in `AddedRows.behind` to which only one site adds."""
 
     products: bytes
-    scarce: list[int]
     lone: list[int]
 
 
@@ -62,8 +61,6 @@ class DesignFindings:
     """The rows that the answer fits exactly."""
     fitted_alone: NDArray[np.bool_]
     """Those that it would fit without the other sites."""
-    scarce: list[tuple[str, int]]
-    """The published numbers with few persons at all sites together, and the persons here."""
     own: list[str]
     """The parts of the answer that this site alone decides."""
 
@@ -96,12 +93,9 @@ class SupportedMethod:
         if asked.support is not None:
             return self._method.answer(asked.content, table, history)
         added, _, fits = self._fits(asked.content, table)
-        least = max(1, added.min_rows)
         persons = np.array([count for _, count in added.behind], np.int64)
-        # Each site adds at most a whole, so that only a small total tells a count.
-        shares = np.minimum(persons, least) / least * (1 + 1e-9)
         products = np.concatenate([each.support.ravel() for each in fits])
-        return Summand({"sites": np.sign(persons)}, {"shares": shares, "products": products})
+        return Summand({"sites": np.sign(persons)}, {"products": products})
 
     def _fits(self, question: bytes, table: SiteTable) -> tuple[AddedRows, Counts, list[BlockFit]]:
         if not (key := self._designed.design_key(question)):
@@ -131,8 +125,7 @@ class SupportedMethod:
         behind = dict(enumerate(added.behind))
         lone = (behind[at] for at in asked.support.lone if at in behind)
         own += (name for name, persons in lone if persons >= max(1, added.min_rows))
-        scarce = [behind[at] for at in asked.support.scarce if at in behind and behind[at][1] and not added.hides_few]
-        return DesignFindings(added, table.origins, owners, fitted, alone, scarce, own)
+        return DesignFindings(added, table.origins, owners, fitted, alone, own)
 
     # -- whoever adds ------------------------------------------------------------------------------------------------
 
@@ -157,9 +150,8 @@ def _question(state: _SupportState) -> Question:
 
 
 def _support_of(total: Total) -> _Support:
-    shares = np.array(total.reals["shares"], np.float64)
     products = np.array(total.reals["products"], "<f8").tobytes()
-    return _Support(products, np.flatnonzero(shares < 1).tolist(), np.flatnonzero(total.counts["sites"] == 1).tolist())
+    return _Support(products, np.flatnonzero(total.counts["sites"] == 1).tolist())
 
 
 def _totals(support: _Support, fits: Sequence[BlockFit]) -> list[Numbers]:

@@ -88,6 +88,7 @@ class Study:
     _frames: tuple[Any, ...] = field(repr=False)
     settings: Mapping[str, Any]
     _sites: tuple[str, ...] = ()
+    _propensities: frozenset[str] = field(default=frozenset(), repr=False)
     _scope: StudyScope = field(default_factory=StudyScope, repr=False)
     _proposed: str = field(default="", repr=False)
     """The id of the study with a purpose that its questions name."""
@@ -137,7 +138,8 @@ class Study:
         treatment = read.derive.get(read.response[-1], quoted(read.response[-1]))
         no, yes = (quoted(each, "'") for each in fit.design.label.values)
         sign = f"recode({treatment}, {{{no}: 1, {yes}: -1}})"
-        return self.derive(**{weight: f"1 + exp({sign} * ({fit.linear_predictor()}))"})
+        weighted = self.derive(**{weight: f"1 + exp({sign} * ({fit.linear_predictor()}))"})
+        return replace(weighted, _propensities=self._propensities | {name_key(weight)})
 
     def describe(self, columns: Sequence[str] = (), **course: Any) -> DescribedColumns:
         """Means, quantiles, counts and correlations of these columns, or of all. "C(smoke)" has categories."""
@@ -148,7 +150,7 @@ class Study:
         return cast("DescribedColumns", chosen.ask("statistics", **course))
 
     def table_one(self, by: str, columns: Sequence[str] = (), **course: Any) -> TableOne:
-        """These columns, or all, by group and with tests."""
+        """These columns, or all, by group: with tests or, given a `weight`, with standardised differences."""
         return self.describe(columns, by=by, **course).table_one()
 
     def glm(self, formula: str, **course: Any) -> GlmResult:
@@ -171,6 +173,8 @@ class Study:
         """Run any method of p2pfl on tables. After an interruption, the same question finds the same job."""
         asked = {f"course.{name}": value for name, value in (course | {"name": method}).items()}
         settings = {**self.settings, **asked, "data.derive": self._needed(course)}
+        if method in ("glm", "cox") and name_key(str(settings.get("course.weight", ""))) in self._propensities:
+            settings.setdefault("course.errors", "robust")  # in a balanced trial they are all 2, but still no counts
         require(entry_of(method).kind == "tables", f"{method!r} is no method on tables; use `p2pfl submit` to train")
         if self._frames:
             answer = _rehearsed(settings, self._frames)

@@ -147,6 +147,15 @@ def test_a_result_says_that_clusters_are_taken_as_distinct(method, formula, clus
     assert sum(note.startswith("warning") for note in fit.notes) == warnings
 
 
+def test_propensity_weights_get_robust_errors_even_if_they_are_whole():
+    weighted = study().with_propensity("arm ~ 1")
+    assert weighted.describe(["weight"]).columns[0].mean == [2]
+    assert (
+        weighted.glm("cens ~ arm", weight="weight").errors == weighted.cox(CURVES, weight="weight").errors == "robust"
+    )
+    assert weighted.glm("cens ~ arm", weight="weight", errors="model").errors == "model"
+
+
 def test_a_glm_without_weights_keeps_its_hash_and_its_form_for_older_hosts():
     def course(**settings):
         return from_mapping({"course": {"name": "glm", **settings}, "data": {"source": "own.csv", "label": "y"}})

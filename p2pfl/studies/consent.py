@@ -27,10 +27,13 @@ from p2pfl.studies.standing_aside import StandsAside
 from p2pfl.studies.store import JobRecord, JobStore
 from p2pfl.tables.columns.persons import persons_in
 
-__all__ = ["LEFT_OUT_TERMS", "OWN_TOTALS", "SiteConsent"]
+__all__ = ["LEFT_OUT_TERMS", "OWN_TOTALS", "SiteConsent", "allows_lone_categories"]
 
 OWN_TOTALS = Objection(
-    "sites", "with answers from other sets of sites, this one can show this site's own totals", "covered"
+    "sites",
+    "the answer can show this site's own totals, with answers from other sets of sites, or in a category that fewer "
+    "than three sites have",
+    "covered",
 )
 LEFT_OUT_TERMS = (
     "The job",
@@ -125,6 +128,11 @@ class SiteConsent:
         if (key := (record.id, data.version)) not in self._groups:
             self._groups[key] = {*_small_groups(record.job, data)}
         return self._groups[key]
+
+
+def allows_lone_categories(record: JobRecord, data: ServedData) -> bool:
+    """Whether a job needs consent only for its categories, and the policy or an approval of its terms has given it."""
+    return record.is_accepted and (data.rules.policy.site_statistics or bool(record.stored.approved))
 
 
 def _has_groups(job: StudyJob) -> bool:

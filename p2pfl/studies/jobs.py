@@ -135,8 +135,10 @@ class SiteDecision(Struct, frozen=True):
     job: str
     site: str
     answer: Literal[
-        "yes", "asks", "consents", "pauses", "resumes", "aside", "done", "refused", "failed", "cancelled", "expired"
-    ]
+        "yes", "asks", "consents", "finds_lone", "pauses", "resumes",
+        "aside", "done", "refused", "failed", "cancelled", "expired",
+    ]  # fmt: skip
+    """`finds_lone`: the leader has found a category that too few sites have, so it awaits the consent of all."""
     reason: Annotated[str, Meta(max_length=2000)] = ""
     key: _Name = ""
     """With a yes to a training: the peer id of the site's child process."""

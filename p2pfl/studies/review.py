@@ -105,12 +105,10 @@ def member_objections(
         yield Objection("sites", shown, "covered")
 
 
-def party_terms(job: StudyJob, name_of: Callable[[str], str]) -> tuple[str, ...]:
-    """The first section of a job's terms, which names those whom the others call by their roles."""
-    shape, leader, submitter = CourseShape(job.tables), name_of(job.leader), name_of(job.submitter)
-    result = "the result" if shape.flow == "tables" else "the common model, if there is one, and its pooled metrics"
-    role = "the hub" if shape.flow == "peers" or shape.settings.is_elected else "the server and the hub"
-    return "The job", f"  - {leader} is {role} of these terms.", f"  - The submitter, {submitter}, gets {result}.", ""
+def party_terms(job: StudyJob, name_of: Callable[[str], str], runner: JobRunner) -> tuple[str, ...]:
+    """The first section of a job's terms."""
+    sentences = runner.party_terms(CourseShape(job.tables), name_of(job.leader), name_of(job.submitter))
+    return "The job", *(f"  - {each}" for each in sentences), ""
 
 
 def course_of(job: StudyJob, code: Collection[str]) -> Config[Any]:

@@ -38,6 +38,8 @@ class LocalJob:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     admit: Callable[[DesignFindings], Awaitable[None]] | None = None
     """Gets each final design before anything is added on it, and may wait for a person. None: noise protects."""
+    consent: Callable[[], Awaitable[None]] | None = None
+    """Awaits the consent of all sites to totals that masks do not hide. A job has it once it runs."""
 
     @property
     def seat(self) -> int:
@@ -59,6 +61,9 @@ class JobRunner(Protocol):
 
     def check(self, config: Config[Any], sites: Sequence[str]) -> None:
         """At the submitter: raise ConfigError if a complete course cannot run at the sites with these names."""
+
+    def party_terms(self, shape: CourseShape, leader: str, submitter: str) -> tuple[str, ...]:
+        """Sentences for a job's terms, which name those whom the other terms call by their roles."""
 
     def review(self, local: LocalJob) -> tuple[SiteFacts, str]:
         """In a thread, before each decision: the facts for the policy, and the key for a yes. A P2pflError refuses."""

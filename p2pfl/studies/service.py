@@ -19,7 +19,7 @@ from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import ConfigError, CourseError, P2pflError, PolicyError, require, unknown
 from p2pfl.node.node import Node
-from p2pfl.studies.consent import LEFT_OUT_TERMS, OWN_TOTALS, SiteConsent
+from p2pfl.studies.consent import LEFT_OUT_TERMS, OWN_TOTALS, SiteConsent, allows_lone_categories
 from p2pfl.studies.design_holds import DesignHolds
 from p2pfl.studies.erasure import erase_traces
 from p2pfl.studies.exchange import JobExchange
@@ -202,6 +202,7 @@ class SiteService:
                     review = await self._decide(record)
             if record.ending is None:
                 local = replace(review.local, keys=record.keys, policy=self.studies.policy(record, review.local.policy))
+                local = replace(local, consent=partial(self._await_consent, record))
                 if review.sets is not None:
                     local = replace(local, admit=partial(self._holds.admit, record, review))
                 result = await self._runner(record.job.tables).run(local)
@@ -216,7 +217,8 @@ class SiteService:
         async with self._deciding:
             data = check_offer(record.job, self.node.id, self.data)
             objections = tuple(member_objections(record, data, self.federation, self.store.records.values()))
-            review = await asyncio.to_thread(review_course, self.node, record, data, self._runner(record.job.tables))
+            runner = self._runner(record.job.tables)
+            review = await asyncio.to_thread(review_course, self.node, record, data, runner)
             if self.node.id in record.keys or record.ending is not None:
                 if self.studies.ruling(record, review.local.config, review.lifts).is_held(record):
                     raise OpenRefusal("its policy has become stricter since it agreed; submit again")
@@ -224,7 +226,7 @@ class SiteService:
             await asyncio.to_thread(self.consent.check_groups, record, data)
             needs, of_sites = self.consent.needs(record, data, review.local.config)
             ruling = self.studies.ruling(record, review.local.config, (*objections, *of_sites, *review.objections))
-            terms = (*ruling.terms, *party_terms(record.job, self.federation.name_of), *review.terms)
+            terms = (*ruling.terms, *party_terms(record.job, self.federation.name_of, runner), *review.terms)
             if not ruling.is_held(record):
                 if review.sets is not None:
                     data.rows.add(review.sets)
@@ -249,15 +251,20 @@ class SiteService:
         has_decided = own in record.keys or own in record.job.absent
         return record.ending is None and has_decided and own in record.needed - record.consenting
 
+    async def _await_consent(self, record: JobRecord) -> None:
+        self._say(record, "finds_lone")
+        while not record.needed <= record.consenting:
+            await self.node.change()
+
     async def _give_consent(self, record: JobRecord) -> None:
         """Consent as soon as an approved study or a person allows it."""
         try:
             async with self._deciding:
-                _, config = await asyncio.to_thread(self.consent.review, record, self.data)
+                data, config = await asyncio.to_thread(self.consent.review, record, self.data)
             while self._owes_consent(record):
                 stored, seen = record.stored, self.node.changes
                 ruling = self.studies.ruling(record, config, (OWN_TOTALS,))
-                if not ruling.is_held(record):
+                if not ruling.is_held(record) or allows_lone_categories(record, data):
                     self._say(record, "consents", within=stored.within or ruling.within)
                 elif OWN_TOTALS.text not in stored.objections:
                     terms = stored.terms or LEFT_OUT_TERMS
@@ -332,7 +339,7 @@ class SiteService:
             elif (member in record.job.sites and member not in record.keys) or record.is_paused_at(member):
                 waits[member] = self.studies.awaited_approval(record, member) or "has not decided"
             elif member in record.needed - record.consenting:
-                waits[member] = "must consent, as answers with and without a site show its totals"
+                waits[member] = "must consent, as the answer can show its own totals"
         return {federation.name_of(member): why for member, why in waits.items()}
 
     def _is_held(self, record: JobRecord) -> bool:

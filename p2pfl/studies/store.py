@@ -151,7 +151,7 @@ class JobRecord(SignedRecord):
     def _conclude(self) -> None:
         super()._conclude()
         self.keys: dict[str, str] = {}  # of the sites that have said yes before the end
-        self.needed: set[str] = set()  # the sites on whose consent a yes depends
+        self._conditions: set[str] = set()  # the sites on whose consent a yes depends
         self.consenting: set[str] = set()
         self.ending: SiteDecision | None = None
         for each in self.decisions:
@@ -159,17 +159,19 @@ class JobRecord(SignedRecord):
             if self.ending is None or (self.ending.answer, each.answer) == ("expired", "done"):
                 if each.answer == "yes":
                     self.keys[each.site] = each.key
-                    self.needed.update(each.needs)
+                    self._conditions.update(each.needs)
                 elif each.answer == "consents":
                     self.consenting.add(each.site)
                 elif each.answer in FINAL:
                     self.ending = each
                     self.ended.set()
+        self.needed = self._conditions.union(self.job.sites if self.has_said(self.job.leader, "finds_lone") else ())
+        """All sites whose consent the job needs."""
 
     @property
     def is_accepted(self) -> bool:
         """Whether all sites have said yes, and all that they name consent. Until then, nothing of the data leaves."""
-        return len(self.keys) == len(self.job.sites) and self.needed <= self.consenting
+        return len(self.keys) == len(self.job.sites) and self._conditions <= self.consenting
 
     @property
     def wants_rare_cells(self) -> bool:

@@ -22,6 +22,7 @@ from p2pfl.journal.sent import kind_of
 from p2pfl.node.peer import Peer
 from p2pfl.studies.design_gate import judged
 from p2pfl.studies.federation import Federation
+from p2pfl.studies.lone_categories import CATEGORIES, CountingAdder, serve_categories
 from p2pfl.studies.review import OpenRefusal
 from p2pfl.studies.runner import LocalJob
 from p2pfl.studies.served_data import ServedData
@@ -84,6 +85,12 @@ class TableJobs(SumRouter):
         if not config.privacy.plain:
             prepare(config, len(sites))  # a seat without rows: this checks the public ranges and categories
 
+    def party_terms(self, shape: CourseShape, leader: str, submitter: str) -> tuple[str, ...]:
+        """See JobRunner."""
+        lone = ["Masks do not hide the totals of a category that only one or two sites have."]
+        roles = f"{leader} is the server and the hub of these terms.", f"The submitter, {submitter}, gets the result."
+        return *roles, *lone * (shape.settings.privacy != "plain" and shape.noise.plain)
+
     def setup(self, local: LocalJob) -> Setup:
         """The course with this site's table. Raises ConfigError."""
         if (setup := self._setups.get(local.id)) is None:
@@ -127,7 +134,7 @@ class TableJobs(SumRouter):
         check_rows(local.node.id, config, whole, setup.tables[local.seat], least, shared)
         return setup
 
-    def _origin(self, local: LocalJob) -> ResultOrigin:
+    def _origin(self, local: LocalJob, adder: SumAdder) -> ResultOrigin:
         """Without noise, a site that has too few rows stands aside, so all that remain add rows."""
         job = local.job
         return ResultOrigin(
@@ -136,6 +143,7 @@ class TableJobs(SumRouter):
             sites=dict(zip(map(self._name_of, job.sites), job.versions, strict=True)),
             sites_with_rows=len(job.sites) if local.config.privacy.plain else None,
             left_out=reasons_of(job, self._name_of),
+            lone_columns=adder.lone_columns if isinstance(adder, CountingAdder) else [],
         )
 
     async def run(self, local: LocalJob) -> bytes:
@@ -158,28 +166,38 @@ class TableJobs(SumRouter):
             held.callback(self.contributors.pop, local.id, None)
             admit = judged(role, local)
             contributor = role.serve(node, local.id, lambda peer: peer == job.leader, check, admit)
+            if counts_sites := is_masked and local.config.privacy.plain:
+                held.callback(self.contributors.pop, local.id + CATEGORIES, None)
+                serve_categories(node, contributor, setup.tables[local.seat])
             if local.seat:
                 await local.ended.wait()
                 return b""
             adder = SumAdder(node, contributor.run, local.id, job.sites, masked=is_masked)
+            if counts_sites:
+                assert local.consent is not None, "the service gives it to a job that runs"
+                adder = CountingAdder(node, contributor, job.sites, local.config.data, local.consent)
             adder.sending = lambda site, request: self._note(local.id, site, request)
-            try:
-                await role.add(node, adder, {site: self._name_of(site) for site in job.sites})
-            except PrivacySpent as error:
-                raise NoResult("its privacy budget is spent") from error
-            except CourseError as error:
-                raise NoResult(str(error)) from error
-            if isinstance(role.failure, RareCells):
-                raise NeedsRareCells(f"{role.failure.finding}, {ASK_AGAIN}")
-            if role.failure is not None:
-                raise NoResult(str(role.failure))
-            return self._origin(local).added_to(role.result)
+            return await self._lead(local, role, adder)
+
+    async def _lead(self, local: LocalJob, role: TableNode, adder: SumAdder) -> bytes:
+        """Add the sums of a job until it has a result. Raises NoResult."""
+        try:
+            await role.add(local.node, adder, {site: self._name_of(site) for site in local.job.sites})
+        except PrivacySpent as error:
+            raise NoResult("its privacy budget is spent") from error
+        except CourseError as error:
+            raise NoResult(str(error)) from error
+        if isinstance(role.failure, RareCells):
+            raise NeedsRareCells(f"{role.failure.finding}, {ASK_AGAIN}")
+        if role.failure is not None:
+            raise NoResult(str(role.failure))
+        return self._origin(local, adder).added_to(role.result)
 
     async def reply(self, ask: SumRequest, peer: Peer | None) -> Any:
         """See SumRouter."""
         reply = await super().reply(ask, peer)
         if peer is not None:
-            self._note(ask.topic, peer.id, reply)
+            self._note(ask.topic.removesuffix(CATEGORIES), peer.id, reply)
         return reply
 
     def _note(self, job_id: str, site: str, message: Message) -> None:

@@ -73,6 +73,12 @@ class TrainingJobs:
     def check(self, config: Config[Any], sites: Sequence[str]) -> None:
         """See JobRunner. `complete` has checked all."""
 
+    def party_terms(self, shape: CourseShape, leader: str, submitter: str) -> tuple[str, ...]:
+        """See JobRunner."""
+        role = "the hub" if shape.flow == "peers" or shape.settings.is_elected else "the server and the hub"
+        result = "the common model, if there is one, and its pooled metrics"
+        return f"{leader} is {role} of these terms.", f"The submitter, {submitter}, gets {result}."
+
     def review(self, local: LocalJob) -> tuple[SiteFacts, str]:
         """The facts that need no model. The child checks the policy again with all facts, before it sends any data."""
         _check(CourseShape(local.job.tables))

@@ -241,6 +241,19 @@ async def test_a_site_that_no_longer_serves_is_protected_by_the_others(tmp_path:
         assert (await ask(sites, FORMULA)).state == "done"
 
 
+@pytest.mark.parametrize("listed", [{}, {"categories": {"sex": ["f", "m"]}}])
+@pytest.mark.parametrize("women", [0, 2])
+async def test_a_category_of_two_sites_needs_consent(tmp_path: Path, women: int, listed: dict[str, Any]) -> None:
+    rows = patients(1).with_columns(sex=pl.when(women > ROW).then(pl.lit("f")).otherwise(pl.lit("m")))
+    async with in_memory(tmp_path, usual_frames() | {"north": rows}) as sites:
+        await sites.configure("south", policy="site_statistics = true")
+        view = await ask(sites, FORMULA | {"data": listed})
+        assert await held_at(sites, view) == (set() if women else {"east", "north"})
+        assert view.is_final == bool(women)
+        answer = json.loads(await sites["anna"].result((await approved(sites, view)).id))
+        assert answer["origin"]["lone_columns"] == ([] if women else ["sex"])
+
+
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 def test_an_analyst_chooses_sites(tmp_path: Path, monkeypatch: Any, capsys: Any, caplog: Any) -> None:

@@ -25,6 +25,8 @@ class ResultOrigin(Struct, frozen=True, kw_only=True):
     """The number of those that have added rows; None with noise, which hides it."""
     left_out: dict[str, str] = {}
     """The other sites that serve these data, each with the reason."""
+    lone_columns: list[str] = []
+    """The columns with a category in which only one or two sites have rows."""
 
     def added_to(self, result: bytes) -> bytes:
         """The JSON object of a result, with this origin."""
@@ -38,4 +40,5 @@ class ResultOrigin(Struct, frozen=True, kw_only=True):
         if self.sites_with_rows is None:
             added = "the noise hides how many sites added rows"
         absent = (f"{name} is left out: {reason}" for name, reason in self.left_out.items())
-        return msgspec.structs.replace(shown, notes=[f"{rows}, at {sites}; {added}", *absent, *shown.notes])
+        lone = (f"only one or two sites have rows in some category of {name!r}" for name in self.lone_columns)
+        return msgspec.structs.replace(shown, notes=[f"{rows}, at {sites}; {added}", *absent, *lone, *shown.notes])

@@ -44,6 +44,7 @@ from p2pfl.studies.review import (
     review_course,
 )
 from p2pfl.studies.runner import JobRunner
+from p2pfl.studies.same_question import question_key
 from p2pfl.studies.served_data import ServedData
 from p2pfl.studies.site_file import read_site_file
 from p2pfl.studies.site_studies import SiteStudies, StudyRuling
@@ -495,4 +496,4 @@ class SiteService:
 
 def _question_of(job: StudyJob) -> tuple[object, ...]:
     """All that decides the answer to a job."""
-    return job.course, job.data, job.sites, job.versions, job.submitter, job.revision
+    return question_key(job.course), job.data, job.sites, job.versions, job.submitter, job.revision

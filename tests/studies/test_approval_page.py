@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import html
 import json
 import re
@@ -15,7 +16,8 @@ from yarl import URL
 from p2pfl.app.status import routes
 from p2pfl.errors import ConfigError
 from p2pfl.studies.approval_page import approval_page
-from p2pfl.studies.jobs import JobView
+from p2pfl.studies.jobs import MAX_PURPOSE, JobView, LoggedQuestion, StudyProposal, StudyView
+from p2pfl.studies.study_terms import study_terms
 from tests.app.status.browser import Browser
 from tests.studies.kit import SITES, Processes
 
@@ -114,3 +116,48 @@ async def test_all_texts_of_a_job_stay_text():
             assert html.escape(MARKUP) in text and "<img" not in text
             assert "frame-ancestors 'none'" in response.headers["Content-Security-Policy"]
         assert "too late" in text
+
+
+def study_view(columns, **more):
+    purpose = ("Does the drug prolong the lives of adults? " * 7)[:MAX_PURPOSE]
+    proposal = StudyProposal("heart", SITES, "anna", purpose, ("age",), ("glm",), 0, 0)
+    federation = SimpleNamespace(name_of=str, signer=SimpleNamespace(peer_id="north"), invited=())
+    names = tuple(f"a_measurement_{number}" for number in range(columns))
+    view = JobView(
+        id="ab" * 16, state="waiting", method="study", data="heart", submitter="anna", sites=SITES, created=0,
+        expires=2e9, needs_approval=True, terms=study_terms(proposal, federation, 10),
+        study=StudyView(purpose, names, ("glm", "cox", "kaplan-meier", "statistics")),
+    )  # fmt: skip
+    return replace(view, **more)
+
+
+async def test_a_study_is_approved_on_one_screen_and_ended_by_a_button():
+    service = one_held_job()
+
+    def look(link):
+        with Browser() as browser:
+            browser.screen(1280, 720)
+            for columns in (14, 300):
+                service.view = study_view(columns)
+                browser.get(f"{link}&job=ab")
+                browser.sees("dd", f"a_measurement_{columns - 1}")
+                for words in ("trust in anna", "small counts", "own totals"):
+                    browser.sees("li", words)
+                assert browser.each("html", "it.scrollHeight <= 720 && it.scrollWidth <= 1280") == [True]
+            browser.click("#approve")
+            browser.until(lambda: service.approved)
+            log = (LoggedQuestion("cd" * 16, 0, MARKUP, MARKUP, 3),)
+            hostile = StudyView(MARKUP, (MARKUP,), (MARKUP,), log)
+            service.view = study_view(1, state="running", needs_approval=False, study=hostile, sites=(MARKUP,))
+            browser.get(f"{link}&job=ab")
+            browser.sees("li", f"3 persons: job cdcdcdcd ({MARKUP})")
+            assert not browser.each("img, script, #approve") and not browser.errors()
+            browser.click("#cancel")
+            browser.until(lambda: ended)
+
+    async def cancel(job_id):
+        ended.append(job_id)
+
+    ended, service.cancel = [], cancel
+    async with approval_page(service) as link:
+        await asyncio.to_thread(look, link)

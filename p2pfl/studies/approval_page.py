@@ -31,6 +31,7 @@ from p2pfl.text import one_line
 __all__ = ["approval_page"]
 
 _LISTED = 200  # of the jobs that need no decision
+_NAMES_IN_SIGHT = 350  # characters
 _STYLE = """
 h2, form, details { margin-top: 28px; } a { color: var(--now); } tr > :nth-child(n) { text-align: left; }
 td:last-child { white-space: normal; } .urgent { color: var(--urgent); } ul { margin: 4px 0; padding-left: 20px; }
@@ -38,7 +39,7 @@ pre { margin: 4px 0; font: 13px/1.5 ui-monospace, "Liberation Mono", monospace; 
 button { margin-right: 12px; padding: 8px 28px; font: inherit; cursor: pointer; }
 body:has(dl) h1 { margin-top: 12px; font-size: 24px; } body:has(dl) :is(h2, form) { margin-top: 12px; }
 dl { display: grid; grid-template-columns: max-content 1fr; gap: 2px 20px; margin: 10px 0 0; } dt { color: var(--dim); }
-dd { margin: 0; } .names { max-height: 4.5em; overflow-y: auto; } form a { margin-left: 12px; }
+dd { margin: 0; } .names { max-height: 5.3em; overflow-y: auto; } form a { margin-left: 12px; }
 """
 
 
@@ -125,8 +126,9 @@ class _ApprovalPage:
         """All that a person needs to decide fits one screen: long lists of names scroll in their own boxes."""
         main = _tag("p", problem, urgent=True) + f"<dl><dt>Purpose</dt>{_tag('dd', study.purpose or 'not stated')}"
         for title, names in (("Columns", study.columns), ("Methods", study.methods), ("Partners", job.sites)):
-            text = escape(", ".join(map(one_line, names)))
-            main += f'<dt>{title} ({len(names):,})</dt><dd class="names" tabindex="0">{text}</dd>'
+            text = ", ".join(map(one_line, names))
+            hint = "<br>scroll for all" * (len(text) > _NAMES_IN_SIGHT)  # many browsers hide the scroll bar
+            main += f'<dt>{title} ({len(names):,}){hint}</dt><dd class="names" tabindex="0">{escape(text)}</dd>'
         main += f"<dt>Until</dt>{_tag('dd', local_time(job.expires))}</dl>"
         main += _items("If you approve" if job.needs_approval else "Terms", job.terms)
         buttons = ""

@@ -3,6 +3,7 @@
 import asyncio
 import datetime
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from p2pfl.errors import ConfigError, CourseError
 from p2pfl.studies.control import SiteClient
 from p2pfl.studies.jobs import JobView, SignedText, SiteDecision, StudyDecision
 from p2pfl.studies.proposing import scope_of
-from tests.studies.kit import SITES, MemorySites, in_memory, patients, signer_of, usual_frames
+from tests.studies.kit import SITES, MemorySites, Processes, in_memory, patients, signer_of, usual_frames
 from tests.studies.test_guidance import BOTH, RARE
 
 TABLE_ONE = {"course": {"name": "statistics"}, "data": {"use": ["age", "sex"]}}  # a site holds it, outside a study
@@ -270,3 +271,27 @@ async def test_a_mistake_in_a_proposal_is_named(tmp_path: Path) -> None:
         for given in ({"columns": ["agee"]}, {"methods": ["fedavg"]}, {"until": 5.0}):
             with pytest.raises(ConfigError, match=next(iter(given))):
                 await proposed(sites, **given)
+
+
+@pytest.mark.slow
+@pytest.mark.sockets(patient=True)
+def test_an_analyst_waits_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with ThreadPoolExecutor(1) as thread, Processes(tmp_path, RARE) as sites:
+        sites.until(lambda: sum(bool(each.offers) for each in sites["anna"].sites()) == len(SITES))
+        study = p2pfl.study(
+            "heart", purpose="Two flags", until=datetime.date.today() + datetime.timedelta(9), folder=tmp_path / "anna"
+        )
+        (entry,) = sites["anna"].jobs()
+        fit = thread.submit(study.glm, "ill ~ a + b")  # it fails over rare values, and is asked again by itself
+        sites.until(lambda: f"approval of the study {entry.id[:8]}" in caplog.text)
+        for name in SITES:
+            assert [each.id for each in sites[name].jobs() if each.needs_approval] == [entry.id]
+            assert main(["jobs", "approve", entry.id[:8], "--folder", str(tmp_path / name)]) == 0
+        assert len(fit.result(60).table) == 3 and len(study.table_one("sex", ["age"]).table)
+        for command in (["sites"], ["jobs"], ["jobs", "show", entry.id], ["jobs", "cancel", entry.id]):
+            assert main([*command, "--folder", str(tmp_path / "north")]) == 0
+        shown = capsys.readouterr().out
+        assert all(each in shown for each in ("exact answers", "Two flags", f"study {entry.id[:8]}: ended"))
+    assert f"study {entry.id[:8]} of anna" in (tmp_path / "north" / "log.txt").read_text()

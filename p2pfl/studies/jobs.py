@@ -123,7 +123,7 @@ class StudyProposal(Struct, frozen=True):
     submitter: _Name
     purpose: Annotated[str, Meta(max_length=MAX_PURPOSE)]
     """Empty if it is not stated. Such a study asks nobody until one of its questions would wait."""
-    columns: Annotated[tuple[Annotated[str, Meta(max_length=1000)], ...], Meta(min_length=1, max_length=20_000)]
+    columns: Annotated[tuple[str, ...], Meta(min_length=1)]
     methods: Annotated[tuple[_Name, ...], Meta(min_length=1, max_length=50)]
     created: _Time
     expires: _Time

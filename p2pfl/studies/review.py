@@ -180,7 +180,7 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     if not terms.sums and not is_within_budget and (local.seat or terms.flow != "tables"):
         unmasked = "there are no masks, so another site would see what this site sends"
         objections.append(Objection("course.privacy", unmasked))
-    sets = None if policy.epsilon_rules else data.sets_of(local.config)
+    sets = None if policy.epsilon_rules else replace(data.sets_of(local.config), job=record.id)
     if sets is not None:
         objections += data.rows.objections(sets)
         objections += (each for each in _held_by_a_release(record) if each.text not in {own.text for own in objections})

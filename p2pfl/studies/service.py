@@ -393,7 +393,8 @@ class SiteService:
         job = msgspec.structs.replace(job, left_out=left_out, study=self.studies.own_id(study, data))
         course_of(job, code)
         for old in self.store.records.values():
-            if _question_of(old.job) != _question_of(job):
+            # Only own courses are read here: that of a peer may have any shape.
+            if old.job.submitter != job.submitter or _question_of(old.job) != _question_of(job):
                 continue
             last = latest(old, self.store.records.values())
             if last.wants_rare_cells:

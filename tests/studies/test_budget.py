@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from p2pfl.errors import UserError
-from tests.studies.kit import SITES, MemorySites, in_memory
+from p2pfl.studies.jobs import SignedText, StudyJob
+from tests.studies.kit import GLM, SITES, MemorySites, in_memory, signer_of
 from tests.studies.test_service import NOISY, charges, objections
 
 BUDGET = "min_rows = 10\nexample_epsilon_max = 8.0"
@@ -67,6 +68,14 @@ async def test_another_spelling_is_free_and_fresh_noise_is_not(tmp_path: Path) -
         assert charges(sites) == [1, 1, 1]
         assert (await sites.ask(asked("ill ~ age", "sex == 'f'", seed=1))).state == "done"
         assert charges(sites) == [2, 2, 2]
+
+
+async def test_the_odd_course_of_a_peer_stops_no_question(tmp_path: Path) -> None:
+    async with in_memory(tmp_path) as sites:
+        now, east = sites.now(), signer_of("east")
+        odd = StudyJob("{}", "heart", (east.peer_id,), (1,), east.peer_id, 1, now, now + 60)
+        sites["anna"].store.add(SignedText.of(odd, east), now)
+        assert (await sites.ask(GLM)).state == "done"
 
 
 @pytest.mark.parametrize("setting", [{"unit": "node"}, {"deterministic_noise": True}, {"mode": "cdp"}])

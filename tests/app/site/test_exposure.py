@@ -44,8 +44,9 @@ def test_so_it_does_for_scores_and_embeddings(course):
     assert broken({"min_rows": 10}, course, seat=1) == ["min_rows"]
 
 
-@pytest.mark.parametrize("policy", [*STRICT, {"require": "noise"}, {"example_epsilon_max": 2.0}])
-def test_noise_needs_no_permission_and_lets_no_name_leave(policy):
+@pytest.mark.parametrize("policy", [*STRICT, {"require": "noise"}, {}])
+def test_noise_within_a_budget_needs_no_permission_and_lets_no_name_leave(policy):
+    policy = policy | {"example_epsilon_max": 2.0}
     assert not broken(policy, BOOST, NOISE, seat=1, rows=1000)
     assert broken(policy, BOOST, NOISE, seat=1, rows=20) == ["epsilon_max?"]  # the noise would drown so few
     assert {Reveals.SITE_NOTE, Reveals.PLAIN_SUMS} <= barred(Policy(**policy), terms(BOOST, NOISE))

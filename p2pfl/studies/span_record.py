@@ -19,7 +19,6 @@ from p2pfl.tables.sums.leverage import basis_of, fitted_rows
 
 __all__ = ["SpanRecord"]
 
-_NEAR_ONE = 0.99
 _MAX_CELLS = 8_000_000
 _FEWEST, _MOST = 16, 128  # columns
 _ROWS_PER_COLUMN = 4  # a quarter as many columns as rows fit no row by chance
@@ -58,8 +57,8 @@ class SpanRecord:
 
     def newly_fitted(self, columns: Numbers, owners: Counts) -> NDArray[np.bool_]:
         """The rows that earlier answers fit exactly with these columns, but not without them."""
-        before = fitted_rows(self._basis, owners, _NEAR_ONE)
-        return fitted_rows(_widened(self._basis, columns), owners, _NEAR_ONE) & ~before
+        before = fitted_rows(self._basis, owners)
+        return fitted_rows(_widened(self._basis, columns), owners) & ~before
 
     def add(self, columns: Numbers) -> None:
         """Save the columns of an answer, unless they are combinations of known ones."""

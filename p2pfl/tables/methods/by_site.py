@@ -15,11 +15,13 @@ from p2pfl.data.names import listed, matches, value_key
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError
 from p2pfl.sums.protocols.exact import Total
+from p2pfl.tables.columns.design import Design
 from p2pfl.tables.methods.preparing import PreparedMethod
-from p2pfl.tables.methods.regressing import RegressionSettings
+from p2pfl.tables.methods.regressing import FitQuestion, RegressionSettings
 from p2pfl.tables.methods.totals import decoded
 from p2pfl.tables.regression.estimates import CoxResult, GlmResult
 from p2pfl.tables.regression.meta_analysis import SiteEstimate, TermBySite, random_effects
+from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.method import Question, UnmaskedAnswer, run_alone
 
 __all__ = ["FittedBySite"]
@@ -42,19 +44,33 @@ class FittedBySite(PreparedMethod):
         if question[:1] != _BY_SITE or not self.settings.by_site:
             return super().tell(question, table, min_rows)
         pooled = self._model(question[1:])
-        own = matches([*(each.name for each in pooled.design.features), *self._roles.values()], table.columns)
-        table = replace(table, columns={name: table.columns[mine] for name, mine in own.items()})
-        settings = replace(self.settings, **{key: each for key, each in _ALONE.items() if hasattr(self.settings, key)})
-        settings = replace(cast("Any", settings), errors=pooled.errors)  # a site's own weights may happen to be whole
-        method = PreparedMethod(cast("Any", type(self.learner))(settings), settings, self.data, self.seed)
-        try:
-            alone = self._model(run_alone(method, [table], max(min_rows, pooled.design.min_rows)))
-        except CourseError:  # its sentence may name a small cell, so it stays here
-            return msgspec.msgpack.encode([])
-        effects = alone.effects if _meaning(alone) == _meaning(pooled) else []
+        # The errors are the pooled ones, as a site's own weights may happen to be whole.
+        alone = self._alone(pooled.design, table, min_rows, pooled.errors)
+        effects = alone.effects if alone is not None and _meaning(alone) == _meaning(pooled) else []
         return msgspec.msgpack.encode(
             [{"site": table.name} | {key: getattr(each, key) for key in _TOLD} for each in effects]
         )
+
+    def _alone(self, design: Design, table: SiteTable, min_rows: int, errors: str) -> GlmResult | CoxResult | None:
+        """The model of a site's own rows, if they allow one."""
+        own = matches([*(each.name for each in design.features), *self._roles.values()], table.columns)
+        table = replace(table, columns={name: table.columns[mine] for name, mine in own.items()})
+        changes = {key: each for key, each in _ALONE.items() if hasattr(self.settings, key)} | {"errors": errors}
+        settings = replace(self.settings, **changes)
+        method = PreparedMethod(cast("Any", type(self.learner))(settings), settings, self.data, self.seed)
+        try:
+            return self._model(run_alone(method, [table], max(min_rows, design.min_rows)))
+        except CourseError:  # its sentence may name a small cell, so it stays here
+            return None
+
+    def added(self, question: bytes, table: SiteTable) -> AddedRows:
+        """See DesignedMethod. A site that cannot fit the model alone tells nothing of its own."""
+        design = msgspec.msgpack.decode(question[1:], type=FitQuestion).design
+
+        def is_told_alone() -> bool:
+            return self.settings.by_site and self._alone(design, table, table.min_rows, "model") is not None
+
+        return replace(super().added(question, table), is_told_alone=is_told_alone)
 
     def advance(self, state: bytes, total: Total | Sequence[UnmaskedAnswer]) -> Question | bytes:
         """Ask the sites when the pooled model is there, and add their answers to it."""

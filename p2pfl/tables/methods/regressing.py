@@ -9,7 +9,6 @@ As in R, rows with a missing cell are left out, and so is a term that is a linea
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import math
 from abc import abstractmethod
@@ -251,8 +250,7 @@ class RegressionLearner(OutcomeLearner):
         rows = _CompleteRows.of(design, table)
         check_cells(len(rows.labels), len(terms))
         added = model_rows(design, terms, rows.used, rows.matrix(terms, table.place), rows.labels, rows.roles)
-        added = self.compared(added, rows.roles, rows.labels)
-        return dataclasses.replace(added, is_told_alone=self.settings.by_site)
+        return self.compared(added, rows.roles, rows.labels)
 
     def compared(self, added: AddedRows, roles: Mapping[str, Numbers], labels: Numbers) -> AddedRows:
         """The design, as far as the likelihood compares its rows."""

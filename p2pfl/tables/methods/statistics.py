@@ -161,7 +161,7 @@ class Describing:
         weights = weights_in(table, weight)[chosen.origins] if weight else None
         added = summary_rows(asked, chosen, groups, (*self.data.derive, *self.data.inputs), weights)
         # Sites tell their own means of all groups together, which only derived columns can aim at a row.
-        return replace(added, is_told_alone=self.settings.sites and bool(self.data.derive))
+        return replace(added, is_told_alone=lambda: self.settings.sites and bool(self.data.derive))
 
     def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
         """The names of a site, or its own statistics if the course has them."""

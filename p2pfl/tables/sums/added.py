@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
@@ -36,8 +36,8 @@ class AddedRows:
     min_rows: int
     behind: Sequence[tuple[str, int]] = ()
     """For each published number that no block has: its name, and the persons of this site who count in it."""
-    is_told_alone: bool = False
-    """Whether the site also tells its own result, so that the rows of other sites hide none of these."""
+    is_told_alone: Callable[[], bool] = lambda: False
+    """Whether the site also tells its own result, so that the rows of other sites hide none of these. It is slow."""
 
 
 @runtime_checkable

@@ -12,7 +12,7 @@ from p2pfl.tables.sums.added import AddedBlock
 
 __all__ = ["BlockFit", "basis_of", "fitted_rows"]
 
-_NEAR_ONE = 0.95
+_NEAR_ONE = 0.99  # cubic splines of skewed real columns reach 0.95
 _ROUNDING = 1e-10  # a singular value of columns of length 1
 _GRAM_ROUNDING = 1e-13  # an eigenvalue, as a share of the largest
 _PASSES = 5
@@ -26,12 +26,12 @@ def basis_of(matrix: Numbers, lengths: Numbers | None = None) -> Numbers:
     return np.asarray(vectors[:, sizes > _ROUNDING])
 
 
-def fitted_rows(basis: Numbers, owners: Counts, limit: float = _NEAR_ONE) -> _Mask:
-    """The rows of each person who has more than `limit` of some vector in the span. `owners`: persons from 0."""
+def fitted_rows(basis: Numbers, owners: Counts) -> _Mask:
+    """The rows of each person who has nearly all of some vector in the span. `owners`: persons from 0."""
     totals = np.bincount(owners, np.einsum("ij,ij->i", basis, basis))
-    is_fitted = totals > limit
+    is_fitted = totals > _NEAR_ONE
     for person in np.flatnonzero(is_fitted & (np.bincount(owners) > 1)):
-        is_fitted[person] = np.linalg.norm(basis[owners == person], 2) ** 2 > limit
+        is_fitted[person] = np.linalg.norm(basis[owners == person], 2) ** 2 > _NEAR_ONE
     return np.asarray(is_fitted[owners])
 
 

@@ -118,10 +118,12 @@ class SupportedMethod:
         own = []
         for block, fit, total in zip(added.blocks, fits, _totals(asked.support, fits), strict=True):
             among, share = fit.among(total)
-            fitted[block.rows] |= among if self._is_masked and not added.is_told_alone else fit.alone
+            fitted[block.rows] |= among
             alone[block.rows] |= fit.alone
             if share > _OWN_SHARE and len(np.unique(owners[block.rows])) >= added.min_rows:
                 own.append(block.name)
+        if alone.any() and (not self._is_masked or added.is_told_alone()):
+            fitted = alone
         behind = dict(enumerate(added.behind))
         lone = (behind[at] for at in asked.support.lone if at in behind)
         own += (name for name, persons in lone if persons >= max(1, added.min_rows))

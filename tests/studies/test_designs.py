@@ -2,11 +2,13 @@
 
 import asyncio
 
+import msgspec
 import numpy as np
 import polars as pl
 import pytest
 
 from p2pfl.studies import design_gate
+from p2pfl.studies.review import review_course
 from p2pfl.studies.span_record import SpanRecord
 from p2pfl.tables.sums import added
 from p2pfl.tables.sums.added import AddedBlock
@@ -99,7 +101,10 @@ async def test_the_rows_of_other_sites_hide_a_rare_category_unless_a_site_tells_
         study = await approved_study(sites)
         assert (await sites.ask(course(formula="kg ~ ward * age"), study=study)).state == "done"
         assert (await sites.ask(course("statistics", by="ward"), study=study)).state == "done"
-        job = await sites.ask(course(formula="kg ~ ward", by_site=True), study=study)
+        assert (await sites.ask(course(formula="kg ~ ward", by_site=True), study=study)).state == "done"
+        kinks = {"derive": {f"k{at}": f"sqrt((day - {at})^2)" for at in (98, 100, 102)}}
+        assert (await sites.ask(course(formula="kg ~ k98 + k100 + k102", data=kinks), study=study)).state == "done"
+        job = await sites.ask(course(formula="kg ~ k98 + k100 + k102", data=kinks, by_site=True), study=study)
         assert list(await objections(sites, job)) == ["east"]
 
 
@@ -145,6 +150,16 @@ async def test_answers_that_fit_a_row_together_are_logged_or_wait(tmp_path, seri
             assert (job.state, entry.persons) == ("done", 1)
         else:
             assert "with earlier answers" in (await objections(sites, job))["east"]
+
+
+async def test_a_job_that_a_release_held_for_its_rows_stays_held(tmp_path):
+    async with in_memory(tmp_path) as sites:
+        job, north = await sites.ask(course(formula="ill ~ age", privacy="plain")), sites["north"]
+        record = north.store.records[job.id]
+        record.change(objections=("min_rows: the rows that decide ns(age) are few",))
+        record.job = msgspec.structs.replace(record.job, left_out=None)
+        review = review_course(north.node, record, north.data["heart"], north.tables)
+        assert record.stored.objections[0] in [each.text for each in review.objections]
 
 
 async def test_too_much_work_is_refused_with_a_cure(tmp_path, monkeypatch):

@@ -1,5 +1,7 @@
 """A site notices answers that differ by a few persons."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -8,6 +10,7 @@ from hypothesis import strategies as st
 from p2pfl.app.course.config import from_mapping
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.errors import JournalError
+from p2pfl.studies import row_record
 from p2pfl.studies.row_record import RowRecord, RowSets, row_sets
 
 ROWS = np.arange(603.0)
@@ -50,6 +53,7 @@ def test_ordinary_questions_need_nobody(tmp_path):
         ("I(n == 5)", ""),
         ("I(age + 0.001 * (n == 5))", ""),
         ("I(n > 301)", ""),
+        ("I(age + ill * (n < 20) * 0.5^pmin(n + 1, 30))", ""),
         ("pmin(n, 601)", ""),
         ("abs(n - 0.5)", ""),
         ("I(age + 1 / (n - 5.001))", ""),
@@ -96,6 +100,23 @@ def test_bitmaps_agree_with_sets(tmp_path_factory, both, least):
     job = RowSets({sum(1 << 15 - row for row in each): "rows" for each in both}, np.arange(16) // 2)
     is_small = any(0 < len({row // 2 for row in each}) < least for each in (*both, both[0] ^ both[1]))
     assert bool(RowRecord(tmp_path_factory.getbasetemp() / "none", least).objections(job)) == is_small
+
+
+def test_a_final_design_is_compared_with_earlier_jobs_but_not_with_its_own(tmp_path):
+    RowRecord(tmp_path, 10).add(first := replace(sets(), job="first"))
+    record, second = RowRecord(tmp_path, 10), sets(where="n > 1")
+    (found,) = record.design_objections(second, ())
+    assert (found.in_study, found.persons, found.earlier) == ("logged", 2, ("first",))
+    assert not record.design_objections(second, first.sets)
+
+
+def test_a_full_record_stops_growing_and_says_so(tmp_path, monkeypatch):
+    monkeypatch.setattr(row_record, "_MAX_KNOWN", 1)
+    record, second = RowRecord(tmp_path, 10), sets(where="n > 300")
+    record.add(sets())
+    record.add(second)
+    assert len(list(tmp_path.iterdir())) == 1 and not record.objections(sets())
+    assert [each.in_study for each in record.objections(second)] == ["logged"]
 
 
 def test_a_damaged_record_is_not_taken_for_an_empty_one(tmp_path):

@@ -59,6 +59,7 @@ async def restart(sites: MemorySites) -> None:
     await asyncio.sleep(30)
 
 
+@pytest.mark.slow
 async def test_one_approval_at_each_site_releases_the_questions_of_a_study(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         study = await proposed(sites)
@@ -120,6 +121,7 @@ async def test_a_question_outside_the_study_needs_its_own_approval(tmp_path: Pat
         assert await waiting(sites) == [job.id] and "outside" in job.waits_for["north"]
 
 
+@pytest.mark.slow
 async def test_a_study_covers_no_other_submitter_partner_or_time(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"ben": None}) as sites:
         study = await agreed(sites, until=sites.now() + 200)
@@ -137,6 +139,7 @@ async def test_a_study_covers_no_other_submitter_partner_or_time(tmp_path: Path)
         assert await proposed(sites) != study
 
 
+@pytest.mark.slow
 async def test_small_differences_and_corrections_go_into_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -217,6 +220,7 @@ async def test_a_study_spares_the_second_asking_for_rare_values(tmp_path: Path) 
         assert (await asked(sites, BOTH, await agreed(sites))).state == "done"
 
 
+@pytest.mark.slow
 async def test_a_study_is_the_consent_to_answers_without_a_site(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"west": patients(5)}) as sites:
         study = await proposed(sites, "")

@@ -24,9 +24,10 @@ from p2pfl.sums.protocols.exact import Summand, Total
 from p2pfl.tables.columns.persons import persons_at
 from p2pfl.tables.methods.questions import AskedColumn, Enquiry, selected_rows, usual_values
 
-__all__ = ["COUNTING", "RareCells", "cell_summand", "check_own_cells", "check_pairs", "take_singles"]
+__all__ = ["ALLOW", "COUNTING", "RareCells", "cell_summand", "check_own_cells", "check_pairs", "take_singles"]
 
 COUNTING = ("singles", "pairs")
+ALLOW = "or let that site allow it with --single-rows (single_rows in its policy)"
 _MAX_VALUES = 2000  # of all columns
 Interactions = Sequence[Sequence[str]]
 
@@ -35,7 +36,7 @@ class RareCells(CourseError):
     """Sums that only a site's rule against single rows forbids. `finding` lacks the way to lift that rule."""
 
     def __init__(self, finding: str) -> None:
-        super().__init__(f"{finding}, or let that site allow it with --single-rows (single_rows in its policy)")
+        super().__init__(f"{finding}, {ALLOW}")
         self.finding = finding
 
 

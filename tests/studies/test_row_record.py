@@ -104,9 +104,9 @@ def test_bitmaps_agree_with_sets(tmp_path_factory, both, least):
 
 def test_a_final_design_is_compared_with_earlier_jobs_but_not_with_its_own(tmp_path):
     RowRecord(tmp_path, 10).add(first := replace(sets(), job="first"))
-    record, second = RowRecord(tmp_path, 10), sets(where="n > 1")
+    record, second = RowRecord(tmp_path, 10), sets(where="n > 0")
     (found,) = record.design_objections(second, ())
-    assert (found.in_study, found.persons, found.earlier) == ("logged", 2, ("first",))
+    assert (found.in_study, found.persons, found.earlier) == ("logged", 1, ("first",))
     assert not record.design_objections(second, first.sets)
 
 

@@ -68,7 +68,8 @@ class FittedBySite(PreparedMethod):
         design = msgspec.msgpack.decode(question[1:], type=FitQuestion).design
 
         def is_told_alone() -> bool:
-            return self.settings.by_site and self._alone(design, table, table.min_rows, "model") is not None
+            alone = self._alone(design, table, table.min_rows, "model") if self.settings.by_site else None
+            return alone is not None and _categories(alone.design) == _categories(design)
 
         return replace(super().added(question, table), is_told_alone=is_told_alone)
 
@@ -83,9 +84,12 @@ class FittedBySite(PreparedMethod):
 
 def _meaning(model: GlmResult | CoxResult) -> object:
     """Equal for two models whose estimates can be compared: they have the same terms, references and event."""
-    columns = filter(None, (*model.design.features, model.design.label))
-    values = [(each.name, [*map(value_key, each.values or ())]) for each in columns]
-    return values, [each.factors for each in model.effects]
+    return _categories(model.design), [each.factors for each in model.effects]
+
+
+def _categories(design: Design) -> object:
+    columns = filter(None, (*design.features, design.label))
+    return [(each.name, [*map(value_key, each.values or ())]) for each in columns]
 
 
 def _with_sites(model: GlmResult | CoxResult, told: Sequence[UnmaskedAnswer]) -> GlmResult | CoxResult:

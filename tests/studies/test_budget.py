@@ -1,6 +1,7 @@
 """Noisy answers: for anyone within a site's own budget, and otherwise only with a person's approval."""
 
 import asyncio
+import json
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ import pytest
 from p2pfl.errors import UserError
 from p2pfl.studies.jobs import SignedText, StudyJob
 from tests.studies.kit import GLM, SITES, MemorySites, in_memory, signer_of
+from tests.studies.test_agreed_studies import agreed, asked
 from tests.studies.test_service import NOISY, charges, objections
 
 BUDGET = "min_rows = 10\nexample_epsilon_max = 8.0"
@@ -41,6 +43,15 @@ async def test_without_a_budget_no_noise_replaces_a_person(tmp_path: Path) -> No
         assert "course.privacy" in await objections(sites, "north", await sites.ask(unmasked))
 
 
+async def test_a_study_covers_neither_weak_noise_nor_the_askers_min_rows(tmp_path: Path) -> None:
+    async with in_memory(tmp_path) as sites:
+        study = await agreed(sites)
+        view = await asked(sites, with_noise(NOISY, epsilon=100.0), study)
+        assert await objections(sites, "north", view) == ["example_epsilon_max"]
+        view = await asked(sites, {"course": {"name": "statistics", "min_rows": 1}}, study)
+        assert json.loads(await sites["anna"].result(view.id))["min_rows"] == 10
+
+
 async def test_within_a_budget_anyone_gets_an_answer(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.start("ben", personal=False)
@@ -55,18 +66,18 @@ async def test_within_a_budget_anyone_gets_an_answer(tmp_path: Path) -> None:
 
 
 async def test_another_spelling_is_free_and_fresh_noise_is_not(tmp_path: Path) -> None:
-    def asked(formula: str, where: str, **more: int) -> dict[str, Any]:
+    def spelt(formula: str, where: str, **more: int) -> dict[str, Any]:
         course = {"name": "glm", "formula": formula}
         return NOISY_GLM | {"course": course, "data": NOISY_GLM["data"] | {"where": where}, **more}
 
     async with in_memory(tmp_path) as sites:
         await set_budgets(sites)
-        first = await sites.ask(asked("ill ~ age", "sex == 'f'"))
+        first = await sites.ask(spelt("ill ~ age", "sex == 'f'"))
         await sites.stop("anna")
         await sites.start("anna")
-        assert first.state == "done" and (await sites.ask(asked("ill~(age)", '(sex=="f")'))).id == first.id
+        assert first.state == "done" and (await sites.ask(spelt("ill~(age)", '(sex=="f")'))).id == first.id
         assert charges(sites) == [1, 1, 1]
-        assert (await sites.ask(asked("ill ~ age", "sex == 'f'", seed=1))).state == "done"
+        assert (await sites.ask(spelt("ill ~ age", "sex == 'f'", seed=1))).state == "done"
         assert charges(sites) == [2, 2, 2]
 
 

@@ -20,6 +20,7 @@ DESCRIPTION = {
     "app.course.config",  # reads a course file, before its tables have types
     "app.simulation.arguments",  # puts the arguments of a call into such tables
     "app.course.identity",  # rewrites tables as earlier releases sent and hashed them
+    "studies.same_question",  # rewrites the stored tables of any release, and may import no algorithm
     "rounds.compatibility",  # reads the fields that the rows of its table name
     "app.course.references",  # walks the tables for paths, before the algorithm may be imported
 }

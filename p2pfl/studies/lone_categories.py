@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
 from p2pfl.data.names import matches, value_key
 from p2pfl.data.site_table import SiteTable
@@ -23,7 +24,7 @@ __all__ = ["CATEGORIES", "CountingAdder", "serve_categories"]
 
 CATEGORIES = "/categories"
 """The end of the topic of this count, after the id of the job."""
-_Asked = dict[str, Annotated[list[str], msgspec.Meta(max_length=MAX_CATEGORIES)]]  # categories by column
+_Asked = dict[str, Annotated[list[str], Meta(max_length=MAX_CATEGORIES)]]  # categories by column
 
 
 def serve_categories(node: Node, job: Contributor, table: SiteTable) -> None:

@@ -124,7 +124,8 @@ async def test_own_estimates_in_disguise_need_a_study(tmp_path, tables):
         for name in SITES:
             await sites.configure(name, policy="single_rows = true")
         job = await sites.ask(tables)
-        assert (await objections(sites, job)).get("east", job.reason).startswith("site_statistics")
+        rule = "sites" if job.method == "kaplan-meier" else "site_statistics"  # lone groups are found first
+        assert (await objections(sites, job)).get("east", job.reason).startswith(rule)
         await sites["anna"].cancel(job.id)
         job = await sites.ask(tables, study=await approved_study(sites))
         assert job.state == "done", job.reason

@@ -401,6 +401,12 @@ def in_sequence(derive: Mapping[str, str]) -> dict[str, Expression]:
     """
     small = len(derive) <= _MAX_DERIVED and sum(map(len, (*derive, *derive.values()))) <= MAX_LENGTH
     require(small, f"data.derive has more than {_MAX_DERIVED} columns or {MAX_LENGTH:,} characters; derive fewer")
+    return dict(_sequence(tuple(derive.items())))
+
+
+@lru_cache(maxsize=16)  # each copy of a course's settings checks them anew
+def _sequence(items: tuple[tuple[str, str], ...]) -> Mapping[str, Expression]:
+    derive = dict(items)
     apart = len({*map(name_key, derive)} - {""}) == len(derive)
     require(apart, "data.derive has an empty name, or two that differ only in capitals and spaces; rename one")
     found, spelt = {}, {name_key(name): name for name in derive}

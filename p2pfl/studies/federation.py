@@ -93,7 +93,8 @@ class Federation:
 
     def name_of(self, member: str) -> str:
         """A name for people. One that the member has only given itself comes with its id."""
-        if (name := self.invited.get(member)) and self.ids_of([name]):
+        invited = self.invited
+        if (name := invited.get(member)) and (is_peer_id(name) or [*invited.values()].count(name) == 1):
             return one_line(name[:60])
         return one_line(f"{self.profiles.get(member, MemberProfile()).name[:60]} ({member[:10]})").strip()
 

@@ -211,7 +211,8 @@ class Contributor:
         asked = hashlib.sha256(self._entries.digest(count) + hashlib.sha256(posed.content).digest()).digest()
         if asked not in recent:
             if (record := self.rules.floors.record) is not None:
-                record.begin(self.rules.floors.sessions_per_hour)
+                most = self.rules.floors.sessions_per_hour
+                record.begin(most, durable=most > 0)  # without a limit, no sum need wait for the disk
             self.history = tuple(self._entries.entries[:count])
             words = SumWords.of(await self._answer(posed.content), len(sites))
             digest = hashlib.sha256(words.layout + words.content(wide=True)).digest()

@@ -215,6 +215,8 @@ def _count_bytes(name: str, values: Sequence[int] | NDArray[np.integer], limit: 
 
 
 def _real_bytes(name: str, value: float | Fraction | np.floating, sites: int) -> bytes:
+    if not value:  # as most bins of the metrics are
+        return bytes(_REAL_BYTES)
     try:
         whole = round((value.item() if isinstance(value, np.generic) else value) * (1 << _POINT))  # an exact product
     except (OverflowError, ValueError):  # infinity, NaN

@@ -77,7 +77,7 @@ def summary_rows(
         cells = column.added(table.columns[column.name].cells)
         columns.append(np.nan_to_num(cells / (column.unit * _UNIT)))
     names = [*asked.groups, *[REST if asked.groups else "all"] * asked.rest]
-    behind = []
+    behind: list[tuple[str, int]] = []
     for column in asked.columns:
         places = np.where(np.isnan(table.columns[column.name].cells), asked.size, groups)
         behind += ((column.name, int(count)) for count in persons_at(table.persons, places, asked.size + 1)[:-1])

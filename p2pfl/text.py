@@ -149,4 +149,6 @@ def _key(name: str) -> str:
     return re.sub(r"[\s_]+", "", unicodedata.normalize("NFKC", name).casefold()) or name
 
 
-_kept_key = lru_cache(maxsize=1 << 14)(_key)
+@lru_cache(maxsize=1 << 14)
+def _kept_key(name: str) -> str:
+    return _key(name)

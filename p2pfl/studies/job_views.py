@@ -1,0 +1,77 @@
+"""Tells the user of a site how each job stands, and what it waits for."""
+
+from __future__ import annotations
+
+from p2pfl.app.course.shape import CourseShape
+from p2pfl.studies.consent import OWN_TOTALS
+from p2pfl.studies.federation import Federation
+from p2pfl.studies.jobs import (
+    JobView,
+)
+from p2pfl.studies.site_studies import SiteStudies
+from p2pfl.studies.standing_aside import (
+    reasons_of,
+    successor_of,
+)
+from p2pfl.studies.store import JobRecord, JobStore
+from p2pfl.text import one_line
+
+__all__ = ["JobViews"]
+
+
+class JobViews:
+    """One member's view of the jobs that it knows."""
+
+    def __init__(self, own: str, store: JobStore, federation: Federation, studies: SiteStudies) -> None:
+        """`own`: the id of this member."""
+        self._own = own
+        self._store = store
+        self._federation = federation
+        self._studies = studies
+
+    def of(self, record: JobRecord) -> JobView:
+        """A job as the commands and the page show it."""
+        job, ending, name_of = record.job, record.ending, self._federation.name_of
+        reason, tables = one_line(ending.reason) if ending else "", job.tables
+        if ending is not None and ending.answer not in ("done", "expired"):
+            reason = f"{name_of(ending.site)}: {reason}"
+        following = successor_of(record, self._store.records.values())
+        return JobView(
+            id=record.id, state=record.state, method=one_line(CourseShape(tables).algorithm), data=one_line(job.data),
+            submitter=name_of(job.submitter), sites=tuple(map(name_of, job.sites)), created=job.created,
+            expires=job.expires, reason=reason, waits_for=self.waits(record), wants_rare_cells=record.wants_rare_cells,
+            needs_approval=self.is_held(record) and not self._studies.stands_in_for(record),
+            objections=record.stored.objections, terms=record.stored.terms, course=tables, folder=str(record.folder),
+            left_out=reasons_of(job, name_of), replaced_by=following.id if following else "",
+        )  # fmt: skip
+
+    def waits(self, record: JobRecord) -> dict[str, str]:
+        """The members for which a job waits, by name, each with the reason."""
+        federation = self._federation
+        waits = {}
+        awaited = {*record.job.sites, *record.needed - record.consenting}
+        for member in sorted({record.job.submitter, *awaited}) if record.ending is None else ():
+            if member not in federation.members:
+                waits[member] = "is no member"
+            elif member in awaited and not federation.is_online(member):
+                waits[member] = "is offline"
+            elif (member in record.job.sites and member not in record.keys) or record.is_paused_at(member):
+                waits[member] = self._studies.awaited_approval(record, member) or "has not decided"
+            elif member in record.needed - record.consenting:
+                waits[member] = "must consent, as the answer can show its own totals"
+        return {federation.name_of(member): why for member, why in waits.items()}
+
+    def is_held(self, record: JobRecord) -> bool:
+        """Whether a job waits for a person here."""
+        if record.stored.is_paused:
+            return record.ending is None and not {*record.stored.objections} <= {*record.stored.approved}
+        if self.owes_consent(record):
+            return OWN_TOTALS.text in record.stored.objections and OWN_TOTALS.text not in record.stored.approved
+        is_undecided = self._own in record.job.sites and self._own not in record.keys
+        return record.ending is None and is_undecided and record.has_said(self._own, "asks")
+
+    def owes_consent(self, record: JobRecord) -> bool:
+        """Whether another yes depends on this site's consent. A site in the job first decides on the job itself."""
+        own = self._own
+        has_decided = own in record.keys or own in record.job.absent
+        return record.ending is None and has_decided and own in record.needed - record.consenting

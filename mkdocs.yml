@@ -16,10 +16,10 @@ not_in_nav: /project/
 nav:
   - Start: README.md
   - Tutorials:
-      - Train among peers: tutorials/peers.md
       - Ask a study's questions: tutorials/studies.md
-      - Train with a server: tutorials/quickstart.md
   - How-to:
+      - Train among peers: how-to/peers.md
+      - Train with a server: how-to/server.md
       - Average tensors among peers: how-to/group.md
       - Data and formulas: how-to/data.md
       - Statistics, trees and regression: how-to/tables.md

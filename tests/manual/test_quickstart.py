@@ -24,7 +24,7 @@ from tests.end_to_end.process import free_port
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/tutorials/quickstart.md").read_text("utf-8")
+PAGE = (ROOT / "docs/how-to/server.md").read_text("utf-8")
 _SECONDS = 200.0  # a busy host needs some
 
 

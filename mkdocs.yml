@@ -18,6 +18,7 @@ nav:
   - Tutorials:
       - Ask a study's questions: tutorials/studies.md
   - How-to:
+      - Installing: how-to/install.md
       - Train among peers: how-to/peers.md
       - Train with a server: how-to/server.md
       - Average tensors among peers: how-to/group.md
@@ -49,4 +50,5 @@ nav:
       - Status as JSON: reference/status.md
       - Protocol: reference/protocol.md
       - Files of a run: reference/files.md
+      - Glossary: reference/glossary.md
       - Coming from FederatedScope: reference/federatedscope.md

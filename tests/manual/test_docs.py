@@ -159,12 +159,12 @@ REPLACED = {
     r"play(s|ed|ing)?": "run",
     r"skewed": "non-IID",
 }
-"""Older words, and the words of docs/README.md that replace them."""
+"""Older words, and the words of the glossary that replace them."""
 
 
 def test_pages_use_the_words_of_the_glossary() -> None:
     """Code keeps its spelling: names in code type, and keys such as `course.coordinator` in examples."""
-    texts = {page: re.sub(r"`[^`\n]+`", "", hand_written(page)) for page in MANUAL if page != ROOT / "docs/README.md"}
+    texts = {page: re.sub(r"`[^`\n]+`", "", hand_written(page)) for page in MANUAL if page.name != "glossary.md"}
     none_of(
         f"{page.relative_to(ROOT)}: write {word!r} for {found[0]!r}"
         for page, text in texts.items()
@@ -223,7 +223,6 @@ def blocks(page: str, language: str) -> list[str]:
 @pytest.mark.parametrize(
     "page",
     [
-        "README.md",
         "docs/reference/course-files.md",
         "docs/how-to/models.md",
         "docs/how-to/large-models.md",

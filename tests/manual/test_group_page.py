@@ -36,8 +36,8 @@ def adding(amount: float) -> Any:
     return lambda model: model[0].weight.data.add_(amount)
 
 
-def test_the_readme_has_the_same_loop() -> None:
-    (loop,) = (block for block in blocks("README.md", "python") if "p2pfl.Group" in block)
+def test_the_first_page_has_the_same_loop() -> None:
+    (loop,) = blocks("docs/README.md", "python")
     assert all(line.strip() in DEFINITIONS[0] for line in loop.splitlines())
 
 

@@ -1,14 +1,14 @@
-"""Types what the README shows, with the p2pfl that is installed: the demo, peers, a study and simulations.
+"""Types what the README shows, with the p2pfl that is installed: the demo, and its three uses.
 
-`make lowest` runs it in an environment that has only the wheel and what it needs. So it imports nothing of the tests.
+`make test-lowest` runs it with only the wheel and what that needs. So it imports nothing of the tests.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shlex
+import shutil
 import socket
 import subprocess
 import sys
@@ -28,7 +28,7 @@ def section(title: str) -> str:
 
 
 def commands(text: str) -> list[str]:
-    return re.findall(r"^    (p2pfl .*?)(?: +#.*)?$", text, re.MULTILINE)
+    return re.findall(r"^    ((?:python -m )?p2pfl.*?)(?: +#.*)?$", text, re.MULTILINE)
 
 
 def block(text: str, language: str) -> str:
@@ -50,9 +50,6 @@ class Terminal:
         return subprocess.check_output(
             shlex.split(line), cwd=self.folder, env=self._environment, text=True, timeout=SECONDS
         )
-
-    def python(self, program: str) -> str:
-        return self.type(shlex.join(["python", "-c", program]))
 
     @contextmanager
     def start(self, line: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -85,66 +82,86 @@ class Terminal:
         return (self.folder / "log.txt").read_text("utf-8", errors="replace")
 
 
-def here() -> str:
-    """An option for a free port that no other host can reach."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return f"--listen :{free.getsockname()[1]}"
+def free_addresses(count: int) -> list[str]:
+    """Addresses that no other host can reach."""
+    with ExitStack() as held:
+        servers = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [f"127.0.0.1:{each.getsockname()[1]}" for each in servers]
+
+
+def on_this_host(text: str, addresses: list[str]) -> str:
+    """A text of the README, with these addresses in place of its hosts."""
+    hosts = re.findall(r"\w+:7700", text)
+    for host, address in zip(hosts, addresses, strict=True):
+        text = text.replace(host, address)
+    return text
 
 
 def demo(home: Path) -> None:
     print(Terminal(home).type("python -m p2pfl.examples.demo").splitlines()[-2])
 
 
-def peers(home: Path) -> None:
-    init, host, join = commands(section("Train among peers"))
-    author, *others = terminals = [Terminal(home / str(seat)) for seat in range(int(init.split()[-1]))]
+def hosts(home: Path) -> None:
+    init, key, node = commands(section("The same command on each host"))
+    terminals = [Terminal(home / str(seat)) for seat in range(int(init.split()[-1]))]
+    first = terminals[0]
     for terminal in terminals:
         terminal.type("p2pfl sample patients.csv")
-    author.type(init)
+    first.type(init)
+    first.type(key)
+    for terminal in terminals[1:]:
+        for name in ("course.toml", "network.key"):
+            shutil.copy(first.folder / name, terminal.folder)
+    node = on_this_host(node, free_addresses(len(terminals)))
     with ExitStack() as started:
-        processes = [started.enter_context(author.start(f"{host} {here()}"))]
-        author.see("p2pfl invite")  # only a terminal gets the invitation itself, because others may read a log
-        invitation = author.type("p2pfl invite").strip()
-        processes += [started.enter_context(each.start(join.replace("INVITATION", invitation))) for each in others]
-        models = {terminal.see(r"final model (\w{32})") for terminal in reversed(terminals)}
+        processes = [started.enter_context(each.start(node)) for each in terminals]
+        models = {terminal.see(r"final model (\w{32})") for terminal in terminals}
         assert all(process.wait(SECONDS) == 0 for process in processes)
     assert len(models) == 1, models
     print(f"{len(terminals)} peers have the model {models.pop()}")
 
 
-def study(home: Path) -> None:
-    text = section("Ask a study's questions")
-    serve, invite, join = commands(text)
-    Terminal(home).python(block((ROOT / "docs/tutorials/studies.md").read_text("utf-8"), "python"))  # makes the tables
-    first = Terminal(home / "north")
-
-    def all_offer_data() -> bool:
-        sites = [json.loads(line) for line in first.type("p2pfl sites --json").splitlines()]
-        return sum(bool(site["offers"]) for site in sites) == 3
-
-    with ExitStack() as started:
-        started.enter_context(first.start(f"{serve} {here()}"))
-        first.see("p2pfl invite")
-        for name in ("south", "east"):
-            invitation = first.type(invite.replace("south", name)).strip()
-            started.enter_context(Terminal(home / name).start(join.replace("INVITATION", invitation)))
-        first.until(all_offer_data)
-        answer = first.python(block(text, "python"))
-    assert "arm=placebo" in answer, answer
-    print(answer)
-
-
 def simulations(home: Path) -> None:
-    text = section("Simulate an idea")
-    (home / "course.toml").write_text(block(text, "toml"))
-    lines = commands(text)
+    lines = commands(section("Many nodes in one process"))
     assert lines
     for line in lines:
-        print(line, Terminal(home).type(line), sep="\n")
+        shown = Terminal(home).type(line)
+        assert "final model" in shown, shown
+        print(line, shown, sep="\n")
+
+
+TRAINING = """
+import torch
+
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+asyncio.run(main(model, lambda model: model.weight.data.add_({step})))
+print("weight", model.weight.item())
+"""
+
+
+def program(home: Path) -> None:
+    """Each host adds its number in each step. Three can begin, so the first steps may lack the fourth."""
+    addresses = free_addresses(4)
+    text = on_this_host(block(section("A node in your own program"), "python"), addresses)
+    Terminal(home).type("p2pfl key network.key")
+    terminals = [Terminal(home / str(number)) for number in range(len(addresses))]
+    for number, terminal in enumerate(terminals):
+        shutil.copy(home / "network.key", terminal.folder)
+        own = text.replace('":7700"', repr(addresses[number]))
+        (terminal.folder / "peer.py").write_text(own + TRAINING.format(step=number))
+    with ExitStack() as started:
+        processes = [started.enter_context(each.start("python -u peer.py")) for each in terminals]
+        weights = {float(terminal.see(r"weight (\S+)\n")) for terminal in terminals}
+        assert all(process.wait(SECONDS) == 0 for process in processes)
+        for terminal in terminals:
+            terminal.see(r"has finished step 99")
+    assert len(weights) == 1 and 100 <= min(weights) <= 200, weights
+    print(f"{len(terminals)} programs have the weight {weights.pop()}")
 
 
 if __name__ == "__main__":
-    for way in (demo, peers, study, simulations):
+    for way in (demo, hosts, simulations, program):
         print(f"== {way.__name__}", flush=True)
         with TemporaryDirectory(prefix="p2pfl-") as folder:
             way(Path(folder))

@@ -154,9 +154,10 @@ async def test_a_course(name: str, kills: bool, tmp_path: Path) -> None:
 @pytest.mark.sockets(patient=True)
 async def test_launch(tmp_path: Path) -> None:
     course = ("--course", str(SCRIPT.with_name("peers.toml")))
-    code, said = await python(tmp_path, "-m", "p2pfl", "launch", *course, "2", str(SCRIPT), "{rank}")
+    code, said = await python(tmp_path, "-m", "p2pfl", "launch", *course, "3", str(SCRIPT), "{rank}")
     assert code == 0, said
     assert sorted(re.findall(r"^\[(\d)\] site (\d) ends with the accuracy 0\.[89]", said, re.MULTILINE)) == [
         ("0", "0"),
         ("1", "1"),
+        ("2", "2"),
     ]

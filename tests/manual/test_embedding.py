@@ -12,7 +12,7 @@ import socket
 import sys
 import urllib.request
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -20,8 +20,8 @@ import pytest
 from p2pfl import NetworkKey, Node
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/how-to/training-loop.md").read_text("utf-8").split("\n## A node inside your application")[1]
-SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n### ")[1:])
+PAGE = (ROOT / "docs/how-to/embedding.md").read_text("utf-8")
+SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n## ")[1:])
 CODE = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 BLOCKS = {title: CODE.findall(text) for title, text in SECTIONS.items()}
 FILES = {name[1]: blocks for title, blocks in BLOCKS.items() if (name := re.search(r"`(\w+\.py)`", title))}
@@ -86,7 +86,8 @@ async def running(folder: Path, *arguments: str) -> AsyncIterator[Program]:
     """A Python process in a folder that has all programs of the page."""
     for name, blocks in FILES.items():
         [text] = blocks
-        (folder / name).write_text(text, encoding="utf-8")
+        if not (folder / name).exists():  # an earlier process may be reading it
+            (folder / name).write_text(text, encoding="utf-8")
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-X", "dev", "-W", "error", *arguments,
         cwd=folder, env={**os.environ, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"},
@@ -102,7 +103,7 @@ async def running(folder: Path, *arguments: str) -> AsyncIterator[Program]:
 
 @pytest.mark.slow
 def test_each_program_of_the_page_is_tested() -> None:
-    assert sorted(FILES) == sorted(["chat.py", "learning.py", *WEB])
+    assert sorted(FILES) == sorted(["chat.py", "mean.py", "learning.py", *WEB])
 
 
 async def test_three_terminals_chat(tmp_path: Path) -> None:
@@ -122,6 +123,17 @@ async def test_three_terminals_chat(tmp_path: Path) -> None:
                 await grace.ends()
             await emmy.ends()
         await ada.ends()
+
+
+@pytest.mark.slow
+async def test_three_terminals_average(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    [text] = FILES["mean.py"]
+    monkeypatch.setitem(FILES, "mean.py", [re.sub(r":770\d", lambda _: f":{free_port()}", text)])
+    async with AsyncExitStack() as stack:
+        terminals = [await stack.enter_async_context(running(tmp_path, "mean.py", number)) for number in "012"]
+        for terminal in terminals:
+            await terminal.says(r"^50\.0$")
+            await terminal.ends()
 
 
 async def heard(speaker: Program, listener: Program, name: str) -> None:
@@ -197,8 +209,8 @@ async def test_applications_train_together_and_answer_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     course = (ROOT / "examples" / "training_loop" / "peers.toml").read_text("utf-8")
-    (tmp_path / "peers.toml").write_text(course.replace("n = 3", "n = 2"))
-    monkeypatch.setenv("HUB", f"127.0.0.1:{free_port()}")
+    (tmp_path / "peers.toml").write_text(course)
+    monkeypatch.setenv("FIRST", f"127.0.0.1:{free_port()}")
 
     @asynccontextmanager
     async def application(site: int) -> AsyncIterator[tuple[Program, str]]:
@@ -212,7 +224,7 @@ async def test_applications_train_together_and_answer_after_a_restart(
 
     async with application(0) as (_, first):
         assert (await asyncio.to_thread(predicted, first))["round"] == 0, "it answers without a peer"
-        async with application(1) as (program, second):
+        async with application(1) as (program, second), application(2):
             await program.says("^final model")
             while not (final := await asyncio.to_thread(predicted, second))["final"]:  # noqa: ASYNC110 - it polls
                 await asyncio.sleep(0.1)

@@ -30,7 +30,7 @@ class FlowerOptions:
 
     flower: str = ""
     """Your ClientApp or client_fn, as ./client_app.py:app or package.module:name, instead of --fit. It runs unchanged;
-    see docs/how-to/training-loop.md."""
+    see docs/how-to/flower.md."""
     run_config: tuple[str, ...] = ()
     """Settings for the Flower app, such as local-epochs=3. They replace those in its pyproject.toml."""
     node_config: tuple[str, ...] = ()

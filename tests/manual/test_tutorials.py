@@ -1,0 +1,194 @@
+"""The programs and commands of the first three tutorials run as they stand there."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import runpy
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import p2pfl
+from p2pfl.app.commands.main import main
+from tests.end_to_end.process import free_port
+from tests.group.members import Hosts, all_of
+from tests.manual.test_docs import ROOT, blocks
+
+MODEL, MESSAGES, SIMULATE = (f"docs/tutorials/{name}.md" for name in ("model", "messages", "simulate"))
+Start = Callable[..., "subprocess.Popen[str]"]
+
+
+def command_lines(page: str, start: str) -> list[list[str]]:
+    """The arguments of the page's indented commands that begin with these words."""
+    found = re.findall(rf"^    {re.escape(start)} (.+)$", (ROOT / page).read_text("utf-8"), re.MULTILINE)
+    assert found
+    return [shlex.split(line) for line in found]
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The working folder of a reader who has saved the files of the pages."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    files = {Path(block.split()[1]): block for block in blocks(MESSAGES, "python")}
+    for path, text in files.items():
+        path.write_text(text)
+        monkeypatch.delitem(sys.modules, path.stem, raising=False)
+    Path("course.toml").write_text(blocks(SIMULATE, "toml")[0])
+    assert main(["key", "network.key"]) == 0
+    yield
+    for path in files:
+        sys.modules.pop(path.stem, None)
+
+
+@pytest.fixture
+def start() -> Iterator[Start]:
+    """Starts Python with these arguments, and kills it after the test."""
+    with ExitStack() as stack:
+
+        def started(*arguments: str) -> subprocess.Popen[str]:
+            process = subprocess.Popen([sys.executable, *arguments], stdout=subprocess.PIPE, text=True)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        yield started
+
+
+# -- your PyTorch model ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), (True, 4)])
+async def test_peers_end_with_one_model_unless_they_keep_their_buffers(
+    only_trainable: bool, hashes: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    program, trainable, _ = blocks(MODEL, "python")
+    page: dict[str, Any] = {"__name__": "train"}
+    exec(program + (trainable if only_trainable else ""), page)
+    page.update(ROUNDS=2, time=SimpleNamespace(sleep=lambda _: None))
+    hosts = Hosts(4)
+    nodes: dict[str, p2pfl.Node] = {}
+    group = p2pfl.Group
+    monkeypatch.setattr(p2pfl, "Group", lambda listen, **_: group(nodes[listen], peers=hosts.addresses))
+
+    async def host(number: int) -> None:
+        async with p2pfl.Node(transport=hosts.network.transport(), listen=hosts.addresses[number]) as node:
+            nodes[page["HOSTS"][number]] = node
+            await page["main"](number)
+
+    await all_of(*map(host, range(4)))
+    found = re.findall(r"model hash (\w+)", capsys.readouterr().out)
+    assert (len(found), len(set(found))) == (4, hashes)
+    shared = page["shared"](page["Net"]())
+    assert "head.2.weight" in shared
+    assert "backbone.weight" not in shared
+
+
+@pytest.mark.sockets
+async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
+    address = f"127.0.0.1:{free_port()}"
+    line = blocks(MODEL, "python")[-1].replace(":7700", address)
+    async with eval(line, {"p2pfl": p2pfl, "HOSTS": [address]}) as group:
+        assert group.invitation()
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+@pytest.mark.timeout(180)
+def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
+    """Peers train until the test has seen the killed one again, so its speed does not matter."""
+    program = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda _: str(free_port()), blocks(MODEL, "python")[0])
+    last = "(int(open('last').read()) if __import__('os').path.exists('last') else 10**6)"
+    Path("train.py").write_text(program.replace("< ROUNDS", f"< {last}"))
+    lines = command_lines(MODEL, "python train.py")
+    peers = [start("train.py", *arguments) for arguments in lines]
+
+    def round_with(count: int) -> int:
+        assert peers[1].stdout is not None
+        line = next(line for line in peers[1].stdout if f": {count} peers" in line)
+        return int(line.split()[1].rstrip(":"))
+
+    round_with(4)
+    peers[0].kill()
+    round_with(3)
+    peers[0] = start("train.py", *lines[0])
+    Path("next").write_text(str(round_with(4) + 4))
+    Path("next").rename("last")
+    ends = {peer.communicate()[0].splitlines()[-1] for peer in peers}
+    assert [peer.returncode for peer in peers] == [0] * 4
+    assert len(ends) == 1
+    assert ends.pop().startswith("model hash ")
+
+
+# -- messages and handlers ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.sockets
+@pytest.mark.parametrize(
+    ("file", "printed"),
+    [
+        ("hello.py", "north 40.0"),
+        ("survey.py", "[40.0, 60.0]"),
+        ("fedavg.py", "[2.0, -3.0]"),
+        ("virtual.py", "[2.0, -3.0]"),
+    ],
+)
+def test_a_program_prints_what_the_page_says(file: str, printed: str, capsys: pytest.CaptureFixture[str]) -> None:
+    runpy.run_path(file, run_name="__main__")
+    assert printed in capsys.readouterr().out.splitlines()
+    assert f"`{printed}`" in (ROOT / MESSAGES).read_text("utf-8")
+
+
+@pytest.mark.sockets
+async def test_the_same_roles_run_with_a_network_key(capsys: pytest.CaptureFixture[str]) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    (server, _), (client, _) = command_lines(MESSAGES, "python hosts.py")
+    run = runpy.run_path("hosts.py")["main"]
+    await asyncio.gather(run(server, address), run(client, address), run(client, address))
+    assert "[2.0, -3.0]" in capsys.readouterr().out.splitlines()
+
+
+@pytest.mark.sockets
+async def test_peers_that_all_link_to_each_other_get_the_mean(capsys: pytest.CaptureFixture[str]) -> None:
+    lines = command_lines(MESSAGES, "python mesh.py")
+    free = {address: f"127.0.0.1:{free_port()}" for address in lines[0]}
+    run = runpy.run_path("mesh.py")["main"]
+    await asyncio.gather(*(run(*(free[address] for address in line)) for line in lines))
+    mean = sum(int(address[-1]) for address in free.values()) / 3
+    assert [float(line) for line in capsys.readouterr().out.splitlines()[-3:]] == pytest.approx([mean] * 3)
+
+
+# -- simulate and compare ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_the_commands_simulate_and_compare(capsys: pytest.CaptureFixture[str]) -> None:
+    for arguments in command_lines(SIMULATE, "p2pfl"):
+        assert main(arguments) == 0
+    assert "reaches 0.9" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_the_sweep_gives_a_table_and_a_plot(capsys: pytest.CaptureFixture[str]) -> None:
+    pytest.importorskip("pandas")
+    pytest.importorskip("matplotlib")
+    exec(blocks(SIMULATE, "python")[0], {})
+    assert re.findall(r"^(\w+) +0\.\d+ +0\.\d+$", capsys.readouterr().out, re.MULTILINE) == [
+        "fedavg",
+        "fedprox",
+        "scaffold",
+    ]
+    assert Path("compare.png").is_file()
+
+
+def test_a_model_of_your_own_learns_your_data(capsys: pytest.CaptureFixture[str]) -> None:
+    exec(blocks(SIMULATE, "python")[1], {})
+    assert float(capsys.readouterr().out.splitlines()[-1]) > 0.9

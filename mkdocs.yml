@@ -16,6 +16,9 @@ not_in_nav: /project/
 nav:
   - Start: README.md
   - Tutorials:
+      - Your PyTorch model among peers: tutorials/model.md
+      - Messages and handlers: tutorials/messages.md
+      - Simulate and compare: tutorials/simulate.md
       - Ask a study's questions: tutorials/studies.md
   - How-to:
       - Installing: how-to/install.md

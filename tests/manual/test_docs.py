@@ -8,15 +8,13 @@ import re
 import shlex
 import tomllib
 from collections.abc import Callable, Iterable
-from contextlib import AsyncExitStack
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import p2pfl
-from p2pfl import MemoryNetwork, Node, algorithms, prepare, simulate
+from p2pfl import algorithms, prepare, simulate
 from p2pfl.app.commands.audit import AuditOptions
 from p2pfl.app.commands.client import ClientOptions
 from p2pfl.app.commands.main import main
@@ -237,41 +235,15 @@ def test_course_files_on_the_pages_are_accepted(page: str) -> None:
         from_mapping({**tables, "course": {"name": "fedavg", **tables.get("course", {})}})
 
 
-async def test_the_study_in_extending_gives_both_means(capsys: pytest.CaptureFixture[str]) -> None:
-    [program] = [block for block in blocks("docs/how-to/extending.md", "python") if "class Clinic" in block]
-    names: dict[str, Any] = {"__name__": "study"}
-    exec(compile(program, "extending.md", "exec", dont_inherit=True), names)
-    network = MemoryNetwork()
-    async with AsyncExitStack() as nodes:
-        for name, ages in (("north", [30.0, 50.0]), ("south", [60.0])):
-            clinic = names["Clinic"]({"age": ages})
-            await nodes.enter_async_context(Node(clinic, transport=network.transport(name), name=name, listen=name))
-        peers = ["memory:north", "memory:south"]
-        study = Node(names["Study"](), transport=network.transport("study"), peers=peers)
-        await nodes.enter_async_context(study)
-        await study.run()
-    assert sorted(capsys.readouterr().out.splitlines()) == ["north 40.0", "south 60.0"]
-
-
 def test_the_rule_and_the_sampler_in_extending_work(tmp_path: Path) -> None:
     """Without the two largest and the two smallest of five updates, the median is left."""
-    (file := tmp_path / "mine.py").write_text("\n".join(blocks("docs/how-to/extending.md", "python")[:-1]))
+    (file := tmp_path / "mine.py").write_text("\n".join(blocks("docs/how-to/extending.md", "python")))
 
     def played(rule: str) -> Outcome:
         course = {"name": "fedavg", "rounds": 3, "fraction": 0.5, "sampler": f"{file}:longest_ago"}
         return simulate(prepare(from_mapping({"course": {**course, "robust": {"rule": rule}}, "topology": {"n": 11}})))
 
     assert played(f"{file}:cautious").params.equal(played("median").params)
-
-
-@pytest.mark.slow
-def test_the_simulation_from_python_tells_its_accuracy(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(ROOT)
-    [program] = blocks("docs/how-to/simulation.md", "python")
-    exec(compile(program, "simulation.md", "exec", dont_inherit=True), {})
-    assert float(capsys.readouterr().out) > 0.9
 
 
 def test_the_course_on_the_page_of_policies_keeps_the_policy_there(tmp_path: Path) -> None:

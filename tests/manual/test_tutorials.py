@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import runpy
 import shlex
@@ -152,7 +151,7 @@ async def test_the_same_roles_run_with_a_network_key(capsys: pytest.CaptureFixtu
     address = f"127.0.0.1:{free_port()}"
     (server, _), (client, _) = command_lines(MESSAGES, "python hosts.py")
     run = runpy.run_path("hosts.py")["main"]
-    await asyncio.gather(run(server, address), run(client, address), run(client, address))
+    await all_of(run(server, address), run(client, address), run(client, address))
     assert "[2.0, -3.0]" in capsys.readouterr().out.splitlines()
 
 
@@ -161,7 +160,7 @@ async def test_peers_that_all_link_to_each_other_get_the_mean(capsys: pytest.Cap
     lines = command_lines(MESSAGES, "python mesh.py")
     free = {address: f"127.0.0.1:{free_port()}" for address in lines[0]}
     run = runpy.run_path("mesh.py")["main"]
-    await asyncio.gather(*(run(*(free[address] for address in line)) for line in lines))
+    await all_of(*(run(*(free[address] for address in line)) for line in lines))
     mean = sum(int(address[-1]) for address in free.values()) / 3
     assert [float(line) for line in capsys.readouterr().out.splitlines()[-3:]] == pytest.approx([mean] * 3)
 

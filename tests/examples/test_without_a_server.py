@@ -14,7 +14,7 @@ def test_two_nodes_are_absent_at_any_time():
 def test_methods_learn_and_their_traffic_is_counted(tmp_path):
     (tmp_path / "a.txt").write_text("The quick brown fox jumps over the lazy dog.\n" * 50)
     runs = []
-    for name in ("one-node", "data-parallel", "diloco", "peers-100"):
+    for name in ("one-node", "data-parallel", "diloco", "gossip-100"):
         tables = tables_of(METHODS[name], tmp_path / "a.txt", 0.03, 50)
         tables["model"]["parameters"], tables["data"]["window"] = {"layers": 1, "width": 16}, 4
         runs.append(measure(name, tables, 1))
@@ -30,6 +30,6 @@ def test_the_page_shows_the_stored_runs_and_they_have_the_rates_of_the_command()
     runs, page = stored(FOLDER / "runs.jsonl"), (FOLDER.parents[2] / "tests/benchmarks/README.md").read_text("utf-8")
     assert table(runs) in page
     tried = {name: len(method.rates) for name, method in METHODS.items() if len(method.rates) != 2}
-    assert tried == {"one-node": 4, "peers-1000": 3, "peers-10": 1, "peers-1000-signs": 1}  # as the page says
+    assert tried == {"one-node": 4, "gossip-1000": 3, "gossip-10": 1, "gossip-1000-signs": 1}  # as the page says
     planned = {(name, rate) for name, method in METHODS.items() for rate in method.rates}
     assert {(run.method, run.rate) for run in runs if run.seed == 1} == planned

@@ -1,4 +1,4 @@
-"""Trains a transformer on one node, data-parallel, with a server, and among peers.
+"""Trains a transformer on one node, data-parallel, with a server, and by gossip.
 
 Each method tries its learning rates with the first seed, and the best one with the others. Finished runs are kept in
 FOLDER/runs.jsonl, and are not repeated.

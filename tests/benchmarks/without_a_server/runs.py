@@ -26,7 +26,7 @@ HALVED = (1.5e-3, 3e-3)  # for a high course.gain, which multiplies the rate
 
 @dataclass(frozen=True)
 class Method:
-    """Its differences to peers.toml."""
+    """Its differences to gossip.toml."""
 
     steps: int = 4  # in a round
     rates: tuple[float, ...] = RATES  # of learning, to choose from
@@ -42,11 +42,11 @@ METHODS = {
     "one-node": Method(rates=(1.5e-3, *RATES, 12e-3), beta1=0.9, batches=1),
     "data-parallel": Method(beta1=0.9, batches=NODES),
     "diloco": Method(25, beta1=0.9, server=True),
-    "peers-all": Method(4, HALVED, {"fraction": 0.031}),
-    "peers-10": Method(2, (6e-3,), {"fraction": 0.3, "bits": 4}, {"gain": 1.5, "history": 24}, beta1=0.6, absent=True),
-    "peers-100": Method(4, HALVED, absent=True),
-    "peers-1000": Method(10, (1.5e-3, *RATES), {"fraction": 0.008}, absent=True),
-    "peers-1000-signs": Method(10, (3e-3,), {"fraction": 0.0097, "values": "ternary"}, {"gain": 5.5}, absent=True),
+    "gossip-all": Method(4, HALVED, {"fraction": 0.031}),
+    "gossip-10": Method(2, (6e-3,), {"fraction": 0.3, "bits": 4}, {"gain": 1.5, "history": 24}, beta1=0.6, absent=True),
+    "gossip-100": Method(4, HALVED, absent=True),
+    "gossip-1000": Method(10, (1.5e-3, *RATES), {"fraction": 0.008}, absent=True),
+    "gossip-1000-signs": Method(10, (3e-3,), {"fraction": 0.0097, "values": "ternary"}, {"gain": 5.5}, absent=True),
 }
 
 
@@ -76,7 +76,7 @@ def absences(steps: int) -> list[tuple[int, int, int]]:
 
 
 def tables_of(method: Method, text: Path, rate: float, steps: int) -> dict[str, Any]:
-    tables = tomllib.loads((FOLDER / "peers.toml").read_text("utf-8"))
+    tables = tomllib.loads((FOLDER / "gossip.toml").read_text("utf-8"))
     rounds, warmup = steps // method.steps, WARMUP // method.steps
     tables["data"]["source"] = str(text)
     tables["train"] |= {"lr": rate, "steps": method.steps, "warmup_rounds": warmup}

@@ -22,7 +22,7 @@ from p2pfl.app.simulation.api import simulate
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.params import model_hash
 from tests.end_to_end.process import places
-from tests.releases.kit import THIRD, each_release, p2pfl, unpacked
+from tests.releases.kit import FIRST, SECOND, each_release, p2pfl, unpacked
 
 MODEL = "tests.compute.test_former_tiers:small"
 
@@ -77,7 +77,9 @@ def test_a_simulation_goes_on_in_its_tier(
 
 @each_release
 def test_the_runs_of_hosts_of_releases_keep_their_tiers(release: Path, tmp_path: Path) -> None:
-    assert read_mark(unpacked("server", tmp_path, release) / "ann/runs/run").former_tiers == (release != THIRD)
+    assert read_mark(unpacked("server", tmp_path, release) / "ann/runs/run").former_tiers == (
+        release in (FIRST, SECOND)
+    )
 
 
 @pytest.mark.slow

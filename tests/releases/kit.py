@@ -21,13 +21,13 @@ FIRST = SAMPLES / "71ecd0f"  # 0.1.0, whose formats have the version 1
 SECOND = SAMPLES / "266ab05"  # 0.2.0, whose formats have the version 2
 THIRD = SAMPLES / "d435a6b9"  # 0.3.0, whose formats have the version 3
 FOURTH = SAMPLES / "fa7d794e"  # 0.4.0, whose formats have the version 4
-RELEASES = (FIRST, SECOND, THIRD)  # with samples of all kinds of runs
-WITH_NAMES = (*RELEASES, FOURTH)  # with `imports.json` and `homes.json`
+RELEASES = (FIRST, SECOND, THIRD, FOURTH)
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 since_second = pytest.mark.parametrize(
-    "release", [pytest.param(SECOND, id=SECOND.name, marks=pytest.mark.full), pytest.param(THIRD, id=THIRD.name)]
+    "release",
+    [pytest.param(each, id=each.name, marks=pytest.mark.full if each == SECOND else ()) for each in RELEASES[1:]],
 )
 
 

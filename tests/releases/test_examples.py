@@ -16,11 +16,11 @@ from typing import Any
 
 import pytest
 
-from tests.releases.kit import FIRST, SAMPLES, SECOND, THIRD, in_folder, old_names, p2pfl, run_script, unpacked
+from tests.releases.kit import RELEASES, SAMPLES, SECOND, in_folder, old_names, p2pfl, run_script, unpacked
 
 pytestmark = old_names
 
-WITH_EXAMPLES = (FIRST, SAMPLES / "40a9dca", SECOND, THIRD)
+WITH_EXAMPLES = (RELEASES[0], SAMPLES / "40a9dca", *RELEASES[1:])
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
 WITH_DOWNLOADS = {"language.toml", "recommendation.toml", "smollm2.toml", "peers.toml"}
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"

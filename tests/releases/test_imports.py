@@ -14,7 +14,7 @@ from p2pfl.algorithms import Traits
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.compute.inline import Inline
 from p2pfl.sim.world import World
-from tests.releases.kit import FIRST, WITH_NAMES, old_names
+from tests.releases.kit import FIRST, RELEASES, old_names
 from tests.releases.public_names import described, parameters, public_names
 
 Parameters = dict[str, list[str]]
@@ -49,7 +49,7 @@ def names() -> list[Any]:
     """All but the members of classes, which are tested with their class."""
     return [
         pytest.param(release, name, id=f"{release.name}-{name}")
-        for release in WITH_NAMES
+        for release in RELEASES
         for name in listed(release)
         if owner(name) == name
     ]

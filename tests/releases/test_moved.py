@@ -22,7 +22,7 @@ import pytest
 import p2pfl
 from p2pfl.moved import moves, new_place
 from tests.releases.homes import Names, modules_of
-from tests.releases.kit import WITH_NAMES, old_names
+from tests.releases.kit import RELEASES, old_names
 from tests.releases.public_names import imported
 
 SLOW = {"p2pfl.integrations.lightning", "p2pfl.integrations.transformers"}  # test_imports.py has them
@@ -61,7 +61,7 @@ def missing_lines() -> Iterator[str]:
         place = new_place(*old.split(":"))
         if not exists(*place):
             yield _line(*place)
-    for release in WITH_NAMES:
+    for release in RELEASES:
         for module, names in homes(release).items():
             parent = today().get(module.rpartition(".")[0])  # a module that is no package can have none below it
             is_lost = new_place(module)[0] == module and not exists(module) and (parent is None or parent.is_package)
@@ -91,7 +91,7 @@ def test_nothing_is_left_at_an_old_place() -> None:
 
 
 @old_names
-@pytest.mark.parametrize("release", WITH_NAMES, ids=lambda release: release.name)
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_public_names_are_imported_from_the_modules_that_defined_them(release: Path) -> None:
     names = [(module, name) for module in homes(release).keys() - SLOW for name in homes(release)[module]["public"]]
     assert len(names) > 100

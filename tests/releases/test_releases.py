@@ -161,8 +161,9 @@ class TestARunOfHostsThatWereKilled:
         assert before and read_inputs(home / "first/runs/run") == before
 
     @pytest.mark.slow
-    async def test_that_grows_trees_with_the_former_defaults(self, tmp_path: Path) -> None:
-        home = unpacked("trees", tmp_path, THIRD)
+    @pytest.mark.parametrize("release", [THIRD, FOURTH], ids=lambda release: release.name)
+    async def test_that_grows_trees_with_the_former_defaults(self, release: Path, tmp_path: Path) -> None:
+        home = unpacked("trees", tmp_path, release)
         async with continued(home, source="site-{seat}.csv", ann="--seat 1", bob="--seat 2") as nodes:
             pass
         assert 0 < (await nodes["first"].row("resumed"))["round"] < 40
@@ -295,7 +296,7 @@ def assert_evaluates_as_before(capsys: pytest.CaptureFixture[str], *options: str
 class TestAFinishedRunOnATable:
     """Its table is gone, so categories, scaling and the values for empty cells come from `data.json`."""
 
-    @pytest.fixture(autouse=True, params=[SECOND, THIRD], ids=lambda release: release.name)
+    @pytest.fixture(autouse=True, params=[SECOND, THIRD, FOURTH], ids=lambda release: release.name)
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("predictions", tmp_path, request.param))
 
@@ -317,7 +318,7 @@ class TestAFinishedRunOnATable:
 
 
 class TestARunWithAdapters:
-    @pytest.fixture(autouse=True, params=[SECOND, pytest.param(THIRD, marks=pytest.mark.full)])
+    @pytest.fixture(autouse=True, params=[SECOND, pytest.param(THIRD, marks=pytest.mark.full), FOURTH])
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("adapter", tmp_path, request.param))
 
@@ -335,8 +336,9 @@ class TestARunWithAdapters:
         assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))
 
 
-def test_each_algorithm_with_the_defaults_of_a_release_keeps_its_hash() -> None:
-    defaults, hashes = (json.loads((SECOND / name).read_bytes()) for name in ("defaults.json", "hashes.json"))
+@pytest.mark.parametrize("release", [SECOND, FOURTH], ids=lambda release: release.name)
+def test_each_algorithm_with_the_defaults_of_a_release_keeps_its_hash(release: Path) -> None:
+    defaults, hashes = (json.loads((release / name).read_bytes()) for name in ("defaults.json", "hashes.json"))
     usual = from_mapping({**defaults["tables"], "course": defaults["courses"]["fedavg"]})
     now = {}
     for name, table in defaults["courses"].items():

@@ -20,24 +20,30 @@ nav:
       - Messages and handlers: tutorials/messages.md
       - Simulate and compare: tutorials/simulate.md
       - Ask a study's questions: tutorials/studies.md
-  - How-to:
+  - Run nodes:
       - Installing: how-to/install.md
       - Train among peers: how-to/peers.md
-      - Train with a server: how-to/server.md
       - Average tensors among peers: how-to/group.md
-      - Data and formulas: how-to/data.md
-      - Statistics, trees and regression: how-to/tables.md
+      - A node in your own program: how-to/embedding.md
+      - Your own training loop: how-to/training-loop.md
+      - Gossip and topologies: how-to/gossip.md
+      - Train with a server: how-to/server.md
+      - Flower apps: how-to/flower.md
+  - Train and simulate:
       - Models: how-to/models.md
-      - Other tasks and graphs: how-to/tasks.md
-      - Sites with different columns: how-to/vertical.md
+      - Data and formulas: how-to/data.md
       - Measure and use a model: how-to/metrics.md
       - Simulate and tune: how-to/simulation.md
       - GPUs, large models and slow links: how-to/large-models.md
-      - Your own loop, Flower app or service: how-to/training-loop.md
+      - Other tasks and graphs: how-to/tasks.md
       - Your own algorithm: how-to/extending.md
+  - Tables and studies:
+      - Statistics, trees and regression: how-to/tables.md
+      - Sites with different columns: how-to/vertical.md
+      - Standing sites: how-to/sites.md
+  - Deploy:
       - Hosts and networks: how-to/hosts.md
       - Open and endless courses: how-to/open-courses.md
-      - Standing sites: how-to/sites.md
       - Privacy settings and policies: how-to/privacy-settings.md
       - Monitor and operate: how-to/operation.md
   - Explanation:

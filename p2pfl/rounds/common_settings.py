@@ -119,12 +119,11 @@ class CommonSettings:
     by_site = Setting(False)
     censored = Setting("")
     site_intercepts = Setting(False)
-    baseline = Setting("site")
     by = Setting("")
     weight = Setting("")
     offset = Setting("")
     entry = Setting("")
-    baseline = Setting("")
+    baseline = Setting("")  # only cox has one; its own default, "site", is always sent
     errors = Setting("")
     strata = Setting[tuple[str, ...]](())
     formula = Setting("")
@@ -134,12 +133,6 @@ class CommonSettings:
     # Parties with different columns
     send = Setting("sums")
     key_bits = Setting(0)
-
-    @property
-    def has_server_momentum(self) -> bool:
-        """Whether the server's step also depends on earlier rounds. A course as it is sent may not show that."""
-        return self.server_optimizer != "none" or self.name == "feddyn"
-
     short_noise = Setting(False)
     rows_per_column = Setting(0)
     columns_per_score = Setting(0)
@@ -156,6 +149,11 @@ class CommonSettings:
     exposed = Setting("")
     exposed_selection = Setting[tuple[str, ...]](())
     uncompressed = Setting("")
+
+    @property
+    def has_server_momentum(self) -> bool:
+        """Whether the server's step also depends on earlier rounds. A course as it is sent may not show that."""
+        return self.server_optimizer != "none" or self.name == "feddyn"
 
     @property
     def has_secure_sums(self) -> bool:

@@ -20,6 +20,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM,
 from p2pfl.app.course.formula_settings import with_formula, written_where
 from p2pfl.app.course.identity import agreed_hash, as_released, former_splits, is_local_source, own_table
 from p2pfl.app.course.kinds import kind_of_family
+from p2pfl.app.course.newer_settings import without_unused
 from p2pfl.app.course.references import (
     advice_for_programs,
     references,
@@ -52,8 +53,9 @@ from p2pfl.topology.file import dumps, load, toml_value
 
 __all__ = [
     "Config", "TopologySpec", "as_table_of", "changed_fields", "check_config", "check_end", "config_of", "course_hash",
-    "course_text", "from_mapping", "is_course_file", "load_config", "read_config", "seat_tables", "stored_course",
-    "to_mapping", "with_declared_settings", "with_host_trains", "with_settings", "with_topology", "written_tables",
+    "course_text", "every_setting", "from_mapping", "is_course_file", "load_config", "read_config", "seat_tables",
+    "stored_course", "to_mapping", "with_declared_settings", "with_host_trains", "with_settings", "with_topology",
+    "written_tables",
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
@@ -205,7 +207,7 @@ def load_config(
     with advice_for_programs():
         config = read_config(path, course, profile, check=check, code=code)
         if run_folder_of(path) is not None:
-            refuse_references_of(path, references(to_mapping(config), config.course), allowed)
+            refuse_references_of(path, references(to_mapping(config), config), allowed)
     return config
 
 
@@ -518,7 +520,15 @@ def _nearest(name: str, choices: Iterable[str]) -> str:
 
 
 def to_mapping(config: Config[Any]) -> dict[str, Any]:
-    """The whole configuration as nested tables of plain values, for `from_mapping`."""
+    """The whole configuration as nested tables of plain values, for `from_mapping` and `agreed_hash`.
+
+    A setting that is newer than 0.5.0 is left out while it has its default.
+    """
+    return without_unused(every_setting(config), config)
+
+
+def every_setting(config: Config[Any]) -> dict[str, Any]:
+    """As `to_mapping`, but with the newer settings that have their default. Use it to look up values, never to hash."""
     # `asdict` finds the defaults of classes without slots, which msgspec would leave out: a user's class may have none
     plain: dict[str, Any] = msgspec.to_builtins(dataclasses.asdict(config))
     for seats, node in plain["nodes"].items():  # older releases know only `train`
@@ -541,7 +551,7 @@ def course_text(config: Config[Any]) -> str:
     rounds = 9
     <BLANKLINE>
     """
-    usual = to_mapping(Config(ALGORITHMS[config.course.name].settings()))
+    usual = every_setting(Config(ALGORITHMS[config.course.name].settings()))
     scalars, tables = [], []
     for section, value in to_mapping(config).items():
         if not isinstance(value, Mapping):

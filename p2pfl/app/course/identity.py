@@ -25,6 +25,7 @@ from p2pfl.rounds.server.optimizer_settings import DEFAULTS
 __all__ = [
     "ADDED", "FORMER", "agreed_hash", "agreed_settings", "as_released", "check_names", "chooses_bounds", "differences",
     "former_splits", "has_bounds", "has_former_split", "is_local_source", "own_table", "portable", "short_name",
+    "stored_differences",
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
@@ -113,7 +114,9 @@ ADDED: Mapping[str, Any] = {
     "vertical-boost": {"column_epsilon": 0.0, "loss": "squared", "patience": 0, "send": "sums"},
     "VerticalSettings": {"select": {"correlation": 0.0, "iv": 0.0, "variance": 0.0}, "short_noise": False},
 }
-"""The settings that were added since protocol version 2, each with the value at which older hosts do the same.
+"""The settings that were added from protocol version 2 to release 0.5.0, each with the value at which older hosts do
+the same. Stored courses spell them out, so they are left out by name. A newer one needs no entry; see newer_settings.
+
 Those of [course] are listed under their algorithm, or under the shared class that has the field: FedAvgSettings,
 MixingSettings, GossipSettings or VerticalSettings. Such an entry covers all algorithms that inherit the field,
 except those that list it with None, because they had it before.
@@ -317,6 +320,18 @@ def differences(course: Mapping[str, Any], usual: Mapping[str, Any]) -> str:
     'course.endless=true'
     """
     return " ".join(_differences(course, usual, ""))
+
+
+def stored_differences(stored: Mapping[str, Any], course: Mapping[str, Any]) -> str:
+    """List the settings of a run's stored course that differ from `course`, both given as nested tables."""
+    if said := differences(stored, orjson.loads(orjson.dumps(course))):
+        return said
+    try:  # a newer setting is absent from the one of them that has its default
+        then, now = agreed_settings(stored), agreed_settings(course)
+    except (AttributeError, KeyError, TypeError):  # the stored file is damaged
+        return ""
+    names = sorted(then.keys() ^ now.keys())
+    return " ".join(f"{name}={then[name]}" if name in then else f"{name} at its default" for name in names)
 
 
 def _differences(given: Mapping[str, Any], usual: Mapping[str, Any], where: str) -> Iterator[str]:

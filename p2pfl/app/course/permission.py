@@ -117,4 +117,4 @@ def code_notes(config: Config[Any]) -> list[str]:
 
 def reaches(config: Config[Any]) -> Iterator[Reach]:
     """Find every field of a course that names code, pretrained models or files."""
-    return references(to_mapping(config), config.course)
+    return references(to_mapping(config), config)

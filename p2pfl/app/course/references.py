@@ -1,7 +1,7 @@
 """Finds what a course refers to outside of itself: code, pretrained models and files.
 
-A course is text that may come from another host. Every text field is listed in one of the two tables below. A field
-that is in neither table needs the user's permission, too.
+A course is text that may come from another host. Every field of free text is listed in one of the two tables below.
+A field that is in neither table needs the user's permission, too, unless its type lists its choices.
 
 Everything here takes a course as nested tables, because reading them as a `Config` imports the course's algorithm.
 """
@@ -15,7 +15,7 @@ import re
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -26,6 +26,7 @@ from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.learn.models.usual_weights import USUAL_WEIGHTS
 from p2pfl.learn.training.per_seat import model_table
+from p2pfl.rounds.common_settings import value_at
 
 __all__ = [
     "GUARDED", "HARMLESS", "UNKNOWN", "NeedsPermission", "Reach", "advice_for_programs", "origin", "references",
@@ -222,10 +223,10 @@ HARMLESS = frozenset(
 """Fields that never make a host import, open or download anything, whatever their text is."""
 
 
-def references(tables: Mapping[str, Any], settings: object = None) -> Iterator[Reach]:
+def references(tables: Mapping[str, Any], config: object = None) -> Iterator[Reach]:
     """Find every field of a course that names code, pretrained models or files.
 
-    `tables`: the complete course; `settings`: its table [course] as it was read, to recognise harmless texts.
+    `tables`: the complete course; `config`: the `Config` that was read from it, to recognise harmless texts.
     """
     models: dict[tuple[str, ...], Mapping[str, Any]] = {("model",): tables["model"]}
     models |= {
@@ -238,22 +239,23 @@ def references(tables: Mapping[str, Any], settings: object = None) -> Iterator[R
         layers = path[-2:] == ("parameters", "modules") and usual.get(path[:-2])  # a built-in model opens no such file
         if not layers and (what := _guard_of(path)(value)):
             reach = Reach(".".join(path), value, what)
-            if what != UNKNOWN or settings is None or not _is_harmless(settings, reach):
+            if what != UNKNOWN or config is None or not _is_harmless(config, path, value):
                 yield reach
     for place, weights in usual.items():
         if weights and "pretrained" not in models[place].get("parameters", {}):
             yield Reach(".".join((*place, "parameters", "pretrained")), weights, _PRETRAINED)
 
 
-def _is_harmless(settings: Any, reach: Reach) -> bool:
-    """Whether a setting of a user's own algorithm is as this host's code has it, or one of the choices in the code."""
-    table, _, name = reach.field.partition(".")
-    kind = get_type_hints(type(settings)).get(name)
-    if table != "course" or kind is None:
+def _is_harmless(config: Any, path: tuple[str, ...], value: str) -> bool:
+    """Whether a setting in neither table is as this host's code has it, or one of the choices in the code."""
+    *tables, name = path[2:] if path[0] == "nodes" else path
+    settings = value_at(config, *tables)
+    kind = get_type_hints(type(settings)).get(name) if is_dataclass(settings) else None
+    if kind is None:
         return False
-    usual = getattr(type(settings)(), name)
+    usual = value_at(type(config)(type(config.course)()), *tables, name)
     is_choice = any(get_origin(each) is Literal for each in (kind, *get_args(kind)))
-    return is_choice or reach.value in (usual if isinstance(usual, tuple) else (usual,))
+    return is_choice or value in (usual if isinstance(usual, tuple) else (usual,))
 
 
 def refuse_algorithm(course: str, tables: Mapping[str, Any], allowed: Collection[str]) -> None:

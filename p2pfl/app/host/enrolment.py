@@ -13,11 +13,9 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-import orjson
-
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
-from p2pfl.app.course.identity import differences
+from p2pfl.app.course.identity import stored_differences
 from p2pfl.app.course.permission import bare_part, host_part
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import first_model, withheld_start
@@ -202,7 +200,7 @@ class Enrolment:
         if self.config is None or binding.mark.course == course_hash(self.config):
             return
         if binding.mark.may_be_at(self.options.peers) and (self.options.peers or not binding.mark.peers):
-            said = differences(binding.course, orjson.loads(orjson.dumps(to_mapping(self.config))))
+            said = stored_differences(binding.course, to_mapping(self.config))
             raise ConfigError(
                 f"{binding.path} has an unfinished run among peers, whose course is different "
                 f"({said or 'another version of p2pfl began it'}); restore that to resume it, or start all its nodes "

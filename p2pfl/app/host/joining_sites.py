@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import Config, from_mapping, seat_tables, to_mapping
+from p2pfl.app.course.config import Config, every_setting, from_mapping, seat_tables, to_mapping
 from p2pfl.app.course.identity import differences
 from p2pfl.app.host.course_text import check_model, expected_by
 from p2pfl.app.host.joining.description import describe_data, refuse_older_hub
@@ -57,7 +57,8 @@ class _Host(JoiningSite[Enrolled]):
     def review(self) -> Sequence[Breach]:
         config, course, before, display = self.config, self.offered.course, self.offered.before, self.opener.display
         named = replace(config, topology=replace(config.topology, text=""))  # the text of the file may be long
-        said = differences(to_mapping(named), to_mapping(from_mapping({"course": {"name": config.course.name}})))
+        usual = from_mapping({"course": {"name": config.course.name}})
+        said = differences(to_mapping(named), every_setting(usual))
         display.line(f"course {config.course.name} {course.hash[:8]}: {said or 'all settings at their defaults'}")
         display.row("course", hash=course.hash, run=course.run, course=to_mapping(config))
         seat = self.options.seat if before is None else before.mark.seat

@@ -19,7 +19,7 @@ HASHES = json.loads((RELEASES / "a00d6f5/hashes.json").read_text("utf-8"))
 
 def test_every_course_has_the_hash_that_it_had_in_the_last_release():
     now = {name: course_hash(Config(ALGORITHMS[name].settings())) for name in HASHES}
-    assert now == HASHES, "list a new setting in ADDED, or hosts cannot be upgraded one by one"
+    assert now == HASHES, "a default has changed, or a settings class has another name than in newer_settings.py"
 
 
 def test_a_new_setting_is_sent_and_hashed_only_if_it_is_used():
@@ -38,7 +38,7 @@ def test_an_algorithm_of_a_user_keeps_settings_with_the_same_names():
 def test_tables_outside_the_hash_send_no_new_setting(table):
     released = json.loads((RELEASES / "40a9dca/defaults.json").read_text("utf-8"))["tables"][table]
     sent = portable(to_mapping(Config(FedAvgSettings())))[table]
-    assert sent.keys() <= released.keys(), "list a new setting in ADDED, or older hosts cannot read the course"
+    assert sent.keys() <= released.keys(), "older hosts cannot read the course"
 
 
 @pytest.mark.parametrize("base", [FedAvgSettings, MixingSettings, GossipSettings, VerticalSettings])

@@ -21,6 +21,7 @@ from p2pfl.app.course.permission import (
     refuse_code_from_elsewhere,
     refuse_foreign_code,
 )
+from p2pfl.bounds import choices_of
 from p2pfl.errors import ConfigError
 
 
@@ -29,13 +30,15 @@ def course(**tables: object) -> Config[Any]:
 
 
 def texts(kind: Any, where: str) -> Iterator[str]:
-    """The fields of a dataclass, and of those in it, that can hold text."""
+    """The fields of a dataclass, and of those in it, that can hold text. A `Literal` allows only its choices."""
     if dataclasses.is_dataclass(kind):
         types = typing.get_type_hints(kind)
         for field in dataclasses.fields(kind):
             yield from texts(types[field.name], f"{where}.{field.name}".lstrip("."))
     elif any(dataclasses.is_dataclass(inner) for inner in typing.get_args(kind)):
         raise AssertionError(f"{where} holds tables of its own; let permission.py look into them")
+    elif choices_of(kind):
+        yield from {where} & HARMLESS  # it needs no entry
     elif any(word in str(kind) for word in ("str", "Literal", "Any", "Path")):
         yield where
 

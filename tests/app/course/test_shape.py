@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import subprocess
 import sys
 from dataclasses import dataclass, fields, replace
@@ -85,6 +87,19 @@ def test_every_setting_of_a_view_exists_with_its_type():
             others = {type(value).__name__ for value in values if not isinstance(value, setting._kinds)}
             assert values, name
             assert others == HOMONYMS.get(name, set()), name
+
+
+@pytest.mark.parametrize("view", [CourseShape, CommonSettings])
+def test_a_view_declares_each_setting_once(view):
+    """The last of two would silently win."""
+    body = ast.parse(inspect.getsource(view)).body[0].body
+    names = [each.targets[0].id for each in body if isinstance(each, ast.Assign)]
+    assert sorted(names) == sorted(settings_of(view))
+
+
+def test_only_cox_has_a_baseline():
+    courses = (Config(ALGORITHMS[name].settings()) for name in ("cox", "glm"))
+    assert [CourseShape(as_sent(each)).settings.baseline for each in courses] == ["site", ""]
 
 
 JSON = st.recursive(

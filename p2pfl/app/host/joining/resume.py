@@ -10,9 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-import orjson
-
-from p2pfl.app.course.identity import agreed_hash, differences
+from p2pfl.app.course.identity import agreed_hash, stored_differences
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.seats import OwnSeat
@@ -145,7 +143,7 @@ def left_behind(options: ProcessOptions, peer: str, course: Mapping[str, Any]) -
     if before.mark.peer != peer:
         reasons.append(f"it belongs to the identity {before.mark.peer[:10]}, but this node has the key of {peer[:10]}")
         fixes.append("with that key (from a backup of .p2pfl, or --identity)")
-    said = differences(before.course, orjson.loads(orjson.dumps(course)))
+    said = stored_differences(before.course, course)
     if before.mark.course != agreed_hash(course) and (said or not (reasons or options.fresh)):
         reasons.append(f"its course is different ({said or 'another version of p2pfl began it'})")
         fixes.append("with those settings" if said else "with that version")

@@ -125,6 +125,10 @@ DEFAULTS = """
 import json
 from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, to_mapping
+try:  # since 0.5.0, to_mapping leaves out the defaults of newer settings
+    from p2pfl.app.course.config import every_setting as to_mapping
+except ImportError:
+    pass
 tables = {name: to_mapping(Config(course.settings())) for name, course in COURSES.items()}
 courses = {name: table.pop("course") for name, table in tables.items()}
 assert all(table == tables["fedavg"] for table in tables.values())

@@ -3,6 +3,7 @@
 P2pflError
 ├── UserError                 a mistake of the user; the message names the field and the fix
 │   ├── ConfigError           a course file, a topology file, an option
+│   │   ├── LabelsNotClasses  the task needs classes, but the labels look like quantities
 │   │   └── PolicyError       a course breaks the policy of this site
 │   ├── IdentityError         a key file that is missing, readable by others, or damaged
 │   ├── InvalidTree           a value that a group cannot add; the message names the tensor
@@ -46,15 +47,40 @@ P2pflError
 
 from __future__ import annotations
 
+import errno
 import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from typing import Literal
 
 from p2pfl.text import plain, printable
 
+LinkFault = Literal["goodbye", "truncated", "silent", "refused", "timeout", "no_route", "other"]
+"""The way in which a link ended, or a dial failed."""
+DiskFault = Literal["full", "failing", ""]
+"""The state of a disk that has caused an error; empty if the error has another cause."""
+_SQLITE_IOERR = 10
+_SQLITE_FULL = 13
+
 
 class P2pflError(Exception):
-    """The base class: `except P2pflError` catches everything that this package raises on purpose."""
+    """The base class: `except P2pflError` catches everything that this package raises on purpose.
+
+    The message is `problem`, followed by `remedy` if that is given apart. Its wording may change in any release, so
+    decide by the class and the fields of an error.
+    """
+
+    remedy = ""
+
+    def __init__(self, *args: object, remedy: str = "") -> None:
+        super().__init__(*((f"{args[0]}; {remedy}",) if remedy else args))
+        self.remedy = remedy
+        self._problem = str(args[0]) if remedy else ""
+
+    @property
+    def problem(self) -> str:
+        """The message without `remedy`, for a caller that has better advice."""
+        return printable(self._problem) if self.remedy else str(self)
 
     def __str__(self) -> str:
         """The message without terminal control characters, because it may quote a peer."""
@@ -71,7 +97,18 @@ class UserError(P2pflError):
 
 
 class ConfigError(UserError):
-    """A course file, a topology file or an option is wrong."""
+    """A course file, a topology file or an option is wrong.
+
+    `settings`, such as "train.steps", are those that do not suit the rest of the course, if they are known.
+    """
+
+    def __init__(self, *args: object, remedy: str = "", settings: Iterable[str] = ()) -> None:
+        super().__init__(*args, remedy=remedy)
+        self.settings = frozenset(settings)
+
+
+class LabelsNotClasses(ConfigError):
+    """The task needs classes, but the labels look like the quantities of a regression."""
 
 
 class PolicyError(ConfigError):
@@ -98,9 +135,14 @@ class MissingPackage(UserError):
 
 
 class LinkError(P2pflError):
-    """A link could not be made, or was lost."""
+    """A link could not be made, or was lost. `fault` says in which way."""
 
     __str__ = _plain
+    fault: LinkFault = "other"
+
+    def __init__(self, *args: object, remedy: str = "", fault: LinkFault | None = None) -> None:
+        super().__init__(*args, remedy=remedy)
+        self.fault = fault or self.fault
 
 
 class PeerUnreachable(LinkError):
@@ -118,9 +160,13 @@ class LinkClosed(LinkError):
 class LinkTruncated(LinkError):
     """The connection ended without a goodbye: a crash, a cut cable, or an attacker."""
 
+    fault = "truncated"
+
 
 class LinkSilent(LinkError):
     """The peer sent nothing for too long."""
+
+    fault = "silent"
 
 
 class LinkRefused(LinkError):
@@ -136,6 +182,9 @@ class LinkToSelf(LinkRefused):
 
 class HandshakeFailed(LinkError):
     """The two ends could not set up a secure channel."""
+
+    expected = ""
+    """The id of the peer that was dialled, if another one has answered."""
 
 
 class UntrustedPeer(HandshakeFailed):
@@ -259,6 +308,17 @@ class PrivacySpent(CourseError):
 class JournalError(P2pflError):
     """A journal cannot be written or read."""
 
+    @property
+    def disk(self) -> DiskFault:
+        """The state of the disk, if an error of the system or of SQLite is the cause."""
+        cause = self.__cause__
+        if isinstance(cause, JournalError):
+            return cause.disk
+        if isinstance(cause, OSError):
+            return "full" if cause.errno in (errno.ENOSPC, errno.EDQUOT) else "failing"
+        code = getattr(cause, "sqlite_errorcode", 0) & 0xFF
+        return "full" if code == _SQLITE_FULL else "failing" if code == _SQLITE_IOERR else ""
+
 
 class ComputeError(P2pflError):
     """A worker could not compute a job."""
@@ -298,10 +358,10 @@ def needs_package(need: str, *requirements: str) -> Iterator[None]:
         raise MissingPackage(need, pip_install(*requirements)) from error
 
 
-def require(holds: bool, sentence: str) -> None:
-    """Raise ConfigError with this sentence unless the condition holds."""
+def require(holds: bool, sentence: str, *, remedy: str = "", settings: Iterable[str] = ()) -> None:
+    """Raise ConfigError with this sentence and these fields unless the condition holds."""
     if not holds:
-        raise ConfigError(sentence)
+        raise ConfigError(sentence, remedy=remedy, settings=settings)
 
 
 def require_posix(what: str) -> None:

@@ -37,6 +37,10 @@ from p2pfl.learn.training.accelerator import DeviceUsage
 __all__ = ["DeviceProcesses", "Unsendable"]
 
 
+class _WorkerShort(ComputeError):
+    """The system has refused memory or a file to the worker process."""
+
+
 class Unsendable(WorkersBroken):
     """A new interpreter cannot get the model or the data of a job."""
 
@@ -156,9 +160,9 @@ class _Spawned:
         except (OSError, MemoryError) as error:
             refusal = WorkerLost.refused(error)
             raise WorkersBroken(f"{refusal}; {refusal.advice}") from error
+        except _WorkerShort as error:
+            raise WorkersBroken(f"{what} cannot be sent: {error}; check the free memory and ulimit -n") from error
         except Exception as error:  # an object that cannot be serialised may raise anything
-            if str(error).startswith(("OSError", "MemoryError")):  # in the worker
-                raise WorkersBroken(f"{what} cannot be sent: {error}; check the free memory and ulimit -n") from error
             raise Unsendable(
                 f"{what} cannot be sent to the worker on {self._share.device} ({error}); define its classes and "
                 "functions at the top level of a file, start a script under `if __name__ == '__main__':`, or leave "
@@ -177,7 +181,7 @@ class _Spawned:
                 raise WorkerLost.refused(error) from error
             raise WorkerLost.ended(f"the worker process on {self._share.device}", code) from error
         if isinstance(found, JobFailure):
-            raise ComputeError(found.text) from found.error
+            raise (_WorkerShort if found.is_shortage else ComputeError)(found.text) from found.error
         return found
 
     def _pipe(self) -> Connection[Any, Any]:

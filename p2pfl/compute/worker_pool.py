@@ -78,13 +78,16 @@ class JobFailure(msgspec.Struct, array_like=True, tag=True):
     of_user: bool  # a ConfigError, for the user; any other error becomes a ComputeError
     traceback: str
     is_mistake: bool = False
+    is_shortage: bool = False  # of memory, files or another resource of the system
 
     @classmethod
     def of(cls, error: Exception) -> JobFailure:
         """Convert an error for sending."""
         of_user = isinstance(error, ConfigError)
         text = str(error) if of_user else f"{type(error).__name__} in a worker: {error}"
-        return cls(text, of_user, "".join(traceback.format_exception(error)), is_mistake(error) and not of_user)
+        trace = "".join(traceback.format_exception(error))
+        is_shortage = isinstance(error, MemoryError) or type(error) is OSError  # not a missing file, for example
+        return cls(text, of_user, trace, is_mistake(error) and not of_user, is_shortage)
 
     @property
     def error(self) -> Exception:

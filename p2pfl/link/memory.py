@@ -409,7 +409,7 @@ class MemoryLink:
 
     async def close(self) -> None:
         """Say goodbye after the queued packets; see Link."""
-        self.say_goodbye(LinkClosed(f"{self.local[:10]} said goodbye"))
+        self.say_goodbye(LinkClosed(f"{self.local[:10]} said goodbye", fault="goodbye"))
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(GOODBYE_SECONDS):

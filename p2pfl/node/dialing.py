@@ -122,7 +122,7 @@ class Dialler:
 
     def _report(self, errors: dict[str, P2pflError]) -> None:
         for address, error in errors.items():
-            self._node.emit(PeerUnreached(address, str(error), math.inf))
+            self._node.emit(PeerUnreached.because(address, error, math.inf))
 
     async def reach(self, peer_id: str) -> dict[str, P2pflError]:
         """Try once to link to a peer, at its addresses and through relays. Gives the errors by address."""
@@ -257,7 +257,7 @@ class Dialler:
         else:
             pause = max(backoff.next(), self._node.peer(peer_id).quarantine_seconds)
         if not (backoff.quiet and isinstance(error, PeerUnreachable)):
-            self._node.emit(PeerUnreached(address, str(error), pause))
+            self._node.emit(PeerUnreached.because(address, error, pause))
         return pause
 
     def _yields(self, peer_id: str, addresses: Collection[str]) -> bool:

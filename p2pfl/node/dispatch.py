@@ -102,6 +102,7 @@ class Dispatch:
         self._roles: list[object] = []
         self._table: Mapping[str, _Entry] = {}
         self._emit = emit
+        self._disk = ""  # the state of the disk at the last failure
         self._last_failure = ""
         self._spent = False  # whether BudgetSpent has been reported
         self.streams = Streams()  # streams that answer requests
@@ -271,9 +272,12 @@ class Dispatch:
             task = task_in(entry.kind)
             what = f"this node failed to {task}" if task else f"handler of {entry.kind.tag} failed"
             is_known = _says_all(error) or reason == self._last_failure  # a round may be tried again and again
+            disk = error.disk if isinstance(error, JournalError) else ""
+            level = logging.DEBUG if disk and disk == self._disk else logging.ERROR  # a full disk fails each request
             self._last_failure = reason
-            log.error("%s: %s%s", what, reason, ending, exc_info=None if is_known else error)
-            self._emit(HandlerFailed(peer.id, entry.kind.tag, reason + ending, task=task))
+            self._disk = disk
+            log.log(level, "%s: %s%s", what, reason, ending, exc_info=None if is_known else error)
+            self._emit(HandlerFailed(peer.id, entry.kind.tag, reason + ending, task=task, disk=disk))
         for_peers = isinstance(error, (CourseError, LinkError)) and not isinstance(error, PrivacySpent)
         if isinstance(error, self.private) and not for_peers:
             reason = f"{type(error).__name__}; the log of that node has the details"

@@ -12,7 +12,10 @@ from types import TracebackType
 from typing import ClassVar, Literal, Protocol, Self
 
 from p2pfl.errors import (
+    DiskFault,
+    HandshakeFailed,
     LinkError,
+    LinkFault,
     PrivacySpent,
     RemoteDiverged,
     RemoteProtocolError,
@@ -28,10 +31,12 @@ __all__ = [
     "AggregationFailed", "BudgetSpent", "Cause", "ClockWrong", "CourseEnded", "Event", "EventStream", "HandlerFailed",
     "Listening", "MessageIgnored", "Observer", "Observers", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerNamed",
     "PeerRefused", "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded", "RoundStarted", "Trouble",
-    "UpdateMissing", "Waiting",
+    "UpdateMissing", "WaitKind", "Waiting",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.events")
+WaitKind = Literal["end", "unfinished", "too_few", "models", "other"]
+"""The kind of a wait; see `Node.waiting`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +97,8 @@ class PeerLost(Event):
 
     peer: str
     reason: str
+    fault: LinkFault = field(default="other", kw_only=True, repr=False)
+    """The kind of `reason`."""
 
     def __str__(self) -> str:
         return f"{self.peer[:10]} is gone: {self.reason}"
@@ -107,6 +114,17 @@ class PeerUnreached(Trouble):
     address: str
     reason: str
     retry_seconds: float
+    fault: LinkFault = field(default="other", kw_only=True, repr=False)
+    """The kind of `reason`."""
+    expected: str = field(default="", kw_only=True, repr=False)
+    """The id of the peer that was dialled, if another one has answered."""
+
+    @classmethod
+    def because(cls, address: str, error: Exception, retry_seconds: float) -> Self:
+        """The event for the error of a dial."""
+        fault = error.fault if isinstance(error, LinkError) else "other"
+        expected = error.expected if isinstance(error, HandshakeFailed) else ""
+        return cls(address, str(error), retry_seconds, fault=fault, expected=expected)
 
     def __str__(self) -> str:
         then = f"next try in {self.retry_seconds:.1f} s" if math.isfinite(self.retry_seconds) else "not tried again"
@@ -180,6 +198,8 @@ class HandlerFailed(Trouble):
     reason: str
     task: str = field(default="", kw_only=True, repr=False)
     """Words for the request; empty for a user's own, which `message` names."""
+    disk: DiskFault = field(default="", kw_only=True, repr=False)
+    """The state of this host's disk, if that is the cause."""
 
     def __str__(self) -> str:
         if self.task:
@@ -203,6 +223,8 @@ class Waiting(Event):
 
     what: str
     seconds: float
+    kind: WaitKind = field(default="other", kw_only=True, repr=False)
+    """See `Node.waiting`."""
 
     def __str__(self) -> str:
         return f"waiting for {self.what} ({self.seconds:.0f} s)"
@@ -300,6 +322,8 @@ class CourseEnded(Event):
     reason: str
     idle: int = field(default=0, kw_only=True, repr=False)
     """The rounds that brought nothing from other nodes, if they are more than a quarter. `reason` then warns of it."""
+    is_spent: bool = field(default=False, kw_only=True, repr=False, compare=False)
+    """Whether this node has led the course, and ended it because the privacy budget is spent."""
 
     @classmethod
     def after(cls, rounds: int, early: str, idle: int, what: str) -> Self:

@@ -11,7 +11,7 @@ from functools import lru_cache
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
-from p2pfl.errors import ConfigError, ListenFailed, UserError, require
+from p2pfl.errors import ConfigError, LinkFault, ListenFailed, UserError, require
 from p2pfl.link.address import Address
 from p2pfl.link.base import (
     TRIAL,
@@ -26,7 +26,17 @@ from p2pfl.link.base import (
 )
 from p2pfl.link.tcp.peer_addresses import check_advertised
 from p2pfl.node.dialing import Dialler
-from p2pfl.node.events import Event, EventStream, Listening, Observer, Observers, PeerJoined, PeerLost, PeerRefused
+from p2pfl.node.events import (
+    Event,
+    EventStream,
+    Listening,
+    Observer,
+    Observers,
+    PeerJoined,
+    PeerLost,
+    PeerRefused,
+    WaitKind,
+)
 from p2pfl.node.flow.home import Home
 from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.introductions import Introductions
@@ -496,16 +506,24 @@ class Node:
         """Report an event to all observers, or to the log if there are none. Roles use it for events of their own."""
         self._observers.push(event)
 
-    def waiting(self, what: WaitWords) -> AbstractContextManager[Callable[[str], None]]:
+    def waiting(self, what: WaitWords, *, kind: WaitKind = "other") -> AbstractContextManager[Callable[[str], None]]:
         """Report `what` in Waiting events while the block lasts. Gives a function that changes the text.
 
         `what` may be a function that gives the text, if that changes more often than it is reported.
-        """
-        return self._waits.declared(what)
 
-    def waits(self) -> list[tuple[str, float]]:
-        """Everything that the node waits for now, and since when on the loop's clock."""
-        return self._waits.now()
+        `kind` tells the status what the wait means. "end": for the end of the course, as clients always do.
+        "unfinished": for nodes that still have rounds to run. "too_few": for enough peers to run a round at all.
+        "models": for what the neighbours send in a round.
+        """
+        return self._waits.declared(what, kind)
+
+    def waits(self, *, without: Collection[WaitKind] = ()) -> list[tuple[str, float]]:
+        """Everything that the node waits for now, and since when on the loop's clock. `without`: kinds to leave out."""
+        return [(what, since) for what, since, kind in self._waits.now() if kind not in without]
+
+    def is_waiting(self, kind: WaitKind) -> bool:
+        """Whether the node has a wait of this kind."""
+        return any(wait.kind == kind for wait in self._waits.now())
 
     @property
     def changes(self) -> int:
@@ -547,10 +565,10 @@ class Node:
             self.guard.linked(peer)
         self._gossip.greet(peer)
 
-    def lost(self, peer: Peer, reason: str) -> None:
+    def lost(self, peer: Peer, reason: str, fault: LinkFault = "other") -> None:
         """Report that a peer is no longer linked."""
         self.relay.lost(peer, reason)
-        self.emit(PeerLost(peer.id, reason))
+        self.emit(PeerLost(peer.id, reason, fault=fault))
         self.notify_change()
 
     def spawn(self, work: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:

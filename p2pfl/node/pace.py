@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Literal
 
-from p2pfl.errors import LinkSilent
+from p2pfl.errors import LinkFault, LinkSilent
 from p2pfl.node.events import Event
 from p2pfl.node.peer import Peer
 
@@ -260,7 +260,7 @@ class Pace:
         is_adaptive = self.uses_credit and not self._deadline_seconds
         if (self._credit(record) <= seconds) if is_adaptive else (record.silent_seconds > self.limit()):
             record.misses += 1
-            hang_up([peer], f"nothing was heard for {record.silent_seconds:.1f} s")
+            hang_up([peer], f"nothing was heard for {record.silent_seconds:.1f} s", "silent")
         if is_adaptive:
             self._charge(record, seconds)
 
@@ -290,11 +290,13 @@ class Pace:
 
 
 def hang_up(
-    peers: Iterable[Peer | None], reason: str = "it took far longer than recent rounds; see course.deadline_seconds"
+    peers: Iterable[Peer | None],
+    reason: str = "it took far longer than recent rounds; see course.deadline_seconds",
+    fault: LinkFault = "other",
 ) -> None:
     """End the links to peers that have been given up. No round waits for them until they link again."""
     for connection in [each for peer in peers if peer is not None for each in peer.connections]:
-        connection.link.abort(LinkSilent(reason))
+        connection.link.abort(LinkSilent(reason, fault=fault))
 
 
 def _now() -> float:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from p2pfl.errors import LinkClosed, LinkError, LinkRefused, MessageError, P2pflError, RemoteProtocolError
+from p2pfl.errors import LinkClosed, LinkError, LinkFault, LinkRefused, MessageError, P2pflError, RemoteProtocolError
 from p2pfl.link.base import LinkStatistics
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import MessageIgnored, PeerMisbehaved
@@ -268,7 +268,7 @@ class Peer:
         self._left = True
         self.lost_at = None
         if connection is self.active:
-            self._fall_back(f"it said goodbye: {reason}")
+            self._fall_back(f"it said goodbye: {reason}", "goodbye")
 
     def detached(self, connection: Connection, error: LinkError) -> None:
         """Remove a connection that has ended."""
@@ -284,7 +284,7 @@ class Peer:
             # otherwise the link never worked, and nothing was lost
             elif connection.link.statistics.packets_received or not refused:
                 self.lost_at = asyncio.get_running_loop().time()
-            self._fall_back(str(error))
+            self._fall_back(str(error), error.fault)
         if not isinstance(error, LinkClosed) or not self.connections:
             self.dispatch.streams.lost(self, error)
         self.node.notify_change()  # wakes those that wait for a message of the peer
@@ -351,13 +351,13 @@ class Peer:
 
     # -- which connection is the active one ------------------------------------------------------------------------
 
-    def _fall_back(self, reason: str) -> None:
+    def _fall_back(self, reason: str, fault: LinkFault = "other") -> None:
         """Replace the active connection, which has ended, by a duplicate that is still open."""
         staying = [connection for connection in self.connections if connection not in self._leaving]
         self._loss = reason
-        self._choose(staying[-1] if staying else None)
+        self._choose(staying[-1] if staying else None, fault)
 
-    def _choose(self, chosen: Connection | None) -> None:
+    def _choose(self, chosen: Connection | None, fault: LinkFault = "other") -> None:
         before, self.active = self.active, chosen
         self.node.relations += before is not chosen
         if chosen is not None:
@@ -370,7 +370,7 @@ class Peer:
                 gone, self._gone = self._gone, None
                 if gone is not None:
                     gone.set()
-                self.node.lost(self, self._loss)
+                self.node.lost(self, self._loss, fault)
         elif chosen is not before:
             self.node.linked_to(self, again=before is not None)
 

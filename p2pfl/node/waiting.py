@@ -7,11 +7,11 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.errors import LinkClosed
 from p2pfl.link.base import Tunnelling
-from p2pfl.node.events import Event, Waiting
+from p2pfl.node.events import Event, Trouble, Waiting, WaitKind
 from p2pfl.text import some
 
 if TYPE_CHECKING:
@@ -23,6 +23,14 @@ __all__ = ["Change", "OwnWork", "Patience", "WaitWords", "Waits", "missing_seats
 _MAX_WAITS = 20  # reasons to wait that are remembered
 WaitWords = str | Callable[[], str]
 """Says what is waited for. A function is called only when the wait is reported."""
+
+
+class OpenWait(NamedTuple):
+    """Something that a node waits for. `since` is a time on the loop's clock."""
+
+    what: str
+    since: float
+    kind: WaitKind = "other"
 
 
 class OwnWork:
@@ -103,18 +111,18 @@ class Waits:
     def __init__(self, node: Services, peers: Iterable[Peer]) -> None:
         self._node = node
         self._peers = peers
-        self._declared: dict[object, tuple[WaitWords, float]] = {}
+        self._declared: dict[object, tuple[WaitWords, float, WaitKind]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._over = False
 
     @contextmanager
-    def declared(self, what: WaitWords) -> Iterator[Callable[[str], None]]:
+    def declared(self, what: WaitWords, kind: WaitKind) -> Iterator[Callable[[str], None]]:
         """See Node.waiting."""
         key = object()
         since = asyncio.get_running_loop().time()
 
         def reword(words: WaitWords) -> None:
-            self._declared[key] = (words, since)
+            self._declared[key] = (words, since, kind)
 
         reword(what)
         self.watch()
@@ -136,40 +144,51 @@ class Waits:
         if self._timer is not None:
             self._timer.cancel()
 
-    def now(self) -> list[tuple[str, float]]:
-        """Everything that is waited for now, and since when on the loop's clock."""
+    def now(self) -> list[OpenWait]:
+        """Everything that is waited for now."""
         asked: dict[tuple[str, str], tuple[list[str], float]] = {}
-        held: list[tuple[str, float]] = []
+        held: list[OpenWait] = []
         for peer in self._peers:
             for connection in peer.connections:
                 for tag, task, since in connection.open_asks():
                     kind = ("" if task else tag, task)
                     names, first = asked.get(kind, ([], since))
                     asked[kind] = ([*names, peer.name], min(first, since))
-                held.extend((f"{peer.name} {why}", since) for why, since in connection.held_back())
-        answers = [(_answers(*kind, names), since) for kind, (names, since) in asked.items()]
-        declared = [(what if isinstance(what, str) else what(), since) for what, since in self._declared.values()]
+                held.extend(OpenWait(f"{peer.name} {why}", since) for why, since in connection.held_back())
+        answers = [OpenWait(_answers(*kind, names), since) for kind, (names, since) in asked.items()]
+        declared = [
+            OpenWait(what if isinstance(what, str) else what(), since, kind)
+            for what, since, kind in self._declared.values()
+        ]
         return [*declared, *held, *answers]
 
     def _report(self, period: float) -> None:
         self._timer = None
         now = asyncio.get_running_loop().time()
         waits = self.now()
-        for what, since in waits:
+        for what, since, kind in waits:
             if now - since >= 0.99 * period:
-                self._node.emit(Waiting(what, now - since))
+                self._node.emit(Waiting(what, now - since, kind=kind))
         if waits:
             self.watch()
 
 
 class Patience:
-    """Limits the reports about a long wait: each comes after twice the time of the last one."""
+    """Limits the reports about what lasts.
+
+    Each report of a long wait comes after twice the time of the last one. Each kind of trouble with the disk is
+    reported once, and again when the state of the disk has changed.
+    """
 
     def __init__(self) -> None:
         self._told: dict[str, float] = {}  # recently reported reasons to wait, each with its duration at that time
+        self._disk = ""  # its last known state
+        self._told_of_disk: set[type[Event]] = set()  # in that state
 
     def tells(self, event: Event) -> bool:
         """Whether to report this event. The caller must then report it."""
+        if disk := getattr(event, "disk", ""):
+            return self._tells_of_disk(event, disk)
         if not isinstance(event, Waiting):
             return True
         told = self._told.get(event.what, 0.0)
@@ -180,6 +199,14 @@ class Patience:
         if len(self._told) > _MAX_WAITS:
             del self._told[next(iter(self._told))]
         return True
+
+    def _tells_of_disk(self, event: Event, disk: str) -> bool:
+        if disk != self._disk:
+            self._disk = disk
+            self._told_of_disk.clear()
+        is_repeated = isinstance(event, Trouble) and type(event) in self._told_of_disk
+        self._told_of_disk.add(type(event))
+        return not is_repeated
 
 
 def _answers(tag: str, task: str, names: Sequence[str]) -> str:

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from p2pfl.errors import JournalError
+from p2pfl.errors import DiskFault, JournalError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Commit, Journal
 from p2pfl.journal.state import State
@@ -25,6 +25,11 @@ class RoundCommitted(Event):
 
     round: int
     certificate: Certificate | None
+
+    @property
+    def disk(self) -> str:
+        """The state of this host's disk."""
+        return "working"
 
     def __str__(self) -> str:
         made_of = "" if self.certificate is None else f": {len(self.certificate.contributions)} updates"
@@ -47,6 +52,8 @@ class NotDurable(Trouble):
 
     what: str
     reason: str
+    disk: DiskFault = field(default="", kw_only=True, repr=False)
+    """The state of this host's disk, if that is the cause."""
 
     def __str__(self) -> str:
         return f"WARNING: {self.what} would not survive a crash: {self.reason}"
@@ -80,7 +87,7 @@ class RoundStore:
         try:
             await self.journal.commit(Commit(rounds, state, certificate, metrics, final))
         except JournalError as error:
-            node.emit(NotDurable(f"round {rounds}", str(error)))
+            node.emit(NotDurable(f"round {rounds}", str(error), disk=error.disk))
         else:
             node.emit(RoundCommitted(rounds, certificate))
 
@@ -91,7 +98,7 @@ class RoundStore:
         try:
             await self.journal.commit(Commit(rounds, state, certificate), is_restored=True)
         except JournalError as error:
-            node.emit(NotDurable(f"round {rounds}", str(error)))
+            node.emit(NotDurable(f"round {rounds}", str(error), disk=error.disk))
 
     async def conclude(self, node: Node, rounds: int, result: State, end: Callable[[], None]) -> None:
         """Save the result of a course, and then call `end`.
@@ -117,6 +124,6 @@ class RoundStore:
         try:
             await self.journal.keep(name, state)
         except JournalError as error:
-            node.emit(NotDurable(f"the saved {name!r}", str(error)))
+            node.emit(NotDurable(f"the saved {name!r}", str(error), disk=error.disk))
             return False
         return True

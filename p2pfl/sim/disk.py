@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Iterable
 from random import Random
 
@@ -66,7 +67,7 @@ class SimulatedDisk:
 
     def _check_room(self, name: str) -> None:
         if self.full or (self.is_nearly_full and HELD_FILE.fullmatch(name)):
-            raise JournalError(f"{name} cannot be written: the disk is full")
+            raise JournalError(f"{name} cannot be written: the disk is full") from OSError(errno.ENOSPC, "full")
 
     def read(self, name: str) -> bytes | None:
         """See Disk."""

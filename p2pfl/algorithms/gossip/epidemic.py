@@ -70,7 +70,7 @@ class EpidemicNode(AsyncGossip):
     async def _exchange(self, node: Node, round: int, trained: Tensor) -> dict[int, Tensor]:
         """Send our model to some neighbours, and collect the models of others, by seat."""
         picked = self._picked(node, self._neighbors, self._settings.fanout, self._draw("recipients", round))
-        with node.waiting(f"models of round {round + 1}"), suppress(TimeoutError):
+        with node.waiting(f"models of round {round + 1}", kind="models"), suppress(TimeoutError):
             async with asyncio.timeout(self._settings.wait_seconds):
                 await node.tell_all(picked, Model(round, await self._learner.encoded(trained)))
                 while not 0 < self._settings.enough <= len(self._mailbox[round]):

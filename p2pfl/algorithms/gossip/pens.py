@@ -145,7 +145,7 @@ class PensNode(AsyncGossip):
         """Send our model to some of these seats, and wait for the models of others."""
         picked = self._picked(node, seats, self._settings.fanout, self._draw("recipients", round))
         until = asyncio.get_running_loop().time() + self._settings.wait_seconds
-        with node.waiting(f"models of round {round + 1}"):
+        with node.waiting(f"models of round {round + 1}", kind="models"):
             await node.tell_all(picked, Model(round, await self._learner.encoded(trained)))
             await asyncio.sleep(max(0.0, until - asyncio.get_running_loop().time()))
 

@@ -276,7 +276,7 @@ class PushSumNode(OwnPace):
 
     async def _gather(self, node: Node, round: int, senders: Collection[int]) -> None:
         """Wait until all neighbours that we hear have sent us their shares and answered ours."""
-        with node.waiting(f"the shares of round {round + 1}"), suppress(TimeoutError):
+        with node.waiting(f"the shares of round {round + 1}", kind="models"), suppress(TimeoutError):
             async with asyncio.timeout(self._settings.deadline_seconds or None):
                 looked = node.changes
                 while self._owes(node) or any(self._lacks(node, other, round) for other in senders):

@@ -100,7 +100,7 @@ class Edge(Remembering):
         else:
             await self._clients.assemble(node, len(self._clients.seats))
         self._ready.set()
-        with node.waiting("the end of the course"):
+        with node.waiting("the end of the course", kind="end"):
             await self._over.wait()
         try:
             await self._clients.finish(node, Finish(self._rounds, await self._learner.encoded(self.params)))

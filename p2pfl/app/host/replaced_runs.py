@@ -80,7 +80,7 @@ class _Follower:
                 if not self.leader or self.node.peer(self.leader).connected:
                     since = None
                 elif isinstance(event, PeerUnreached) and event.address == self.address:
-                    stranger = f"but {self.leader[:10]} was expected" in event.reason
+                    stranger = event.expected == self.leader
                     since = (since or clock()) if stranger else None
                     if since is not None and clock() - since >= _STRANGER_SECONDS and await self._depends():
                         return PeersLost(

@@ -179,10 +179,8 @@ class StatusBoard:
             status.command = self.command
         needs_enough = facts.is_open or facts.shape.settings.is_elected
         if status.state == "starting" or (needs_enough and status.state == "waiting"):
-            waits = (
-                what for what, _ in tracker.node.waits() if what != "the end of the course"
-            )  # as clients always do
-            reason = next((f"it waits for {what}" for what in waits), "")
+            waits = tracker.node.waits(without=("end",))  # clients always wait for that
+            reason = next((f"it waits for {what}" for what, _ in waits), "")
         add_sentences(status, facts, gone, reason, tracker.census())
         return status
 
@@ -223,8 +221,7 @@ class StatusBoard:
         tracker = self.tracker
         if tracker.started is None:
             return "starting"
-        needed = " a sum" if tracker.facts.shape.settings.is_elected else "no rounds alone"
-        if status.coordinator in gone or any(needed in what for what, _ in tracker.node.waits()):
+        if status.coordinator in gone or tracker.node.is_waiting("too_few"):
             return "waiting"
         if status.peers is not None:
             return "waiting" if status.peers.may_fail < 0 or status.peers.leader is None else "running"
@@ -234,9 +231,7 @@ class StatusBoard:
             return "running"
         at_work = any(member.state in ("training", "sending") for member in status.members)
         if status.view == "gossip":
-            waits = (
-                tracker.facts.in_step and not at_work and any(" of round " in what for what, _ in tracker.node.waits())
-            )
+            waits = tracker.facts.in_step and not at_work and tracker.node.is_waiting("models")
         elif tracker.open:
             waits = not at_work and status.here < (status.needed or 0)
         else:

@@ -50,10 +50,9 @@ class DiskReports:
         }
         return self._failures
 
-    def failed_here(self, reason: str) -> None:
+    def failed_here(self, *, full: bool) -> None:
         """Note a failure of this node's disk, and tell the others once in a round."""
         node, facts = self._tracker.node, self._tracker.facts
-        full = any(words in reason.lower() for words in ("no space", "is full", "quota"))
         if self._note(facts.seat, full=full):
             for seat in facts.below if facts.view == "gossip" else (facts.above,):
                 if seat is not None and (peer := node.at(seat)) is not None:

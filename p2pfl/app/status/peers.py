@@ -11,6 +11,7 @@ from itertools import islice
 from p2pfl.app.status.census import PeerCensus
 from p2pfl.app.status.rounds import MAX_MEMBERS, RoundTracker, SeatHistory
 from p2pfl.app.status.status import MemberState, MemberStatus, Turnover
+from p2pfl.errors import LinkFault
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.node.events import Event, PeerJoined, PeerLost, PeerUnreached
 
@@ -24,6 +25,7 @@ class LinkChange:
     time: float
     loss: str = ""  # why it ended, or why the last attempt to dial failed; empty while there is a link
     again: bool = False  # whether it began after a loss
+    fault: LinkFault = "other"  # the kind of `loss`
 
 
 class MemberTable:
@@ -39,12 +41,13 @@ class MemberTable:
             case PeerJoined(peer):
                 self.changes[peer] = LinkChange(time.time(), again=self.changes.pop(peer, None) is not None)
             case PeerLost(peer, reason):
-                self.changes[peer] = LinkChange(time.time(), reason)
+                self.changes[peer] = LinkChange(time.time(), reason, fault=event.fault)
             case PeerUnreached(address, reason):
                 for peer, change in self.changes.items():
                     member = self._tracker.node.members.get(peer) if change.loss else None
                     if member is not None and address in member.addresses:
                         change.loss = reason
+                        change.fault = event.fault
         if isinstance(event, PeerLost) and self._tracker.facts.is_open and self._tracker.facts.view == "gossip":
             del self.changes[event.peer]  # nobody waits for it, and the turnover tells of it
         if len(self.changes) > 2 * MAX_MEMBERS:

@@ -30,7 +30,6 @@ __all__ = ["CONTENT_TYPE", "NodeMetrics"]
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 MAX_PEERS = 100  # peers with metrics of their own; the others count in the totals only
 MAX_WORDS = 30  # names of one kind that roles choose: metrics of a round, reasons to wait
-_ORDINARY_WAITS = ("the end of the course", "neighbours that have not finished", "nodes that have rounds to run")
 """Healthy nodes wait for these for hours."""
 
 _HAPPENED: Mapping[type[Event], tuple[str, str]] = {
@@ -162,9 +161,7 @@ class NodeMetrics:
     def _longest_waits(self) -> dict[str, float]:
         now = asyncio.get_running_loop().time()
         longest: dict[str, float] = {}
-        for what, since in self._node.waits():
-            if what in _ORDINARY_WAITS:
-                continue
+        for what, since in self._node.waits(without=("end", "unfinished")):  # these are ordinary
             words = re.sub(r"\d+", "N", plain(what).partition(" from ")[0])
             words = words if _admitted(self._waits, words, MAX_WORDS) else "something else"
             longest[words] = max(longest.get(words, 0.0), now - since)

@@ -25,14 +25,14 @@ _MAX_ROWS = 4  # of one kind
 _FEW = 24  # with more members, some are always missing; they get rows only if the run waits for them
 _START = "Start it again with the same command. In its folder, this shows where it stopped:"
 _LOOK = "See whether it has power and network."
-_LOSSES = (  # words in the reason for a lost link, what they mean, and what to do
-    ("Connection refused", "The host answers, p2pfl on it does not.", _START),
-    ("said goodbye", "p2pfl on it was stopped.", _START),
-    ("without a goodbye", "Its connection was closed without a goodbye, as after a crash.", _START),
-    ("nothing was heard", "It does not answer any more.", _LOOK),
-    ("did not answer", "It does not answer.", _LOOK),
-    ("No route to host", "The host does not answer.", _LOOK),
-)
+_LOSSES = {  # by the fault of a lost link: what it means, and what to do
+    "refused": ("The host answers, p2pfl on it does not.", _START),
+    "goodbye": ("p2pfl on it was stopped.", _START),
+    "truncated": ("Its connection was closed without a goodbye, as after a crash.", _START),
+    "silent": ("It does not answer any more.", _LOOK),
+    "timeout": ("It does not answer.", _LOOK),
+    "no_route": ("The host does not answer.", _LOOK),
+}
 _WARNINGS = {  # by the type of an event: the title, and what to do
     "UpdateMissing": ("An update could not be used", "Read the log of that node."),
     "AggregationFailed": ("A round had no result", "See whether enough nodes finish their rounds."),
@@ -65,8 +65,8 @@ class TroubleList:
     def push(self, event: Event) -> None:
         """Follow an event of the node."""
         match event:
-            case NotDurable(_, reason) | LeaderCannotSave(reason):
-                self.disks.failed_here(reason)
+            case NotDurable(disk=disk) | LeaderCannotSave(disk=disk):
+                self.disks.failed_here(full=disk == "full")
             case SumDistorted(setting=setting):
                 self._distortions[setting] = (time.time(), event)
             case PeerRefused() | UpdateMissing(cause="late" | "lost"):
@@ -95,8 +95,7 @@ class TroubleList:
         elif not change.loss:
             meaning, advice = "It is connected again, and has not taken its seat yet.", ""
         else:
-            known = ((meaning, advice) for words, meaning, advice in _LOSSES if words in change.loss)
-            meaning, advice = next(known, (f"The link ended: {change.loss[:200]}", _LOOK))
+            meaning, advice = _LOSSES.get(change.fault, (f"The link ended: {change.loss[:200]}", _LOOK))
         command, theirs = "p2pfl status" * (advice == _START), () if record is None else record.addresses
         if advice == _LOOK and (addresses := theirs or self._tracker.node.addresses) and addresses[0].startswith("ws"):
             command = f"p2pfl doctor --peers {shlex.quote(addresses[0])}"

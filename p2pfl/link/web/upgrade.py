@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import ssl
 from collections.abc import Iterable
@@ -12,7 +13,7 @@ import aiohttp
 from aiohttp import hdrs
 from aiohttp.client_proto import ResponseHandler
 
-from p2pfl.errors import HandshakeFailed, LinkError, LinkRefused, PeerUnreachable
+from p2pfl.errors import HandshakeFailed, LinkError, LinkFault, LinkRefused, PeerUnreachable
 from p2pfl.link.address import Address
 from p2pfl.link.encrypted.handshake import Versions, choose_subprotocol, offered_subprotocols
 from p2pfl.link.tcp.peer_addresses import guarded_socket, resolve_heard
@@ -24,6 +25,7 @@ from p2pfl.link.web.tls import TlsSettings
 __all__ = ["PASS_UPGRADE", "Upgrade", "subprotocols"]
 
 PASS_UPGRADE = "let the proxy use HTTP/1.1 and pass on the headers Upgrade and Connection"
+_FAULTS: dict[int | None, LinkFault] = {errno.ECONNREFUSED: "refused", errno.EHOSTUNREACH: "no_route"}
 _OLD_TLS = ("TLSV1_ALERT_PROTOCOL_VERSION", "UNSUPPORTED_PROTOCOL")  # reasons that OpenSSL gives
 
 
@@ -74,7 +76,9 @@ class Upgrade:
             mend = "check whether a firewall blocks it"
             if self.proxy is not None:
                 raise self.proxy.failure(target, f"brought no answer within {seconds:g} s", mend) from error
-            raise PeerUnreachable(f"{target} did not answer within {seconds:g} s; {mend}") from error
+            raise PeerUnreachable(
+                f"{target} did not answer within {seconds:g} s", remedy=mend, fault="timeout"
+            ) from error
         except (aiohttp.ClientConnectorDNSError, UnicodeError) as error:
             raise PeerUnreachable(f"{target}: the host name is unknown; correct the address") from error
         except aiohttp.ClientSSLError as error:
@@ -140,7 +144,8 @@ def _unconnected(target: Address, error: OSError) -> LinkError:
             f"{target} closed the connection during the TLS handshake, so it is busy or offers only TLS 1.2; if this "
             "lasts, enable TLS 1.3 in the proxy or load balancer there"
         )
-    return PeerUnreachable(f"{target}: {system_words(error)}; check that the node is running there, and the port")
+    remedy = "check that the node is running there, and the port"
+    return PeerUnreachable(f"{target}: {system_words(error)}", remedy=remedy, fault=_FAULTS.get(error.errno))
 
 
 def _declined(target: Address, error: aiohttp.WSServerHandshakeError, versions: Versions) -> LinkError:

@@ -124,4 +124,4 @@ class ContactFinder:
             node.accept(link := await node.relay.dial(address, heard=True))
             self._met[address] = link.remote
         except LinkError as error:
-            node.emit(PeerUnreached(address, str(error), _PAUSE_SECONDS))
+            node.emit(PeerUnreached.because(address, error, _PAUSE_SECONDS))

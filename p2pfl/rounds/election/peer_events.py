@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from p2pfl.errors import DiskFault
 from p2pfl.node.events import Event, Trouble
 from p2pfl.text import plain
 
@@ -15,6 +16,8 @@ class LeaderCannotSave(Trouble):
     """This node cannot save a round, and so cannot propose it. Another node takes the lead."""
 
     reason: str
+    disk: DiskFault = field(default="", kw_only=True, repr=False)
+    """The state of this host's disk, if that is the cause."""
 
     def __str__(self) -> str:
         return f"WARNING: this node gives up the lead, because it cannot save the round: {self.reason}"

@@ -298,7 +298,7 @@ class TrainingPeer:
             if self._is_left_behind(node):
                 raise PeersLost("the other nodes left as this one joined; if the course is not over, join again later")
         what = "" if self._parts.secrecy is None else self._awaited_peers(node)
-        with node.waiting(what) if what else nullcontext():
+        with node.waiting(what, kind="too_few") if what else nullcontext():
             await node.change(looked)
 
     def _awaited_peers(self, node: Node) -> str:
@@ -485,7 +485,7 @@ class TrainingPeer:
         except Deposed:
             return
         except JournalError as error:  # a leader must be able to save what it proposes
-            node.emit(LeaderCannotSave(str(error)))
+            node.emit(LeaderCannotSave(str(error), disk=error.disk))
             self.consensus.resign()
 
     async def _await_voters(self, node: Node) -> None:

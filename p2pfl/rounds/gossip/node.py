@@ -262,7 +262,7 @@ class Gossiping:
             self._overlay.turn()
         if waits := self._waits_alone and self._is_alone(node):
             seconds = self._settings.rejoin_seconds + 2 * self._clock.usual * (self._settings.rounds - self._round)
-            with node.waiting("a neighbour; this node runs no rounds alone"):
+            with node.waiting("a neighbour; this node runs no rounds alone", kind="too_few"):
                 await wait_while(node, lambda: self._is_alone(node), None if self._settings.endless else seconds)
             if self._is_alone(node):
                 node.emit(WentOnAlone(self._round + 1, ()))
@@ -338,7 +338,7 @@ class Gossiping:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_GREETING_SECONDS):
                         await greeted.wait()
-            with node.waiting("neighbours that have not finished"):
+            with node.waiting("neighbours that have not finished", kind="unfinished"):
                 await self._outlast(node, needing)
             if self.finale is not None and self._is_last_stop:
                 await self.finale(node)

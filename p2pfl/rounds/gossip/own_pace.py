@@ -266,7 +266,7 @@ class OwnPace(Gossiping):
         if not self._finished:
             self._finish(node)
             until = max(until, now + now - self._began)
-        with node.waiting("nodes that have rounds to run"):
+        with node.waiting("nodes that have rounds to run", kind="unfinished"):
             if await self._all_finished(node, until):
                 return False
         self._round = round

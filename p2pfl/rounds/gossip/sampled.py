@@ -248,7 +248,7 @@ class Sampled(Gossiping, ABC):
         await box.over.wait()
 
     async def _aggregate(self, node: Node, round: int, box: Box) -> None:
-        with node.waiting(f"models of round {round + 1}"), suppress(TimeoutError):
+        with node.waiting(f"models of round {round + 1}", kind="models"), suppress(TimeoutError):
             async with asyncio.timeout(self._settings.wait_seconds):
                 while len(box.models) < max(1, self._enough(len(self._givers(node, round, box.position)))):
                     await node.change()
@@ -334,7 +334,7 @@ class Sampled(Gossiping, ABC):
 
     async def _watch(self, node: Node) -> None:
         """Restart the course if nothing happens for `patience_seconds`, until it is over."""
-        with node.waiting("the end of the course"):
+        with node.waiting("the end of the course", kind="end"):
             while not self._through.is_set():
                 before = self._known
                 with suppress(TimeoutError):

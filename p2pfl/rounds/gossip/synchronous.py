@@ -150,7 +150,7 @@ class Mixer(Stepping):
         seconds = self._settings.deadline_seconds or self._clock.deadline
         self._awaited = set()
         try:
-            with node.waiting(self._awaited_models):
+            with node.waiting(self._awaited_models, kind="models"):
                 async with asyncio.timeout(seconds and seconds + self._settings.round_seconds):
                     await self._hear(node, graph, box, ours)
         except TimeoutError:

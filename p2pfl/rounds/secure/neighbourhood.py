@@ -196,7 +196,7 @@ class SummingMixer(Stepping):
         collector = Collector(session, self._size(encoding), signer.verifies)
         node.agree(words_schema(session.terms.ring, collector.size))
         try:
-            with node.waiting(f"the sum of round {round + 1}"):
+            with node.waiting(f"the sum of round {round + 1}", kind="models"):
                 self._check_own(round, await self._enlist(node, collector))
                 return await self._add_up(node, collector, encoding, shared)
         except (AggregationAborted, RemoteProtocolError) as error:

@@ -228,7 +228,7 @@ class Trainer:
     async def run(self, node: Node) -> None:
         node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
         try:
-            with node.waiting("the end of the course"):
+            with node.waiting("the end of the course", kind="end"):
                 await self._over.wait()
         finally:
             self.close()

@@ -197,7 +197,7 @@ class Clients:
     async def await_another(self, node: Node, why: str) -> None:
         """Wait until one more client is available."""
         before = self.available(node)
-        with node.waiting(f"one more peer, as {why}") as reword:
+        with node.waiting(f"one more peer, as {why}", kind="too_few") as reword:
             while self.available(node) <= before:
                 node.want(self.seats)
                 if away := [seat for seat in self.seats if node.at(seat) is None]:

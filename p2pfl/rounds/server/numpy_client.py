@@ -104,7 +104,7 @@ class ArrayTrainer:
     async def run(self, node: Node) -> None:
         node.agree(self._schema)
         try:
-            with node.waiting("the end of the course"):
+            with node.waiting("the end of the course", kind="end"):
                 await self._over.wait()
         finally:
             self._owed.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Set
+from dataclasses import replace
 
 from torch import Tensor
 
@@ -26,6 +27,7 @@ from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohort_share import Totals
 from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.end_reason import EndReason
 from p2pfl.rounds.server.merit_chain import MeritChain
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening
@@ -36,10 +38,9 @@ from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["CENTRAL", "OUT_OF_BUDGET", "Best", "Leader", "Server"]
+__all__ = ["CENTRAL", "Best", "Leader", "Server"]
 
 _FIRST_TERM = 1
-OUT_OF_BUDGET = "the privacy budget is spent"  # begins the reason of a course that has ended for that
 CENTRAL = "central."  # prefix for the state of the server's half
 _CHAIN = "best_chain."  # prefix for the state of a MeritChain
 _SAMPLER = "sampler."  # prefix for the state of the sampler
@@ -95,14 +96,6 @@ class Best:
         return None
 
 
-def _all_done(rounds: int) -> str:
-    return f"all {rounds} rounds are done"
-
-
-def _out_of_budget(round: int, spent: str) -> str:
-    return f"{OUT_OF_BUDGET} at {spent}, so round {round + 1} has no sum, and the course ends with the model before it"
-
-
 class Leader(ABC):
     """Runs the rounds of a course. A fixed and an elected server differ only in how they commit a round."""
 
@@ -124,7 +117,7 @@ class Leader(ABC):
         self._stop = settings.rounds if stop is None else min(stop, settings.rounds)
         self._updates = 0
         self._idle = 0  # rounds without an update
-        self._reason = ""  # why the course is over, once it is
+        self._end: EndReason | None = None  # why the course is over, once it is
         self._settings = settings
         self._goal = settings.aim
         self._best = Best(self._goal)
@@ -184,7 +177,7 @@ class Leader(ABC):
         self._attempts.note_spent(collected)
         needed = max(self._aggregation.fewest, self._aggregation.demanded)
         if not collected.count and (spent := self._attempts.too_many_spent(needed)):
-            self._reason = _out_of_budget(round, spent)
+            self._end = EndReason.spent(round, spent)
             return False
         return await self._attempts.go_on(node, round, asked, collected, self._announce, is_first=not self._updates)
 
@@ -236,7 +229,7 @@ class Leader(ABC):
             collected = await self._collect(node, round)
         except PlanUsed:  # it adds the noise itself, and a restart has cost it a round
             collected = Collected(None, 0, 0, None)
-            self._reason = _out_of_budget(round, "the server")
+            self._end = EndReason.spent(round, "the server")
         await self._round_model()
         self._updates += collected.count
         self._idle += not (collected.count or self._reason)
@@ -249,7 +242,9 @@ class Leader(ABC):
         if self._settings.keep == "best" or self._settings.patience:  # otherwise it would hold a model for nothing
             self._best.note(self.params, metrics, self._basis(metrics, collected))
         self._round = round + 1
-        self._reason = self._reason or self._best.ended(metrics) or self._ended()
+        if self._end is None and (early := self._best.ended(metrics)):
+            self._end = EndReason("early", early)
+        self._end = self._end or self._ended()
         await self._commit(node, collected, metrics)
         node.emit(RoundEnded(self._round, collected.count, metrics))
 
@@ -260,8 +255,12 @@ class Leader(ABC):
             return collected.count if clients.rules.enough(clients.total) == clients.total else 0
         return next((count for prefix, count in clients.evaluated_examples.items() if name.startswith(prefix)), 0)
 
-    def _ended(self) -> str:
-        return _all_done(self._round) if self._round == self._settings.rounds else ""
+    def _ended(self) -> EndReason | None:
+        return EndReason.done(self._round) if self._round == self._settings.rounds else None
+
+    @property
+    def _reason(self) -> str:
+        return "" if self._end is None else str(self._end)
 
     async def _evaluate(self, node: Node, round: int) -> dict[str, float]:
         """The metrics of a round, if an evaluation is due."""
@@ -285,8 +284,8 @@ class Leader(ABC):
 
     def require_updates(self) -> None:
         """Raise NoUpdates if no round has changed the model."""
-        if not self._updates and self._reason.startswith(OUT_OF_BUDGET):
-            raise NoUpdates(f"no round brought an update: {self._reason.partition(', so ')[0]}")
+        if not self._updates and self._end is not None and self._end.kind == "spent":
+            raise NoUpdates(f"no round brought an update: {self._end.cause}")
         if not self._updates:
             raise NoUpdates(
                 f"none of {self._round} rounds brought an update; the log says why each client's update is missing; "
@@ -295,8 +294,10 @@ class Leader(ABC):
 
     def ending(self) -> CourseEnded:
         """The event for a course that is over."""
-        early = "" if self._reason == _all_done(self._round) else self._reason
-        return CourseEnded.after(self._round, early, self._idle, "no update was aggregated")
+        kind = None if self._end is None else self._end.kind
+        early = "" if kind == "done" else self._reason
+        ended = CourseEnded.after(self._round, early, self._idle, "no update was aggregated")
+        return replace(ended, is_spent=kind == "spent")
 
     def state(self) -> RoleState:
         counts: RoleState = {"round": self._round, "updates": self._updates, "ended": self._reason}
@@ -313,8 +314,9 @@ class Leader(ABC):
     def resume(self, state: RoleState) -> None:
         self.params = as_tensor(state["params"])
         self._round, self._updates, self._idle = int(state["round"]), int(state["updates"]), int(state.get("idle", 0))
-        prolonged = state["ended"] == _all_done(self._round) and self._round < self._settings.rounds
-        self._reason = "" if prolonged else str(state["ended"]) or self._ended()
+        end = EndReason.stored(str(state["ended"]), self._round)
+        is_prolonged = end is not None and end.kind == "done" and self._round < self._settings.rounds
+        self._end = None if is_prolonged else end or self._ended()
         self._best.resume(state)
         self._central.resume(below(CENTRAL, state))
         self._clients.sampler.resume(below(_SAMPLER, state))

@@ -10,7 +10,6 @@ from p2pfl.journal.certificate import Certificate
 from p2pfl.node.events import CourseEnded, RoundEnded, UpdateMissing
 from p2pfl.node.pace import FIRST_SECONDS
 from p2pfl.rounds.durable import RoundCommitted
-from p2pfl.rounds.server.server import OUT_OF_BUDGET
 from p2pfl.sim.faults.evidence import Evidence, Violation, voters_after
 from p2pfl.sim.faults.history import HistoryEntry, Injected
 from p2pfl.sim.faults.nemesis import Fault, FullDisk, Rot
@@ -30,7 +29,7 @@ def complete(evidence: Evidence) -> Iterator[Violation]:
     The exception is the round that ends a course because its privacy budget is spent.
     """
     history = evidence.history
-    spent = (ended for _, ended in history.of(CourseEnded) if evidence.planned and OUT_OF_BUDGET in ended.reason)
+    spent = (ended for _, ended in history.of(CourseEnded) if evidence.planned and ended.is_spent)
     refused = {ended.rounds for ended in spent}
     for entry, event in history.of(RoundEnded):
         if not event.participants and event.round not in refused:

@@ -155,7 +155,7 @@ class PassiveParty(_Party, ComparingParty, ABC):
         self._over = asyncio.Event()
 
     async def run(self, node: Node) -> None:
-        with node.waiting("the end of the course"):
+        with node.waiting("the end of the course", kind="end"):
             await self._over.wait()
 
     async def prepare(self, node: Node) -> None:

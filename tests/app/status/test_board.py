@@ -109,7 +109,7 @@ def test_a_budget_that_earlier_runs_have_used_ends_when_the_status_says(tmp_path
 def test_the_coordinator_hears_of_a_full_disk_and_of_its_end(tmp_path: Path) -> None:
     def fail(board: WatchedBoard) -> None:
         if board.tracker.facts.seat == 2 and len(board.seen) == 1:
-            board.push(NotDurable("the update", "No space left on device"))
+            board.push(NotDurable("the update", "No space left on device", disk="full"))
 
     seen = watched(prepared("fedavg", rounds=5), tmp_path, fail)[0].seen
     name = seen[0].members[1].name
@@ -131,7 +131,7 @@ async def test_a_gossip_node_says_for_whom_it_waits_and_keeps_its_record_over_a_
                 board.sending(X.peer_id, encode(Update(0, WEIGHT, 1, None)))
             await asyncio.sleep(5)
             assert sentence(board.status()) == "Round 1 of 5 is going on. Tartu is missing."
-            with node.waiting("the models of round 1"):
+            with node.waiting("the models of round 1", kind="models"):
                 await asyncio.sleep(5)
                 assert re.fullmatch(r"Waiting since \S+ for Tartu", sentence(board.status()))
             assert board.status().troubles[0].meaning == "p2pfl on it was stopped."

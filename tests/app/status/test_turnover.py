@@ -56,7 +56,7 @@ def test_a_paced_peer_says_that_it_pauses_and_a_lone_one_that_it_waits(tmp_path:
     waiting = []
 
     def then(board):
-        with board.tracker.node.waiting("a neighbour; this node runs no rounds alone"):
+        with board.tracker.node.waiting("a neighbour; this node runs no rounds alone", kind="too_few"):
             waiting.append(board.status())
 
     first = watched(setup, tmp_path, then)[0].seen[0]

@@ -105,7 +105,7 @@ def trouble_of_dial(error: P2pflError, expect: str | None) -> Problem:
         return Problem.TLS
     if isinstance(cause, aiohttp.ClientConnectorError):  # the port was open a moment ago
         return Problem.REFUSED if cause.os_error.errno == errno.ECONNREFUSED else Problem.NO_ROUTE
-    if expect is not None and isinstance(error, HandshakeFailed) and short_id(expect) in str(error):
+    if isinstance(error, HandshakeFailed) and error.expected == expect:
         return Problem.OTHER
     if isinstance(cause, aiohttp.WSServerHandshakeError) and cause.status == HTTPStatus.FORBIDDEN:
         return Problem.TURNED_AWAY

@@ -139,9 +139,9 @@ class Narrator(events.Observer):
 
     def _is_busy(self, event: events.Event) -> bool:
         """Whether a client reports its wait for the end of the course, while a round or another wait tells more."""
-        if not isinstance(event, events.Waiting) or event.what != "the end of the course":
+        if not isinstance(event, events.Waiting) or event.kind != "end":
             return False
-        has_other_wait = any(what != event.what for what, _ in self._node.waits())
+        has_other_wait = bool(self._node.waits(without=("end",)))
         return has_other_wait or time.monotonic() < self._active + _QUIET_SECONDS
 
     def _is_upkeep(self, event: events.Event) -> bool:

@@ -51,6 +51,7 @@ import errno
 import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import cached_property
 from typing import Literal
 
 from p2pfl.text import plain, printable
@@ -71,16 +72,17 @@ class P2pflError(Exception):
     """
 
     remedy = ""
+    _problem = ""
 
     def __init__(self, *args: object, remedy: str = "") -> None:
         super().__init__(*((f"{args[0]}; {remedy}",) if remedy else args))
         self.remedy = remedy
         self._problem = str(args[0]) if remedy else ""
 
-    @property
+    @cached_property  # a subclass may have a field of this name
     def problem(self) -> str:
         """The message without `remedy`, for a caller that has better advice."""
-        return printable(self._problem) if self.remedy else str(self)
+        return printable(self._problem) or str(self)
 
     def __str__(self) -> str:
         """The message without terminal control characters, because it may quote a peer."""

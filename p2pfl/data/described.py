@@ -52,7 +52,7 @@ class ColumnRead:
         return ", ".join(self.values[:most]) + (f" and {more} more" if more > 0 else "")
 
 
-def alike_notes(column: ColumnRead) -> list[str]:
+def alike_notes(column: ColumnRead, place: str = "") -> list[str]:
     """Notes on names in a column that differ only in capitals, width or a full stop, and may mean the same.
 
     >>> alike_notes(ColumnRead("town", "categories", ("BERN", "Basel", "Bern")))
@@ -60,14 +60,13 @@ def alike_notes(column: ColumnRead) -> list[str]:
     """
     if column.kind not in ("categories", "label"):
         return []
+    place = place or f"column {column.name!r}"
     seen: dict[str, str] = {}
     notes = []
     for value in column.values:
         first = seen.setdefault(_folded(value), value)
         if first != value:
-            notes.append(
-                f"column {column.name!r} has both {first!r} and {value!r}; write them alike if they mean the same"
-            )
+            notes.append(f"{place} has both {first!r} and {value!r}; write them alike if they mean the same")
     odd = [value for value in column.values if not is_number(value)]
     if column.kind == "label" and 2 * len(odd) < len(column.values) and odd:
         notes.append(f"label {column.name!r} has the class {odd[0]!r} among numbers; correct it if it is a mistake")

@@ -56,8 +56,10 @@ class QuietLog(Observer):
                 self._refused(event)
             case Waiting() if event.seconds >= (_STEP_SECONDS if self._is_member() else _JOINING_SECONDS):
                 self._warn(event)
-            case _:
+            case Waiting():
                 log.log(event.level, "%s", event)
+            case _:
+                log.log(event.level if self._patience.tells(event) else logging.DEBUG, "%s", event)
         if isinstance(event, PeerLost):
             self._forget(event.peer)
 

@@ -517,7 +517,7 @@ class Node:
         """
         return self._waits.declared(what, kind)
 
-    def waits(self, *, without: Collection[WaitKind] = ()) -> list[tuple[str, float]]:
+    def waits(self, *, without: tuple[WaitKind, ...] = ()) -> list[tuple[str, float]]:
         """Everything that the node waits for now, and since when on the loop's clock. `without`: kinds to leave out."""
         return [(what, since) for what, since, kind in self._waits.now() if kind not in without]
 

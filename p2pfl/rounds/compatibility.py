@@ -13,8 +13,8 @@ from p2pfl.rounds.compatibility_table import CHECKPOINTS, OWN_DATA, TABLE, VARIE
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values
 
 __all__ = [
-    "CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "Conflict", "check_options", "check_seat", "checks_itself",
-    "conflicts",
+    "CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "Conflict", "CourseRefused", "check_options", "check_seat",
+    "checks_itself", "conflicts",
 ]  # fmt: skip
 
 _TABLES = ("attack", "compress", "compress.down", "course.robust", "model", "nodes", "privacy", "train")
@@ -28,14 +28,46 @@ class _Absent:
 class Conflict:
     """A requirement that is not met. `fields`: all that it is about."""
 
-    sentence: str
+    problem: str
     fields: frozenset[str]
+    change: str = ""
+    """A remedy, in words."""
+    dispensable: str = ""
+    """The field or table whose absence is a remedy."""
+
+    @property
+    def sentence(self) -> str:
+        """The fields, the cause and the fix, on one line."""
+        return self.worded({})
+
+    def worded(self, instead: Mapping[str, str]) -> str:
+        """The sentence. `instead`: by field, advice that replaces the advice to leave it out."""
+        omission = self.dispensable and instead.get(self.dispensable, f"leave out {_shown(self.dispensable)}")
+        return f"{self.problem}; {', or '.join(filter(None, (self.change, omission)))}"
 
     def is_about(self, field: str) -> bool:
         """Whether it is about this field, or a field of this table."""
         return any(
             each == field or each.startswith(f"{field}.") or field.startswith(f"{each}.") for each in self.fields
         )
+
+
+class CourseRefused(ConfigError):
+    """A course has `conflicts` between its options, or `mistakes`, which are sentences by field or table."""
+
+    def __init__(self, conflicts: Iterable[Conflict], mistakes: Mapping[str, str] | None = None) -> None:
+        self.conflicts = tuple(conflicts)
+        self.mistakes = dict(mistakes or {})
+        fields = [field for conflict in self.conflicts for field in conflict.fields]
+        super().__init__(self.worded({}), settings=(*self.mistakes, *fields))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.conflicts, self.mistakes), {**vars(self), "args": self.args}
+
+    def worded(self, instead: Mapping[str, str]) -> str:
+        """The message, with a line for each mistake and conflict. See `Conflict.worded`."""
+        sentences = dict.fromkeys(conflict.worded(instead) for conflict in self.conflicts)
+        return "\n".join((*self.mistakes.values(), *sentences))
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,23 +103,25 @@ class _Options:
         for field, values in requirement.needs.items():
             value = self.value(field)
             if value is not _Absent and not values.allow(value):
-                yield Conflict(self._sentence(requirement, field, values), frozenset((*requirement.when, field)))
+                yield self._conflict(requirement, field, values)
 
     def _have(self, wanted: Mapping[str, Values]) -> bool:
         return all((value := self.value(name)) is not _Absent and wanted[name].allow(value) for name in wanted)
 
-    def _sentence(self, requirement: Requirement, field: str, values: Values) -> str:
-        """The fields, the cause and the fix, on one line."""
+    def _conflict(self, requirement: Requirement, field: str, values: Values) -> Conflict:
+        fields = frozenset((*requirement.when, field))
         options = [each for each in requirement.when if not each.startswith("algorithm.")]
         given = " and ".join(map(self._said, options)) or f"course.name is {self.name!r}"
         if field.startswith("algorithm."):
-            return f"{given}, which {self.name} does not support: {requirement.why}; leave out {_shown(options[0])}"
+            problem = f"{given}, which {self.name} does not support: {requirement.why}"
+            return Conflict(problem, fields, dispensable=options[0])
+        problem = f"{self._said(field)}, and {given}: {requirement.why}"
+        if values is UNSET and options:
+            return Conflict(problem, fields, "leave one of them out")
         if values is UNSET:
-            fix = "leave one of them out" if options else f"leave out {_shown(field)}"
-        else:
-            fix = f"set {field}" if values is SET else f"set {field} to {values.text}"
-            fix += f", or leave out {_shown(options[0])}" if options else ""
-        return f"{self._said(field)}, and {given}: {requirement.why}; {fix}"
+            return Conflict(problem, fields, dispensable=field)
+        change = f"set {field}" if values is SET else f"set {field} to {values.text}"
+        return Conflict(problem, fields, change, options[0] if options else "")
 
     def _said(self, field: str) -> str:
         found = self._found(field)
@@ -143,6 +177,6 @@ def check_seat(context: SeatContext, algorithm: Algorithm | None, traits: Traits
     _refuse(conflicts(algorithm, tables, traits))
 
 
-def _refuse(found: Iterable[Conflict]) -> None:
-    if lines := list(dict.fromkeys(conflict.sentence for conflict in found)):
-        raise ConfigError("\n".join(lines))
+def _refuse(found: list[Conflict]) -> None:
+    if found:
+        raise CourseRefused(found)

@@ -265,7 +265,8 @@ def _fedsage(learner: Learner, settings: FedSageSettings, clients: int) -> Strat
     require(of_nodes and bool(known.dataset.classes), f"{needs}; set data.source to a graph, and model.name to sage")
     require(clients > 1, "course.name is 'fedsage', whose clients score each other's generators; raise topology.n to 3")
     late = f"course.rounds is {settings.rounds}, but the generators take the first {2 * settings.generator_rounds}"
-    require(settings.rounds > 2 * settings.generator_rounds, f"{late}; raise it, or lower course.generator_rounds")
+    remedy = "raise it, or lower course.generator_rounds"
+    require(settings.rounds > 2 * settings.generator_rounds, late, remedy=remedy, settings=("course.rounds",))
     shape = known.dataset.input_shape[0], len(known.dataset.classes)
     generator, model = NeighbourGenerator(*shape, settings.hidden, settings.neighbours), learner.model
     stages = _Stages(settings, generator, model.layout.numel, clients)

@@ -221,7 +221,8 @@ class StatusBoard:
         tracker = self.tracker
         if tracker.started is None:
             return "starting"
-        if status.coordinator in gone or tracker.node.is_waiting("too_few"):
+        is_among_peers = tracker.facts.shape.settings.is_elected or status.view == "gossip"
+        if status.coordinator in gone or (is_among_peers and tracker.node.is_waiting("too_few")):
             return "waiting"
         if status.peers is not None:
             return "waiting" if status.peers.may_fail < 0 or status.peers.leader is None else "running"

@@ -108,7 +108,7 @@ class Verdict:
         guessed = {name: f" (guessing {_number(value)})" for name, value in quality.guessing.items()}
         if quality.interval is not None:
             low, high = map(_number, quality.interval)
-            guessed[quality.by] = f" (95 % interval {low} to {high}; {guessed[quality.by].removeprefix(' (')}"
+            guessed[quality.by] = f" (95 % interval {low} to {high}; guessing {_number(quality.guessing[quality.by])})"
         values = [f"{names[name]} {_number(v)}{guessed.get(name, '')}" for name, v in quality.metrics.items()]
         kind = "training row" if self.on_training_rows else "held-out row"
         rows = f"{counted(quality.rows, kind)} {self.scope}".rstrip()

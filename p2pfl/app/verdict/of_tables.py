@@ -131,7 +131,7 @@ class _TableJudge:
             try:
                 alone = self._alone(seat, table if held is None else table.take(~held))
             except (P2pflError, ArithmeticError, ValueError) as error:  # few rows must not cost the run its report
-                failures.append((seat, f"alone, {str(error).partition('; ')[0]}"))
+                failures.append((seat, f"alone, {error.problem if isinstance(error, P2pflError) else error}"))
                 continue
             if held is not None:
                 gains.append(self._gain(seat, alone, table.take(held), quality))

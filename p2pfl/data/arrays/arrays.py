@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import LabelsNotClasses, require
 
 __all__ = [
     "array_notes",
@@ -121,7 +121,8 @@ def class_numbers(path: Path, y: Array) -> tuple[npt.NDArray[np.int64], tuple[st
     Raises ConfigError for anything else, with the first wrong row.
     """
     kind, mend = f"{path}: y is {y.dtype} of shape {y.shape}", "give one class a row, or set data.task to regression"
-    require(y.ndim in (1, 2) and y.dtype.kind in "biufU", f"{kind}; {mend}")
+    if y.ndim not in (1, 2) or y.dtype.kind not in "biufU":
+        raise LabelsNotClasses(kind, remedy=mend)
     if y.ndim == 2 and y.shape[1] == 1:
         y = y[:, 0]
     if y.ndim == 2:
@@ -129,12 +130,12 @@ def class_numbers(path: Path, y: Array) -> tuple[npt.NDArray[np.int64], tuple[st
         odd = np.flatnonzero(((y != 0) & (y != 1)).any(1) | ((y != 0).sum(1) != 1))
         if len(odd):
             row = str(y[odd[0], :8].tolist()) + " and so on" * (y.shape[1] > 8)
-            raise ConfigError(f"{kind}, but row {odd[0]} is not one-hot: {row}; {mend} or multilabel")
+            raise LabelsNotClasses(f"{kind}, but row {odd[0]} is not one-hot: {row}; {mend} or multilabel")
         return y.argmax(1).astype(np.int64), tuple(str(number) for number in range(y.shape[1]))
     if y.dtype.kind == "f":
         odd = np.flatnonzero(~(np.isfinite(y) & (y == np.rint(y)) & (np.abs(y) < 2**53)))
         if len(odd):
-            raise ConfigError(f"{kind}, but row {odd[0]} is not a whole number: {y[odd[0]]:g}; {mend}")
+            raise LabelsNotClasses(f"{kind}, but row {odd[0]} is not a whole number: {y[odd[0]]:g}; {mend}")
         y = y.astype(np.int64)
     names, numbers = np.unique(y, return_inverse=True)
     if y.dtype.kind != "U":

@@ -81,8 +81,7 @@ def class_notes(images: Images, folder: Path) -> tuple[str, ...]:
     if 0 < images.highest.max() <= 255:
         sentence = f"images of {folder} have 16 bits but no values above 255, so they are read as 8-bit images"
         notes.append(f"{sentence}; all hosts must do the same")
-    alike = alike_notes(ColumnRead("", "categories", images.classes))
-    return (*notes, *(note.replace("column ''", str(folder), 1) for note in alike))
+    return (*notes, *alike_notes(ColumnRead("", "categories", images.classes), str(folder)))
 
 
 def level_notes(folder: Path) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.data.specs import DataSpec, is_import_path
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import ConfigError, LabelsNotClasses, require
 
 __all__ = ["WHITE", "ManyLabels", "many_labels"]
 
@@ -61,7 +61,8 @@ def many_labels(path: Path, y: Array, spec: DataSpec, *, sequences: bool) -> Man
         require(_is_binary(y), f"{kind}; give 1 where a label applies, and 0 elsewhere")
         require(task == "masks" or y.ndim == 2, f"{kind}; give one row of labels for each example")
         return ManyLabels(torch.from_numpy(y.astype(np.float32)), (), task, notes)
-    require(_is_whole(y), f"{kind}; give the numbers of classes, or set data.task to regression")
+    if not _is_whole(y):
+        raise LabelsNotClasses(kind, remedy="give the numbers of classes, or set data.task to regression")
     if task == "spans":
         ends = y.shape[1:] == (2,) and bool(((y[:, 0] >= 0) & (y[:, 0] <= y[:, 1])).all())
         require(ends, f"{kind}; give the first and the last place of each span, counted from 0")

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from p2pfl.data.limits import require_features
 from p2pfl.data.stores.small_graphs import SmallGraphs, degree_features
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import ConfigError, LabelsNotClasses, require
 
 __all__ = ["is_tu", "read_tu"]
 
@@ -59,7 +59,9 @@ def read_tu(folder: Path, *, regression: bool) -> tuple[SmallGraphs, npt.NDArray
 def _labels(stem: str, graphs: int, *, regression: bool) -> npt.NDArray[Any]:
     classes, values = Path(f"{stem}_graph_labels.txt"), Path(f"{stem}_graph_attributes.txt")
     if values.exists() and (regression or not classes.exists()):
-        require(regression, f"{values} has numbers to predict, and there are no classes; set data.task to regression")
+        if not regression:
+            problem = f"{values} has numbers to predict, and there are no classes"
+            raise LabelsNotClasses(problem, remedy="set data.task to regression")
         found = _numbers(values, np.float32, graphs)
         return found[:, 0] if found.shape[1] == 1 else found
     return _numbers(classes, np.int64, graphs)[:, 0]

@@ -211,7 +211,7 @@ def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequen
     except fastexcel.FastExcelError as error:
         raise unreadable(path, error) from error
     if found is None:
-        raise ConfigError(f"{path} has no visible sheet with cells; put the table in one")
+        raise ConfigError(f"{path} has no visible sheet with cells", remedy="put the table in one")
     (sheet, frame, top), name = found, found[0].name
     layout = _layout(path, top, frame.width, wanted, names)
     notes = layout.notes
@@ -227,7 +227,7 @@ def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequen
 def _of_text(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:
     content, notes = _as_utf8(path, content)
     if not content.strip():
-        raise ConfigError(f"{path} is empty; it needs a line of names and a line for each example")
+        raise ConfigError(f"{path} is empty", remedy="it needs a line of names and a line for each example")
     layout = _sniff(path, content, wanted, names)
     layout = replace(layout, padded=b' "' in content and _is_padded(content, layout.separator))
     rows = _count(content, b"\n", 0) + 1
@@ -372,7 +372,9 @@ def _layout(
 ) -> _Layout:
     if names:
         if len(names) != width:
-            raise ConfigError(f"data.names has {len(names)} names, but {path} has {width} columns; name each of them")
+            raise ConfigError(
+                f"data.names has {len(names)} names, but {path} has {width} columns", remedy="name each of them"
+            )
         return _Layout(names, rows[0][0] - 1, nameless=True)
     at = _header_of(rows, wanted) if wanted else None
     if at is None:
@@ -465,7 +467,7 @@ def _carefully(path: Path, content: bytes, layout: _Layout) -> tuple[pl.DataFram
                 continue
             if len(row) != width and (len(row) < width or any(map(str.strip, row[width:]))):
                 raise ConfigError(
-                    f"{path}, line {line} has {len(row)} cells where the header has {width}; correct the line"
+                    f"{path}, line {line} has {len(row)} cells where the header has {width}", remedy="correct the line"
                 )
             rows.append(row[:width])
             lines.append(line)
@@ -490,7 +492,7 @@ def _breaks(lines: Sequence[str], layout: _Layout) -> bool:
 
 
 def _unclosed(path: Path, line: int) -> ConfigError:
-    return ConfigError(f"{path}, line {line} has a quotation mark that is not closed; close it, or remove it")
+    return ConfigError(f"{path}, line {line} has a quotation mark that is not closed", remedy="close it, or remove it")
 
 
 def _grid(
@@ -511,7 +513,7 @@ def _grid(
         if not name and (_is_void(column) or _is_blank(column).all()):
             continue
         if name in columns:
-            raise ConfigError(f"{path} has two columns {name!r}; rename one of them")
+            raise ConfigError(f"{path} has two columns {name!r}", remedy="rename one of them")
         columns[name] = column if _is_void(column) else _without_formula(column)
     return Grid(columns, lines, notes, layout.nameless, layout.separator)
 
@@ -563,5 +565,5 @@ def as_polars(path: Path, frame: Any) -> pl.DataFrame:
             columns[str(name)] = of_pandas(str(name), column)
         except (TypeError, pl.exceptions.PolarsError) as error:
             mend = "give all its cells one type, such as numbers or texts"
-            raise ConfigError(f"{path}: column {str(name)!r} cannot be read ({error}); {mend}") from error
+            raise ConfigError(f"{path}: column {str(name)!r} cannot be read ({error})", remedy=mend) from error
     return pl.DataFrame(columns)

@@ -61,8 +61,8 @@ class Column:
         cells, lines, raw = self.cells.filter(kept), self.lines[kept.to_numpy()], self.raw.filter(kept)
         return replace(self, cells=cells, lines=lines, numerals=numerals, raw=raw, dates=dates)
 
-    def error(self, row: int, problem: str, mend: str) -> ConfigError:
-        return ConfigError(f"{self.path}, line {self.lines[row]}, column {self.name!r} {problem}; {mend}")
+    def error(self, row: int, problem: str, mend: str, kind: type[ConfigError] = ConfigError) -> ConfigError:
+        return kind(f"{self.path}, line {self.lines[row]}, column {self.name!r} {problem}", remedy=mend)
 
     def require(self) -> None:
         if self.cells.has_nulls():

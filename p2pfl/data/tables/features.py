@@ -34,7 +34,7 @@ from p2pfl.data.tables.numerals import numerals_of, point_notes
 from p2pfl.data.tables.one_hot import encoded_column, side_by_side
 from p2pfl.data.tables.ruled import has_cells, read_by_rule, ruled_grid
 from p2pfl.data.tables.seasons import calendar_columns
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, LabelsNotClasses
 
 __all__ = [
     "Table", "labels_of", "person_keys", "persons_of", "read_chosen", "read_columns", "read_csv", "read_recorded",
@@ -378,9 +378,9 @@ def labels_of(column: Column, spec: DataSpec) -> tuple[npt.NDArray[Any], tuple[s
         classes = column.declared.in_order(column.seen())
         if (row := _fraction(column)) is not None:
             mend = "set data.task to regression, or list the classes in data.labels"
-            raise column.error(row, f"is {column.cells[row]}, which does not look like a class", mend)
+            raise column.error(row, f"is {column.cells[row]}, which does not look like a class", mend, LabelsNotClasses)
         if is_of_names(len(classes), len(column.cells)):
-            raise ConfigError(
+            raise LabelsNotClasses(
                 f"{column.path}: label {column.name!r} has {len(classes)} classes in {len(column.cells)} rows; set "
                 "data.task to regression if it is a quantity, or data.label to another column"
             )

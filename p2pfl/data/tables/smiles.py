@@ -20,7 +20,7 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid
 from p2pfl.data.tables.column import Column
 from p2pfl.data.tables.features import labels_of, persons_of, read_columns, read_recorded
-from p2pfl.errors import require
+from p2pfl.errors import LabelsNotClasses, require
 
 __all__ = ["read_molecules", "read_unlabelled"]
 
@@ -112,6 +112,8 @@ def _several(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.fl
         flags = column.codes(("0", "1"))
         if (odd := (flags < 0) & column.cells.is_not_null().to_numpy()).any():
             row, mend = int(odd.argmax()), "write 1, 0 or nothing there, or set data.task to regression"
-            raise column.error(row, f"is {column.cells[row]!r}, which is no label of data.targets", mend)
+            raise column.error(
+                row, f"is {column.cells[row]!r}, which is no label of data.targets", mend, LabelsNotClasses
+            )
         found.append(np.where(flags < 0, np.nan, flags))
     return np.stack(found, 1).astype(np.float32)

@@ -43,10 +43,13 @@ class Columns:
             has, lacks = ("a prompt", "an answer") if self._prompt else ("an answer", "a prompt")
             known = ", ".join(_ANSWERS[:4] if self._prompt else _PROMPTS[:4])
             found = self._prompt or self._answer
-            raise ConfigError(f"{source} has {has} ({found}) but not {lacks}; call that column one of {known}")
+            raise ConfigError(
+                f"{source} has {has} ({found}) but not {lacks}", remedy=f"call that column one of {known}"
+            )
         raise ConfigError(
-            f"{source} has {there}; instructions need a column messages, or the columns prompt and answer, or "
-            "instruction and output; rename them, or name a column of plain texts in data.text"
+            f"{source} has {there}",
+            remedy="instructions need a column messages, or the columns prompt and answer, or instruction and "
+            "output; rename them, or name a column of plain texts in data.text",
         )
 
     def _first(self, names: Sequence[str]) -> str:

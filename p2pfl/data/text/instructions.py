@@ -86,7 +86,7 @@ def _records(path: Path) -> Split:
         Columns(str(path), parts[0][0] if parts[0] else ())
     except ConfigError as error:
         raise ConfigError(
-            f"with data.tokenizer, data.source is read as a table of instructions ({str(error).partition(';')[0]}); "
+            f"with data.tokenizer, data.source is read as a table of instructions ({error.problem}); "
             'if it is plain text, save it in a .jsonl file with a line {"text": "..."} for each passage, and set '
             "data.text to 'text'"
         ) from error

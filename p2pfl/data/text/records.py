@@ -85,7 +85,7 @@ def _of_file(path: Path) -> Split:
     try:
         content = unpacked(path)
     except OSError as error:
-        raise ConfigError(f"{path} cannot be read ({error}); save it again") from error
+        raise ConfigError(f"{path} cannot be read ({error})", remedy="save it again") from error
     if is_packed(path):
         _require_few(path, sum(map(content.count, (b",", b"[", b"{", b"\n"))), len(content))
     content = content.removeprefix(b"\xef\xbb\xbf").strip()
@@ -112,7 +112,9 @@ def _of_lines(path: Path, content: bytes) -> Sequence[Record]:
         except orjson.JSONDecodeError as error:
             if "Not enough memory" in error.msg:  # orjson has no other error for it
                 raise MemoryError from error
-            raise ConfigError(f"{path}, line {number} is not JSON ({error}); write an object on each line") from error
+            raise ConfigError(
+                f"{path}, line {number} is not JSON ({error})", remedy="write an object on each line"
+            ) from error
         require(isinstance(record, Mapping), f"{path}, line {number} is not an object; write one on each line")
         records.append(record)
     return records

@@ -10,7 +10,7 @@ from typing import NoReturn
 
 from p2pfl.crypto.identity import Identity, NetworkKey, is_peer_id
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.errors import LinkError, RemoteError
+from p2pfl.errors import LinkError, LinkFault, RemoteError
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.trust import NetworkKeyTrust
 from p2pfl.link.tunnel import MAX_CARRIED
@@ -62,9 +62,12 @@ class RelayedNode(Node):
         if peer.id not in self.relay.outsiders:
             super().linked_to(peer, again=again)
 
-    def lost(self, peer: Peer, reason: str) -> None:
+    def lost(self, peer: Peer, reason: str, fault: LinkFault = "other") -> None:
         """See Node."""
-        (self.relay.lost if peer.id in self.relay.outsiders else super().lost)(peer, reason)
+        if peer.id in self.relay.outsiders:
+            self.relay.lost(peer, reason)
+        else:
+            super().lost(peer, reason, fault)
 
 
 class ContactFinder:

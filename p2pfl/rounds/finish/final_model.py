@@ -72,7 +72,9 @@ def finishing(roles: tuple[object, ...], context: SeatContext) -> tuple[object, 
     gossip = next((role for role in roles if isinstance(role, Gossiping)), None)
     if gossip is None:
         lacks = "the algorithm in course.name has no role derived from Gossiping"
-        raise ConfigError(f"{lacks}; leave out course.finish and course.finetune_epochs")
+        raise ConfigError(
+            lacks, remedy="leave out course.finish and course.finetune_epochs", settings=("course.finish",)
+        )
     final = FinalModel(context, gossip)
     gossip.finale = final.make
     return *roles, *filter(None, [final.agreeing]), final

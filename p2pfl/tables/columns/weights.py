@@ -24,7 +24,7 @@ def check_weights(weights: Numbers, name: str) -> None:
 def check_scale(squares: float, name: str) -> None:
     """Raise CourseError if the total of all squared weights has too few digits."""
     if squares < _LEAST_SQUARES:
-        raise CourseError(f"course.weight is {name!r}, which is too small to add; scale it up")
+        raise CourseError(f"course.weight is {name!r}, which is too small to add", remedy="scale it up")
 
 
 def loads_of(weights: Numbers, persons: Persons) -> Numbers:
@@ -49,5 +49,6 @@ def check_spread(weights: ArrayLike, loads: ArrayLike, least: int) -> None:
     if dominated(weights, loads, least).any():
         raise CourseError(
             "course.weight lets a few rows or persons outweigh the others of their group, so that the result would "
-            "show them; truncate the largest weights, or lower course.min_rows"
+            "show them",
+            remedy="truncate the largest weights, or lower course.min_rows",
         )

@@ -125,7 +125,7 @@ def _check_weights(sums: Mapping[str, object], least: int, where: str) -> None:
     for name, fix in (("weight", "truncate the largest weights"), ("ph_test", "choose 'log', or censor far times")):
         if is_dominated(sums.get(name, ()), least):
             few = f"course.{name} lets a few rows or persons outweigh the others {where}, so that sums would show them"
-            raise CourseError(f"{few}; {fix}, or lower course.min_rows")
+            raise CourseError(few, remedy=f"{fix}, or lower course.min_rows")
 
 
 class CoxLearner(RegressionLearner):
@@ -165,7 +165,7 @@ class CoxLearner(RegressionLearner):
         """The function of time in the test of proportional hazards, at each event."""
         times, is_log = rows.roles["time"][rows.labels > 0], self.settings.ph_test == "log"
         if is_log and not times.all():
-            raise CourseError("course.ph_test is 'log', but an event has the time 0; choose 'identity'")
+            raise CourseError("course.ph_test is 'log', but an event has the time 0", remedy="choose 'identity'")
         return portable_log(times) if is_log else times
 
     def _support(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
@@ -206,7 +206,9 @@ class CoxLearner(RegressionLearner):
     def share(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
         """The share of a site. Sums by time leave it only if its course has a common baseline."""
         if self._common and self.settings.privacy == "plain" and least > 1:
-            raise CourseError(f"{_UNMASKED}; choose the baseline 'site', or let this site allow it with --min-rows 1")
+            raise CourseError(
+                _UNMASKED, remedy="choose the baseline 'site', or let this site allow it with --min-rows 1"
+            )
         if asked.stage == "census":
             return Summand({"octaves": octave_counts(rows.roles["time"])} if self._common else {})
         if self.settings.is_extended and (asked.stage in _SUPPORT or self.settings.privacy == "plain"):

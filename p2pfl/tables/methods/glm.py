@@ -124,7 +124,9 @@ class GlmLearner(RegressionLearner):
         weights = rows.roles.get("weight", np.ones(len(rows.labels)))
         offsets = rows.roles.get("offset", np.zeros(len(rows.labels)))
         if family != "gaussian" and (np.abs(offsets) > MAX_LOG).any():
-            raise CourseError(f"course.offset is {self.settings.offset!r}, which is too large; give its logarithm")
+            raise CourseError(
+                f"course.offset is {self.settings.offset!r}, which is too large", remedy="give its logarithm"
+            )
         if not self.settings.site_intercepts and any(term.kind == "site" for term in asked.terms):
             raise CourseError("this site shows its own sums only in a course with course.site_intercepts")
         if asked.stage == "census":
@@ -166,11 +168,17 @@ class GlmLearner(RegressionLearner):
         weight, labels, offsets = map(float, total.reals["weights"])
         state.whole_weights = not total.counts.get("fractions", [0])[0]
         if weight < _LEAST_WEIGHT * state.rows:
-            raise CourseError(f"course.weight is {self.settings.weight!r}, which is too small to add; scale it up")
+            raise CourseError(
+                f"course.weight is {self.settings.weight!r}, which is too small to add", remedy="scale it up"
+            )
         if asked.design.label and family != "binomial" and not asked.design.label.deviation:
-            raise CourseError(f"data.label is {event_of(asked.design)!r}, which is constant; name another column")
+            raise CourseError(
+                f"data.label is {event_of(asked.design)!r}, which is constant", remedy="name another column"
+            )
         if family == "poisson" and not labels:
-            raise CourseError(f"data.label is {event_of(asked.design)!r}, which is 0 in all complete rows; add rows")
+            raise CourseError(
+                f"data.label is {event_of(asked.design)!r}, which is 0 in all complete rows", remedy="add rows"
+            )
         sites = [
             Term(
                 name=f"(site {at + 1})", kind="site", value=at, centre=share, scale=math.sqrt(share * (1 - share)) or 1
@@ -194,7 +202,9 @@ class GlmLearner(RegressionLearner):
             sizes = zip(asked.terms, asked.fitted, strict=True)
             moving = [term.name for term, size in sizes if abs(size) > 1e-6 and term.kind != "intercept"]
             names = listed(moving) or "course.offset"
-            raise CourseError(f"data.label {event_of(design)!r} follows exactly from {names}; list one in data.drop")
+            raise CourseError(
+                f"data.label {event_of(design)!r} follows exactly from {names}", remedy="list one in data.drop"
+            )
         if robust := self._is_robust(fractions=not state.whole_weights):
             state.notes += cluster_notes(state)
             scores = symmetric(np.array(total.reals["scores"], np.float64))

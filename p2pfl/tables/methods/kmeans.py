@@ -104,7 +104,7 @@ class Lloyd(TableLearner):
         of_mean = math.fsum((totals[best, :, 1:].sum(0) * _UNIT) ** 2) / design.rows
         order = [at for at in np.argsort(-sizes[best, :, 0], kind="stable") if large[best, at, 0]]
         if not order:
-            raise CourseError(f"no cluster has {least} rows; lower course.clusters")
+            raise CourseError(f"no cluster has {least} rows", remedy="lower course.clusters")
         notes = [f"the centres still moved in round {known.round}; raise course.rounds"] * (not settled[best])
         if hidden := self.settings.clusters - len(order):
             notes.append(f"{hidden} of the clusters have fewer than {least} rows, and are left out")

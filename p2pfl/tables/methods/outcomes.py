@@ -75,17 +75,19 @@ class OutcomeLearner(TableLearner):
         if label.values is None:
             if settings.event:
                 quantity = f"course.event is set, but {label.name!r} counts as a quantity"
-                raise CourseError(f"{quantity}; leave course.event out")
+                raise CourseError(quantity, remedy="leave course.event out")
             return design
         if len(label.values) != 2:
             raise CourseError(
                 f"data.label is {label.name!r}, which has the values {listed(label.values)} at the sites, but "
-                f"{settings.name} needs two; write the same two values at all sites"
+                f"{settings.name} needs two",
+                remedy="write the same two values at all sites",
             )
         (place,) = places_of([settings.event], label.values) if settings.event else [1]
         if place < 0:
             raise CourseError(
-                f"course.event is {settings.event!r}; choose a value of {label.name!r}: {listed(label.values)}"
+                f"course.event is {settings.event!r}",
+                remedy=f"choose a value of {label.name!r}: {listed(label.values)}",
             )
         return replace(design, label=replace(label, values=[label.values[1 - place], label.values[place]]))
 

@@ -81,7 +81,7 @@ def cell_summand(asked: Enquiry, table: SiteTable, interactions: Interactions = 
     found += (_joint_places(each, table) for each in joint)
     found += [(np.full(len(table), table.place), asked.sites)] * (asked.sites > table.place)
     if sum(width for _, width in found) > _MAX_VALUES:
-        raise CourseError(f"the columns have more than {_MAX_VALUES:,} categories; list some in data.drop")
+        raise CourseError(f"the columns have more than {_MAX_VALUES:,} categories", remedy="list some in data.drop")
     counts = {
         f"{one} {other}": persons_at(table.persons, first * width + second, height * width)
         for (one, (first, height)), (other, (second, width)) in combinations_with_replacement(enumerate(found), 2)
@@ -124,7 +124,7 @@ def check_pairs(
         names.append(repr(":".join(each.name for each in factors)))
         if any(cells[cells < least].any() for cells in (counts[str(at)], counts[f"{at} {at}"])):
             rare = f"course.formula has {names[-1]}, with fewer than {least} rows or persons in a cell {where}"
-            raise CourseError(f"{rare}; leave this interaction out, or merge rare values")
+            raise CourseError(rare, remedy="leave this interaction out, or merge rare values")
     if not strict:
         return
     names.append("course.site_intercepts")

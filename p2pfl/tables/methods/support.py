@@ -60,9 +60,9 @@ def check_compared(persons: ArrayLike, terms: Sequence[Term], least: int, where:
     for term, counts in zip(terms, np.reshape(persons, (len(terms), -1)), strict=True):
         if counts[counts < least].any():
             raise CourseError(
-                f"{term.name!r} would be estimated from fewer than {least} events, rows or persons {where}, since only "
-                "those count that are at risk together and differ in it; list its column in data.drop, use wider "
-                "course.strata, or lower course.min_rows"
+                f"{term.name!r} would be estimated from fewer than {least} events, rows or persons {where}, since "
+                "only those count that are at risk together and differ in it",
+                remedy="list its column in data.drop, use wider course.strata, or lower course.min_rows",
             )
 
 

@@ -122,8 +122,8 @@ class TreeLearner(TableLearner):
         assert design.label is not None, "it is wanted"
         if self.absolute and design.label.values is not None:
             raise CourseError(
-                f"course.loss is 'absolute', but {design.label.name!r} has classes; remove it, or set data.task to "
-                "'regression'"
+                f"course.loss is 'absolute', but {design.label.name!r} has classes",
+                remedy="remove it, or set data.task to 'regression'",
             )
         if holdout and not design.by_person and _kinds(design, counts) < min(design.rows, _FEW_KINDS):
             note = "no rows are held out: the columns have so few values that whole groups of equal rows would be lost"
@@ -138,7 +138,7 @@ class TreeLearner(TableLearner):
         if "loss" in total.reals:
             rows, loss = total.reals["loss"]
             if not rows:
-                raise CourseError("course.patience needs held-out rows, but this table has none; set it to 0")
+                raise CourseError("course.patience needs held-out rows, but this table has none", remedy="set it to 0")
             growth.losses.append(float(loss / rows))
             if (late := len(growth.losses) - 1 - int(np.argmin(growth.losses))) and (
                 growth.trees is None or late >= self.patience
@@ -177,8 +177,8 @@ class TreeLearner(TableLearner):
         assert growth.trees is not None, "trees are growing"
         if (cells := len(growth.asked) * _task_of(growth.history[0])[1].cells) > MAX_CELLS:
             raise CourseError(
-                f"level {growth.level + 1} of the trees needs a sum of {cells:,} bins, more than {MAX_CELLS:,}; lower "
-                "course.depth or course.bins"
+                f"level {growth.level + 1} of the trees needs a sum of {cells:,} bins, more than {MAX_CELLS:,}",
+                remedy="lower course.depth or course.bins",
             )
         loss = bool(self.patience and growth.grown and not growth.level)
         content = _encode(TreeQuestion(growth.grown, growth.trees.splits, growth.asked, loss))

@@ -40,7 +40,8 @@ def formula_terms(formula: Formula, design: Design, singles: list[Term], has_int
             if not places.keys() & {*factor} and (lacks_constant or not is_covered):
                 raise CourseError(
                     f"course.formula has {factor[0]!r}, which hardly varies in these rows, but the model changes "
-                    "without it; take it out of the formula, or widen data.where"
+                    "without it",
+                    remedy="take it out of the formula, or widen data.where",
                 )
             place = places.get(factor[0])
             feature = None if place is None else design.features[place]
@@ -49,7 +50,9 @@ def formula_terms(formula: Formula, design: Design, singles: list[Term], has_int
                 lacks_constant = False
             choices.append(own)
         if len(found) + math.prod(map(len, choices)) > MAX_TERMS:
-            raise CourseError(f"course.formula makes more than {MAX_TERMS} terms; use fewer interactions or categories")
+            raise CourseError(
+                f"course.formula makes more than {MAX_TERMS} terms", remedy="use fewer interactions or categories"
+            )
         group = ":".join(factor[0][:-1] if factor[1:] else factor[0] for factor in factors)
         found += (replace(_product(each[::-1]), group=group) for each in product(*choices[::-1]))
     return found
@@ -98,5 +101,5 @@ def interaction_cells(
             flags = [cells[at] == usual[at]] if at in usual else [np.isin(cells[at], each) for each in sorted(levels)]
             sides.append([*flags, sum(flags, np.zeros(len(cells[at]))) == 0])
         if math.prod(map(len, sides)) > 4 * MAX_TERMS:
-            raise CourseError("course.formula has an interaction with too many cells; use fewer categories")
+            raise CourseError("course.formula has an interaction with too many cells", remedy="use fewer categories")
         yield from (np.all(each, 0) for each in product(*sides))

@@ -64,8 +64,8 @@ class TimeGrid(Struct, frozen=True):
             return cls(step, _USUAL_CELLS + doublings * parts + 1, parts)
         if span / step > _MAX_CELLS:
             raise CourseError(
-                f"course.step is {step:g}, which divides the times into more than {_MAX_CELLS:,} cells; raise it to "
-                f"{_round_above(span / _MAX_CELLS):g}"
+                f"course.step is {step:g}, which divides the times into more than {_MAX_CELLS:,} cells",
+                remedy=f"raise it to {_round_above(span / _MAX_CELLS):g}",
             )
         return cls(step, math.ceil(span / step) + 1)
 

@@ -274,7 +274,7 @@ def numbers_of(column: Column) -> npt.NDArray[np.float64]:
     try:
         found = column.numbers()
     except ConfigError as error:  # it names settings for training
-        raise ConfigError(f"{str(error).partition('; ')[0]}; {mend}") from error
+        raise ConfigError(error.problem, remedy=mend) from error
     if found is None:
         row = int(column.cells.is_not_null().arg_max() or 0)
         raise column.error(row, f"is {column.cells[row]!r}, which is not a number", mend)

@@ -19,6 +19,7 @@ from p2pfl.errors import CourseError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerMisbehaved, RoundStarted, UpdateMissing, Waiting
 from p2pfl.node.waiting import Patience
+from p2pfl.rounds.durable import NotDurable, RoundCommitted
 from tests.node.kit import make
 
 log = logging.getLogger("p2pfl.tests")
@@ -169,3 +170,14 @@ async def test_a_node_logs_its_events_where_they_can_be_filtered(caplog: pytest.
     NodeLog(node)
     node.emit(PeerJoined("b"))
     assert [(record.name, record.getMessage()) for record in caplog.records] == [("p2pfl.events", "b joined")]
+
+
+def test_a_full_disk_is_told_once_and_again_when_it_changes():
+    patience = Patience()
+
+    def told(*disks):
+        return [patience.tells(NotDurable(f"round {at}", "no", disk=disk)) for at, disk in enumerate(disks)]
+
+    assert told("full", "full", "failing", "failing", "full") == [True, False, True, False, True]
+    assert patience.tells(RoundCommitted(1, None)) and patience.tells(RoundCommitted(2, None))
+    assert told("full", "full", "", "") == [True, False, True, True]

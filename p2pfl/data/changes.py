@@ -15,7 +15,7 @@ ChangeKind = Literal["rows_dropped", "column_dropped", "levels_merged", "read_as
 _FEW = 50  # rows; in smaller tables, most values are rare
 _WORDS: dict[ChangeKind, tuple[str, str]] = {
     "rows_dropped": ("row", "left out"),
-    "levels_merged": ("row", "merged into one level"),
+    "levels_merged": ("row", "recoded"),
     "read_as_missing": ("cell", "read as missing"),
     "filled": ("cell", "filled"),
     "rounded": ("value", "rounded"),

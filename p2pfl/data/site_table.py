@@ -45,6 +45,8 @@ class SiteTable:
     """The patient of each row, if data.group names them. They are held out whole, but only `persons` are counted."""
     inputs: ExpressionInputs | None = field(default=None, kw_only=True)
     """The columns that the course's expressions have read, for sites to compare; None in a course with noise."""
+    whole: SiteTable | None = field(default=None, kw_only=True)
+    """Of a subset without noise: all rows, in the columns whose values a site may name whatever the subset."""
     taken: Counts | None = field(default=None, kw_only=True)
     """The `origins`, unless the table has all rows."""
     stated: int = field(default=0, kw_only=True)

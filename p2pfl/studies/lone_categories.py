@@ -18,6 +18,7 @@ from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.sums.exact.contributor import Contributor
 from p2pfl.sums.protocols.exact import MIN_MASKED, Summand
 from p2pfl.tables.methods.questions import MAX_CATEGORIES, SiteNames
+from p2pfl.tables.methods.subset_levels import open_levels
 from p2pfl.text import name_key
 
 __all__ = ["CATEGORIES", "CountingAdder", "serve_categories"]
@@ -80,9 +81,10 @@ class CountingAdder(SumAdder):
     def _doubtful(self, notes: Iterable[bytes]) -> dict[str, list[str]]:
         """The categories that too few sites have named. Those that the course lists are named even without rows."""
         try:
-            columns = [column for note in notes for column in msgspec.msgpack.decode(note, type=SiteNames).columns]
+            sites = [msgspec.msgpack.decode(note, type=SiteNames) for note in notes]
         except msgspec.DecodeError:
             return {}  # another question; the method checks its answers
+        columns = [column for site in sites for column in site.columns]
         namers = Counter((name_key(each.name), value_key(value)) for each in columns for value in each.values)
         spelling = {name_key(each.name): each.name for each in columns}
         doubtful: dict[str, dict[str, str]] = {}
@@ -91,4 +93,6 @@ class CountingAdder(SumAdder):
             for value in column.values:
                 if namers[key, value_key(value)] < MIN_MASKED or key in self._listed:
                     doubtful.setdefault(spelling[key], {}).setdefault(value_key(value), value)
+        for name, unnamed in open_levels(sites).items():  # the next sum shows their totals
+            doubtful.setdefault(spelling.get(name_key(name), name), {}).update({value_key(v): v for v in unnamed})
         return {name: [*values.values()][:MAX_CATEGORIES] for name, values in doubtful.items()}

@@ -38,6 +38,15 @@ def test_the_table_has_means_and_counts_by_group():
     assert grade == ["tgrade", "I", "81 (12%)", "48 (11%)", "33 (13%)", f"{pearson:.4f}"]
 
 
+def test_a_count_of_missing_cells_that_only_protects_a_small_one_costs_no_test():
+    frame = pd.DataFrame({"arm": [*"a" * 200, *"b" * 200], "x": np.random.default_rng(0).normal(size=400)})
+    frame.loc[195:211, "x"] = np.nan  # 5 and 12
+    table = table_one(frame, "arm")
+    assert table.frame().to_numpy().tolist()[-1][3:5] == ["<10", "hidden"] and table.tests["x"].approximate
+    welch = stats.ttest_ind(*(rows.dropna() for _, rows in frame.groupby("arm")["x"]), equal_var=False)
+    assert table.tests["x"].p == pytest.approx(welch.pvalue, rel=1e-9)
+
+
 def test_tables_that_differ_only_in_hidden_cells_give_the_same_tests():
     def with_few(count):
         values = np.linspace(0, 1, 200 - count)

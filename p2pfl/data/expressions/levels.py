@@ -24,6 +24,8 @@ class KnownValues:
     """All that it can have, in their order; empty if they are the values that occur."""
     references: tuple[str, ...] = ()
     """The levels that `relevel` has moved to the front."""
+    is_as_read: bool = False
+    """Whether its cells are those of a column of the file."""
 
     def ordered(self, column: str, values: list[str], error: type[Exception]) -> list[str]:
         """These categories in the declared order. Raises `error` if they lack the reference level."""
@@ -44,7 +46,7 @@ def known_values(derive: Mapping[str, str]) -> dict[str, KnownValues]:
 
 def _known(expression: Expression, earlier: Mapping[str, KnownValues]) -> KnownValues:
     def of_column(name: str) -> KnownValues:
-        return earlier.get(name_key(name), KnownValues())
+        return earlier.get(name_key(name), KnownValues(is_as_read=True))
 
     kind, arguments = expression.kind, expression.arguments
     if kind == "column":
@@ -55,5 +57,6 @@ def _known(expression: Expression, earlier: Mapping[str, KnownValues]) -> KnownV
         return _known(arguments[0], earlier)
     if kind in ("factor", "relevel"):
         inner = _known(arguments[0], earlier)
-        return KnownValues(levels=inner.levels, references=(*(each.value for each in arguments[1:]), *inner.references))
+        references = (*(each.value for each in arguments[1:]), *inner.references)
+        return KnownValues(levels=inner.levels, references=references, is_as_read=inner.is_as_read)
     return KnownValues(is_condition=expression.is_condition(lambda name: of_column(name).is_condition))

@@ -3,6 +3,7 @@
     columns     each site names its columns; only those that all have are used
     names       each site names the categories that `min_rows` of its rows share, also in the columns that
                 expressions read; see codings.py
+    levels      only for a subset: a sum that finds further frequent categories; see subset_levels.py
     screening   two sums that find extreme values; see screening.py
     rare cells  for a regression with interactions, or with a site that forbids single rows: two sums; see rare_cells.py
     counts      a sum: missing cells, totals, counts of categories and of codings; see codings.py
@@ -49,6 +50,7 @@ from p2pfl.tables.methods.questions import AskedColumn, Enquiry, SiteNames, name
 from p2pfl.tables.methods.rare_cells import COUNTING, cell_summand, check_own_cells, check_pairs, take_singles
 from p2pfl.tables.methods.records import OF_DROPPED, counted, other_values, sentences
 from p2pfl.tables.methods.screening import SCREENING, screening_summand, take_screening
+from p2pfl.tables.methods.subset_levels import ask_levels, level_summand, take_levels
 from p2pfl.tables.methods.totals import (
     KnownTotals,
     check_width,
@@ -262,6 +264,8 @@ class PreparedMethod:
         if (enquiry := asked.enquiry) is None or enquiry.groups or enquiry.paired:
             raise CourseError("this sum is none of those that prepare the columns")
         (view, kept), wanted = self._view(asked, table), self.learner.wanted
+        if enquiry.stage == "levels":
+            return level_summand(enquiry, view, complete=wanted.products)
         joint = self.learner.formula.interactions
         if (table.strict or joint) and table.min_rows > 1 and wanted.products and not asked.guarded:
             raise CourseError(_UNCOUNTED)
@@ -303,7 +307,7 @@ class PreparedMethod:
         for name in (*asked.features * (self.data.missing == "drop"), *filter(None, [roles.get("label")])):
             kept &= ~np.isnan(columns[name].cells)
         enquiry = asked.enquiry
-        for column in enquiry.columns if enquiry and enquiry.stage not in (*SCREENING, "singles") else ():
+        for column in enquiry.columns if enquiry and enquiry.stage not in (*SCREENING, "levels", "singles") else ():
             if column.name in columns and (asked.guarded or column.name == roles.get("label")):
                 kept &= self._usable(column, columns[column.name], complete=asked.guarded)
         view = replace(table, columns=columns)
@@ -330,7 +334,10 @@ class PreparedMethod:
             assert not isinstance(total, Total), "the first question is no sum"
             return _question(self._with_columns(total))
         if not isinstance(total, Total):
-            self._take_names(prepared, known, total)
+            if not ask_levels(known, total):
+                self._take_names(prepared, known, total)
+        elif known.asked.stage == "levels":
+            self._take_names(prepared, known, take_levels(known, total))
         elif known.asked.stage == ("cells" if self.learner.wanted.bins else "products"):
             return self._begin(prepared, known, total)
         else:

@@ -76,7 +76,7 @@ class AskedColumn(Struct, kw_only=True):
 class Enquiry(Struct, kw_only=True):
     """A question. Sums have one vector for each column, with equally many entries for each group."""
 
-    stage: Literal["names", "spread", "extremes", "singles", "pairs", "counts", "products", "cells", "sites"]
+    stage: Literal["names", "levels", "spread", "extremes", "singles", "pairs", "counts", "products", "cells", "sites"]
     min_rows: int
     named: list[str] | None = None
     """The columns whose values may be named; None: all that the question is about."""
@@ -135,6 +135,8 @@ class SiteNames(Struct, kw_only=True):
     """Whether it knows cells and times that follow the quantiles, and the counts of codings.py. The same holds."""
     inputs: Annotated[tuple[InputColumn, ...], Meta(max_length=2500)] = ()
     """The columns that the expressions of the course read."""
+    whole: list[NamedColumn] | None = None
+    """With a subset: the columns of categories as it would name them without one; see subset_levels.py."""
 
 
 def names_of(
@@ -159,7 +161,17 @@ def names_of(
                 _add_values(found, column.as_categories(), table.persons, least)
         columns.append(found)
     inputs = () if table.inputs is None or named == [] else table.inputs.described(least)
-    return SiteNames(min_rows=least, columns=columns, screens=True, graded=True, inputs=inputs)
+    categories = [each.name for each in columns if each.kind == "categories" and each.name in agreed]
+    whole = None if table.whole is None else _in_whole(table.whole, categories, least)
+    return SiteNames(min_rows=least, columns=columns, screens=True, graded=True, inputs=inputs, whole=whole)
+
+
+def _in_whole(whole: SiteTable, names: list[str], least: int) -> list[NamedColumn]:
+    columns = []
+    for name, own in matches(names, whole.columns).items():
+        columns.append(NamedColumn(name=name, kind="categories"))
+        _add_values(columns[-1], whole.columns[own].as_categories(), whole.persons, least)
+    return columns
 
 
 def _add_labels(named: NamedColumn, column: SiteColumn, persons: Persons, least: int) -> None:

@@ -415,11 +415,12 @@ def _terms_of(state: FitState, place: int, feature: Feature, counts: list[int]) 
     feature.values.insert(0, feature.values.pop(first))  # as in R, a level without complete rows is no reference
     counts.insert(0, counts.pop(first))
     names, least = feature.terms(), state.asked.design.min_rows
+    reference = f"the reference level {names[0]!r}"
     if counts[-1] >= max(1, least):
         names.append(f"{feature.name}=(other)")
-        state.changes.append(other_values(feature.name, counts[-1], least, repr(names[-1])))
+        state.changes.append(other_values(feature.name, counts[-1], least, f"{names[-1]!r}, beside {reference}"))
     elif counts[-1]:
-        state.changes.append(other_values(feature.name, None, least, repr(names[0])))
+        state.changes.append(other_values(feature.name, None, least, reference))
     shares = [count / state.rows for count in counts]
     return [
         Term(name=name, kind="flag", feature=place, value=at, centre=share, scale=math.sqrt(share * (1 - share)) or 1.0)

@@ -1,6 +1,7 @@
 """Statistics of the columns of all sites, before anybody trains. It asks these questions:
 
     names       each site names its columns; then, in those that all have, the categories that `min_rows` rows share
+    levels      only for a subset: a sum that finds further frequent categories; see subset_levels.py
     screening   two sums that find extreme values; see screening.py
     counts      a sum: rows, missing cells, zeros, totals, and counts of categories
     products    a sum of products of deviations from the mean: variances and correlations
@@ -48,6 +49,7 @@ from p2pfl.tables.methods.questions import (
 )
 from p2pfl.tables.methods.records import other_values, sentences
 from p2pfl.tables.methods.screening import SCREENING, screening_summand, take_screening
+from p2pfl.tables.methods.subset_levels import ask_levels, level_summand, take_levels
 from p2pfl.tables.methods.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
 from p2pfl.tables.methods.weighing import (
     group_weights,
@@ -140,6 +142,8 @@ class Describing:
         """The share of a site in one of the sums."""
         asked = msgspec.msgpack.decode(question, type=Enquiry)
         by, weight = self.settings.by, self.settings.weight
+        if asked.stage == "levels":
+            return level_summand(asked, positive_rows(table, weight))
         own = (screening_summand if asked.stage in SCREENING else summand_of)(asked, positive_rows(table, weight), by)
         if not weight:
             return own
@@ -184,15 +188,9 @@ class Describing:
         if not isinstance(total, Total):
             if known.result is not None:
                 return msgspec.json.encode(_with_sites(known.result, total))
-            if known.agreed:
-                named = [decoded(each, SiteNames) for each in total]
-                known.notes += compared_inputs(named, is_dealt=self.is_dealt)
-                take_names(known, total, self.settings.by, self.settings.cuts)
-                if not self.is_dealt:
-                    known.notes += naming_notes(named)
-            else:
-                sites = [[column.name for column in decoded(each, SiteNames).columns] for each in total]
-                asked.named, known.agreed = list(shared_columns(sites, [])[0]), True
+            self._take_told(known, total)
+        elif asked.stage == "levels":
+            self._take_names(known, take_levels(known, total))
         elif asked.stage in SCREENING:
             take_screening(known, total)
         elif asked.stage == "counts":
@@ -206,6 +204,22 @@ class Describing:
             if not self.settings.sites:
                 return msgspec.json.encode(known.result)
         return _question(known)
+
+    def _take_told(self, known: _State, told: Sequence[UnmaskedAnswer]) -> None:
+        """Agree on the columns, and the next time on their categories."""
+        if not known.agreed:
+            sites = [[column.name for column in decoded(each, SiteNames).columns] for each in told]
+            known.asked.named = list(shared_columns(sites, [])[0])
+            known.agreed = True
+        elif not ask_levels(known, told):
+            self._take_names(known, told)
+
+    def _take_names(self, known: _State, told: Sequence[UnmaskedAnswer]) -> None:
+        named = [decoded(each, SiteNames) for each in told]
+        known.notes += compared_inputs(named, is_dealt=self.is_dealt)
+        take_names(known, told, self.settings.by, self.settings.cuts)
+        if not self.is_dealt:
+            known.notes += naming_notes(named)
 
 
 def _question(state: _State) -> Question:

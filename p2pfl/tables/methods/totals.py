@@ -56,6 +56,8 @@ class KnownTotals(Struct, kw_only=True):
     correlations: list[list[list[float | None]]] = []
     changes: list[DataChange] = []
     notes: list[str] = []
+    told: list[tuple[str, bytes]] = []
+    """During the stage `levels`: each site, and its answer in the stage `names`."""
 
 
 def decoded(told: UnmaskedAnswer, kind: type[ToldT]) -> ToldT:
@@ -75,7 +77,8 @@ def named_values(method: TableMethod, table: SiteTable, min_rows: int) -> list[t
         return []
     assert isinstance(second, Question), "no method ends with the names of columns"
     told = decoded(UnmaskedAnswer("", method.tell(second.content, table, min_rows)), SiteNames)
-    found = [(each.name, str(value)) for each in told.columns for value in (*(each.values or each.codes), *each.usual)]
+    columns = (*told.columns, *(told.whole or ()))
+    found = [(each.name, str(value)) for each in columns for value in (*(each.values or each.codes), *each.usual)]
     return list(dict.fromkeys((*found, *((each.name, value) for each in told.inputs for value in each.named))))
 
 

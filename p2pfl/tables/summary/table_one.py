@@ -9,6 +9,7 @@ import math
 
 import numpy as np
 from msgspec import Struct
+from numpy.typing import NDArray
 
 from p2pfl.tables.regression.tails import chi_squared_tail, f_tail
 from p2pfl.tables.results.method_result import MethodResult, Sheet
@@ -64,9 +65,8 @@ def _pearson(column: ColumnStatistics, groups: list[int]) -> GroupTest | None:
 
 
 def _welch(result: Statistics, column: ColumnStatistics, groups: list[int]) -> GroupTest | None:
-    missing, few = [column.parts[-1].counts[at] for at in groups], f"<{result.min_rows}"
-    guesses = {} if result.by_person else {few: result.min_rows / 2}  # few persons may have many rows
-    gaps = [guesses.get(each, math.nan) if isinstance(each, str) else each for each in missing]
+    gaps = _missing(result, column)[groups]
+    is_guessed = any(isinstance(column.parts[-1].counts[at], str) for at in groups)
     rows, means, deviations = np.array([result.rows, column.mean, column.deviation], np.float64)[:, groups]
     weights, size = (rows - gaps) / deviations**2, len(groups)
     shares = weights / weights.sum()
@@ -74,4 +74,15 @@ def _welch(result: Statistics, column: ColumnStatistics, groups: list[int]) -> G
     statistic = float(weights @ (means - shares @ means) ** 2 / (size - 1) / (1 + 2 * (size - 2) * spread))
     if not (math.isfinite(statistic) and (rows - gaps).min() >= 2):
         return None
-    return GroupTest(statistic, f_tail(statistic, size - 1, float(1 / (3 * spread))), few in missing)
+    return GroupTest(statistic, f_tail(statistic, size - 1, float(1 / (3 * spread))), is_guessed)
+
+
+def _missing(result: Statistics, column: ColumnStatistics) -> NDArray[np.float64]:
+    """The missing cells of all rows and of each group, with guesses for small counts. NaN: there is no good guess."""
+    counts, few = column.parts[-1].counts, f"<{result.min_rows}"
+    guesses = {} if result.by_person else {few: result.min_rows / 2}  # few persons may have many rows
+    gaps = np.array([guesses.get(each, math.nan) if isinstance(each, str) else each for each in counts], np.float64)
+    hidden = np.flatnonzero(np.isnan(gaps))
+    if guesses and len(hidden) == 1 and hidden[0] and few in counts:  # it is hidden only to protect the small counts
+        gaps[hidden] = max(result.min_rows, gaps[0] - np.nansum(gaps[1:]))
+    return gaps

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
+
+import numpy as np
 
 from p2pfl.app.course.building.cell_uses import with_cell_uses
 from p2pfl.app.course.config import Config
@@ -11,9 +14,11 @@ from p2pfl.data.changes import outside_subset
 from p2pfl.data.expressions.cellwise import evaluator_of
 from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.expressions.inputs import inputs_of
+from p2pfl.data.expressions.levels import known_values
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_table import SiteColumn, SiteTable
 from p2pfl.errors import require
+from p2pfl.text import name_key
 
 __all__ = ["course_table", "role_columns"]
 
@@ -55,7 +60,25 @@ def course_table(config: Config[Any], table: SiteTable) -> SiteTable:
     if not spec.where:
         return found
     record = table.record.plus([outside_subset(int((~kept).sum()))])
-    return replace(found.take(kept), record=record, stated=0 if config.privacy.plain else table.units)
+    if not config.privacy.plain:
+        return replace(found.take(kept), record=record, stated=table.units)
+    return replace(found.take(kept), record=record, whole=_nameable(found, spec.derive))
+
+
+def _nameable(found: SiteTable, derive: Mapping[str, str]) -> SiteTable:
+    """The columns that have the values of the file, and without cells those whose expression lists its levels.
+
+    The cells of any other expression could tell of a row outside the subset, which no check of a job's rows would see.
+    """
+    known = known_values(derive)
+    columns = {}
+    for name, column in found.columns.items():
+        values = known.get(name_key(name))
+        if values is None or values.is_as_read:
+            columns[name] = column
+        elif levels := ("0", "1") if values.is_condition else values.levels:
+            columns[name] = SiteColumn(np.full(len(found), np.nan), levels, levels, is_ordered=column.is_ordered)
+    return SiteTable(columns, persons=found.persons)
 
 
 def _with_inputs(config: Config[Any], table: SiteTable, columns: dict[str, SiteColumn]) -> SiteTable:

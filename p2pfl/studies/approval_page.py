@@ -24,7 +24,7 @@ from p2pfl.app.status.token_file import new_token
 from p2pfl.errors import P2pflError
 from p2pfl.link.address import Address
 from p2pfl.link.web.pages import PagePort, Pages, refusal
-from p2pfl.studies.jobs import JobView, SiteView, StudyView, local_time
+from p2pfl.studies.jobs import JobView, LoggedQuestion, SiteView, StudyView, local_time
 from p2pfl.studies.service import SiteService
 from p2pfl.text import one_line
 
@@ -85,7 +85,9 @@ class _ApprovalPage:
             await getattr(self.service, action)(job.id)
         except P2pflError as error:
             return self._job(await self.service.job(job.id), str(error))
-        return web.Response(status=HTTPStatus.SEE_OTHER, headers={hdrs.LOCATION: self.path()})
+        has_ended_study = job.study is not None and action != "approve"  # its page then says what still runs
+        following = self.path(job=job.id) if has_ended_study else self.path()
+        return web.Response(status=HTTPStatus.SEE_OTHER, headers={hdrs.LOCATION: following})
 
     def _list(self, jobs: list[JobView], sites: list[SiteView]) -> web.Response:
         held, others = [job for job in jobs if job.needs_approval], [job for job in jobs if not job.needs_approval]
@@ -109,6 +111,7 @@ class _ApprovalPage:
         if job.study is not None:
             return self._study(job, job.study, problem)
         main = f'<p><a href="{escape(self.path())}">All jobs</a></p>{_tag("p", problem, urgent=True)}'
+        main += _tag("p", job.advice) * bool(job.advice)
         main += _items("The question", job.question())
         main += _items("Why it waits for you" if job.needs_approval else "Objections of this site", job.objections)
         main += _items("Sites", (f"{site} {job.waits_for.get(site, '')}" for site in job.sites))
@@ -131,6 +134,7 @@ class _ApprovalPage:
             main += f'<dt>{title} ({len(names):,}){hint}</dt><dd class="names" tabindex="0">{escape(text)}</dd>'
         main += f"<dt>Until</dt>{_tag('dd', local_time(job.expires))}</dl>"
         main += _items("If you approve" if job.needs_approval else "Terms", job.terms)
+        main += _tag("p", job.advice) * bool(job.advice)
         buttons = ""
         if job.needs_approval:
             buttons = self._buttons(job, approve="Approve the study", refuse="Refuse")
@@ -139,6 +143,7 @@ class _ApprovalPage:
         main += f'<form method="post">{buttons}<a href="{escape(self.path())}">All jobs</a></form>'
         if not job.needs_approval:
             main += _items("Log of small differences", [each.line for each in study.log[::-1]] or ["none"])
+            main += _findings(study.log[::-1])
         kind = "exact answers" if job.terms else "a study"
         detail = f"Study {job.id[:8]}: {job.standing}."
         return _response(f"{job.submitter} asks for {kind} on {job.data}", detail, main)
@@ -153,6 +158,11 @@ def _waiting(held: list[JobView]) -> str:
     counts = ((studies, "study", "studies"), (len(held) - studies, "job", "jobs"))
     what = " and ".join(f"{count} {one if count == 1 else several}" for count, one, several in counts if count)
     return f"{what or 'No job'} {'wait' if len(held) > 1 else 'waits'} for you"
+
+
+def _findings(log: Iterable[LoggedQuestion]) -> str:
+    lines = [line for each in log for line in (f"job {each.job[:8]}: {each.question}", *each.findings, "")]
+    return f"<details><summary>The whole questions and findings</summary>{_lines(lines)}</details>" * bool(lines)
 
 
 def _seen(job: JobView) -> str:

@@ -125,7 +125,8 @@ def jobs_command(arguments: list[str]) -> int:
         require(bool(options.job), f"the job is missing; write p2pfl jobs {action} ID, with an id from `p2pfl jobs`")
         act = {"approve": service.approve, "refuse": service.refuse, "cancel": service.cancel}.get(action, service.job)
         jobs = [job := service.wait(options.job, 0) if action == "fetch" else act(options.job)]
-        _print(display, [f"{job.title}: {job.standing}", *(_details(job) if action == "show" else ())])
+        advice = [job.advice] if job.advice and action != "approve" else []
+        _print(display, [f"{job.title}: {job.standing}", *advice, *(_details(job) if action == "show" else ())])
         if action == "fetch":
             _fetch(service, display, job, options.runs)
     for job in jobs:
@@ -158,8 +159,11 @@ def _study_details(job: JobView, study: StudyView) -> list[str]:
     lines += (f"  - {each}" for each in job.terms)
     if job.needs_approval:
         return [*lines, f"decide with `p2pfl jobs approve {job.id[:8]}`, or `refuse`"]
-    lines.append(f"log of small differences at this site:{' none' * (not study.log)}")
-    return [*lines, *(f"  {each.line}" for each in study.log)]
+    if not study.log:
+        return [*lines, "log of small differences at this site: none"]
+    lines.append("log of small differences at this site, with the fewest persons that each question can show:")
+    lines += (f"  {one_line(each.line)}" for each in study.log)
+    return [*lines, "--json has the whole questions and findings"]
 
 
 def _details(job: JobView) -> list[str]:

@@ -97,7 +97,7 @@ class SiteClient:
         while not (job := self.wait(job_id, 3.0)).is_final:
             if job.standing != told:
                 told, way = job.standing, f"; see `p2pfl jobs show {job.id[:8]}`" * job.needs_approval
-                tell(one_line(f"job {job.id[:8]}: {told}{way}"))
+                tell(one_line(f"job {job.id[:8]}: {told}{way}" + (job.advice and f". {job.advice}")))
         return job
 
     def result(self, job_id: str) -> bytes:

@@ -53,7 +53,8 @@ class DesignHolds:
         async with self._deciding:
             if record.ending is not None:  # the data may have a new version by now
                 return False
-            design = await asyncio.to_thread(review_design, found, review.local, review.sets, data)
+            approved = int.from_bytes(record.stored.approved_rows)
+            design = await asyncio.to_thread(review_design, found, review.local, review.sets, data, approved)
             ruling = self._studies.ruling(record, review.local.config, design.objections)
             if record.ending is not None:
                 return False

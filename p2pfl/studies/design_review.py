@@ -35,18 +35,24 @@ class DesignReview:
         data.span.add(self.columns)
 
 
-def review_design(found: DesignFindings, local: LocalJob, prepared: RowSets, data: ServedData) -> DesignReview:
-    """Judge a design. `prepared`: the sets of rows that the site has accepted with the job."""
+def review_design(
+    found: DesignFindings, local: LocalJob, prepared: RowSets, data: ServedData, approved: int
+) -> DesignReview:
+    """Judge a design. `prepared`: the sets of rows that the site has accepted with the job.
+
+    `approved`: the rows of which a person has already agreed that this job can show them, with earlier answers.
+    """
     least, owners = data.rules.policy.rows, data.owners(prepared)
     sets = replace(prepared, sets={data.bitmap(rows): name for name, rows in _sets(found, least)}, edits={})
     columns = np.zeros((len(owners), 0))
     if vectors := list(islice(_vectors(found, len(owners)), data.span.width)):
         columns = np.column_stack(vectors)
     objections = [*_of_one_answer(found, least), *_of_own_estimates(found, local)]
-    objections += data.rows.design_objections(sets, prepared.sets)
+    objections += data.rows.design_objections(sets, prepared.sets, approved)
     together = data.span.newly_fitted(columns, owners)
     together[found.origins[found.fitted_alone]] = False  # this answer alone was judged with the other sites' rows
-    if least > 1 and (persons := _persons(owners, together)):
+    if least > 1 and data.bitmap(np.flatnonzero(together)) & ~approved:
+        persons = _persons(owners, together)
         shown = f"with earlier answers, it fits {counted(persons, 'person')} exactly, which can show their values"
         objections.append(Objection("min_rows", shown, "logged", persons))
     return DesignReview(tuple(objections), sets, columns)

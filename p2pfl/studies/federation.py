@@ -78,6 +78,11 @@ class Federation:
         return {self._node.id, *self.invited, *self.kept.addresses} - self._entries.barred.keys()
 
     @property
+    def removed(self) -> Collection[str]:
+        """Those whom a manager has removed."""
+        return self._entries.barred.keys()
+
+    @property
     def voters(self) -> set[str]:
         """The members of whom more than half can replace the founder, which is one of them."""
         kept = self.kept

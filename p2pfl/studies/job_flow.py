@@ -132,7 +132,8 @@ class JobFlow:
             if not ruling.is_held(record):
                 if review.sets is not None:
                     data.rows.add(review.sets)
-                self.say(record, "yes", key=review.key, needs=needs, terms=terms, **ruling.notes(record))
+                notes = ruling.notes(record) | {"terms": terms, "approved_rows": ruling.rows}
+                self.say(record, "yes", key=review.key, needs=needs, **notes)
             else:
                 self._ask(record, ruling, terms=terms, objections=ruling.texts)
             return review
@@ -176,7 +177,7 @@ class JobFlow:
         elif len(job.sites) > fewest:
             self.say(record, "aside", reason_of(why), aside=why, objections=(str(error),))
         else:
-            reason = too_few_left([why, *job.left_out], fewest, name_of)
+            reason = too_few_left([why, *job.left_out], fewest, name_of, is_whole=False)
             self.say(record, "refused", reason, objections=(str(error),))
 
     def _fail(self, record: JobRecord, error: Exception) -> None:

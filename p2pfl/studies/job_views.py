@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.studies.consent import OWN_TOTALS
 from p2pfl.studies.federation import Federation
@@ -14,6 +16,7 @@ from p2pfl.studies.standing_aside import (
     successor_of,
 )
 from p2pfl.studies.store import JobRecord, JobStore
+from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.text import one_line
 
 __all__ = ["JobViews"]
@@ -43,13 +46,35 @@ class JobViews:
             needs_approval=self.is_held(record) and not self._studies.stands_in_for(record),
             objections=record.stored.objections, terms=record.stored.terms, course=tables, folder=str(record.folder),
             left_out=reasons_of(job, name_of), replaced_by=following.id if following else "",
+            advice=" ".join(self._advice(record)),
         )  # fmt: skip
+
+    def _advice(self, record: JobRecord) -> Iterator[str]:
+        if self.is_held(record) and (lapse := self._studies.lapse_of(record)):
+            yield lapse
+        for member in sorted(_awaited(record)) if record.ending is None else ():
+            if member in self._federation.members and not self._federation.is_online(member):
+                yield self._cure_of_absence(record, member)
+
+    def _cure_of_absence(self, record: JobRecord, member: str) -> str:
+        name, sites = self._federation.name_of(member), record.job.sites
+        removal = "If it is gone for good, the founder or its successor ends this wait with `p2pfl remove`."
+        if member not in sites:
+            return f"The job goes on when {name} is back, and consents to an answer without it. {removal}"
+        others = ", or you can choose the other sites with `at`" * (len(sites) > MIN_MASKED)
+        return f"The job goes on when {name} is back{others}. {removal}"
+
+    def removed_from(self, record: JobRecord) -> list[str]:
+        """The names of the removed members without whom a job cannot go on."""
+        removed = self._federation.removed
+        needed = {record.job.submitter, *_awaited(record)}
+        return sorted(self._federation.name_of(member) for member in needed if member in removed)
 
     def waits(self, record: JobRecord) -> dict[str, str]:
         """The members for which a job waits, by name, each with the reason."""
         federation = self._federation
         waits = {}
-        awaited = {*record.job.sites, *record.needed - record.consenting}
+        awaited = _awaited(record)
         for member in sorted({record.job.submitter, *awaited}) if record.ending is None else ():
             if member not in federation.members:
                 waits[member] = "is no member"
@@ -75,3 +100,8 @@ class JobViews:
         own = self._own
         has_decided = own in record.keys or own in record.job.absent
         return record.ending is None and has_decided and own in record.needed - record.consenting
+
+
+def _awaited(record: JobRecord) -> set[str]:
+    """The sites that must be online for a job to go on."""
+    return {*record.job.sites, *record.needed - record.consenting}

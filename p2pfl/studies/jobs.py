@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import textwrap
 import time
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal, TypeVar
@@ -11,6 +12,8 @@ import msgspec
 import orjson
 from msgspec import Meta, Struct
 
+from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.terminal.words import counted
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
 
@@ -24,7 +27,8 @@ JobState = Literal["waiting", "running", "done", "refused", "failed", "cancelled
 FINAL = ("done", "refused", "failed", "cancelled", "expired", "aside")
 EXPIRES_SECONDS = 7 * 86400.0
 MAX_PURPOSE = 300  # characters, so that the page for approving fits one screen
-_QUESTION = {"course": ("formula", "by", "strata", "weight"), "data": ("label", "time", "where", "derive")}
+_QUESTION = {"course": ("formula", "by", "strata", "weight"), "data": ("use", "label", "time", "where", "derive")}
+_SHORT_QUESTION = 60  # characters
 _Name = Annotated[str, Meta(max_length=100)]
 _Time = Annotated[float, Meta(ge=0, le=1e11)]
 SignedT = TypeVar("SignedT")
@@ -204,18 +208,19 @@ class LoggedQuestion(Struct, frozen=True):
     job: str
     time: float
     question: str
-    finding: str
+    findings: tuple[str, ...]
     persons: int
-    """The fewest persons by whom the answers differ."""
+    """The fewest persons whom it can show; 0 if that is not known."""
     earlier: tuple[str, ...] = ()
-    """The ids of the jobs that it differs from, as far as they are recorded."""
+    """The ids of the jobs that it differs from, the closest first, as far as they are recorded."""
 
     @property
     def line(self) -> str:
-        """The entry, for a person."""
-        earlier = ", ".join(each[:8] for each in self.earlier)
-        jobs = f"job {self.job[:8]} ({self.question})" + (earlier and f" against {earlier}")
-        return f"{local_time(self.time)}, {self.persons} person{'s' * (self.persons != 1)}: {jobs}. {self.finding}"
+        """The entry in one short line, without its findings."""
+        persons = counted(self.persons, "person") if self.persons else "not compared"
+        earlier = f" with job {self.earlier[0][:8]}" if self.earlier else ""
+        question = textwrap.shorten(self.question, _SHORT_QUESTION, placeholder=" ...")
+        return f"{local_time(self.time)}, {persons}: job {self.job[:8]}{earlier} ({question})"
 
 
 class StudyView(Struct, frozen=True):
@@ -258,6 +263,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     """Set if this entry is a study. It is `running` while this site's approval holds."""
     wants_rare_cells: bool = False
     """Whether it has failed over rare values, which sites can allow if it is asked again."""
+    advice: str = ""
+    """Sentences for this member's user, such as the cure of a wait."""
 
     @property
     def title(self) -> str:
@@ -285,9 +292,18 @@ class JobView(Struct, frozen=True, kw_only=True):
 
 def question_of(course: dict[str, Any]) -> Iterator[str]:
     """The settings of a course that say what is asked."""
+    given: dict[str, Any] = {}
     for name, keys in _QUESTION.items():
         if isinstance(table := course.get(name), dict):  # a refused course may have any shape
-            yield from (f"{key}: {table[key]}" for key in keys if table.get(key))
+            given |= {"columns" if key == "use" else key: table[key] for key in keys if table.get(key)}
+    if "formula" in given:  # it names them
+        given.pop("columns", None)
+        given.pop("label", None)
+    elif not CourseShape(course).entry.has_label:
+        given.pop("label", None)
+        given.setdefault("columns", "all")
+    for key, value in given.items():
+        yield f"{key}: {', '.join(map(str, value)) if isinstance(value, list) else value}"
 
 
 def local_time(seconds: float) -> str:

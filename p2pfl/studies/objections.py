@@ -20,6 +20,8 @@ class Objection:
     """The fewest persons whom it could show; 0 if it is not about a few persons."""
     earlier: tuple[str, ...] = ()
     """The ids of the jobs whose answers it would be combined with, as far as they are known."""
+    rows: bytes = b""
+    """The rows of the persons whom it could show, as a set of the record of rows; empty if they are not known."""
 
     @property
     def text(self) -> str:

@@ -68,9 +68,21 @@ class _Answered(msgspec.Struct, frozen=True):
     job: str = ""
 
 
+class _Nearness(NamedTuple):
+    """The sets from which one differs by too few persons."""
+
+    first: int
+    closest: int
+    persons: int
+    shown: int
+    """The rows by which it differs from any of them."""
+
+
 class _Reason(NamedTuple):
     sentence: str
     persons: int
+    shown: int
+    """The rows of these persons."""
     other: int = 0
     """The set that the job's set is close to, if any."""
 
@@ -142,40 +154,48 @@ class RowRecord:
         for rows, name in job.sets.items():
             if rows not in self._known:
                 if persons := few.count(rows):
-                    reasons.append(_Reason(f"{name} are those of {fewer}", persons))
+                    reasons.append(_Reason(f"{name} are those of {fewer}", persons, rows))
                     is_about_few |= name == _JOB_ROWS
                 elif near := few.nearest(rows, chain(self._alike(rows, few.most_rows), earlier)):
-                    other = earlier.get(near[0], "those of an earlier job")
-                    reasons.append(_Reason(f"{name} and {other} differ by {fewer}", near[1], near[0]))
+                    other = earlier.get(near.first, "those of an earlier job")
+                    reasons.append(
+                        _Reason(f"{name} and {other} differ by {fewer}", near.persons, near.shown, near.closest)
+                    )
             earlier[rows] = name
             for column, edits in job.edits.items():
                 corrected = f"{name} differ from an earlier job's in {fewer}, as {column!r} was corrected since"
                 for answered, differing in self._differences(rows, column, edits, few.most_rows):
                     if persons := few.count(differing):
-                        reasons.append(_Reason(corrected, persons, answered))
+                        reasons.append(_Reason(corrected, persons, differing, answered))
         found = self._objections(reasons, "waits" if is_about_few else "logged")
         if self._is_full and not job.sets.keys() <= self._known.keys():
             full = "the record of rows is full, so later jobs cannot be compared with the rows of this one"
             found.append(Objection("min_rows", full, "logged"))
         return found
 
-    def design_objections(self, design: RowSets, prepared: Collection[int]) -> list[Objection]:
-        """The same for the sets of a final design. They may differ from `prepared`, the job's own earlier sets."""
+    def design_objections(self, design: RowSets, prepared: Collection[int], approved: int) -> list[Objection]:
+        """The same for the sets of a final design.
+
+        They may differ from `prepared`, the job's own earlier sets, and from others in the rows that are `approved`.
+        """
         few, reasons = _FewPersons(design.persons, self._least), []
         for rows, name in design.sets.items():
             others = (each for each in self._alike(rows, few.most_rows) if each not in prepared)
+            others = (each for each in others if (rows ^ each) & ~approved)
             if rows not in self._known and (near := few.nearest(rows, others)):
                 sentence = f"{name} and those of an earlier job differ by fewer than {self._least} persons"
-                reasons.append(_Reason(sentence, near[1], near[0]))
+                reasons.append(_Reason(sentence, near.persons, near.shown, near.closest))
         return self._objections(reasons, "logged")
 
     def _objections(self, reasons: Sequence[_Reason], in_study: Literal["logged", "waits"]) -> list[Objection]:
         if not reasons:
             return []
         sentences = "; ".join(dict.fromkeys(each.sentence for each in reasons))
-        fewest = min(each.persons for each in reasons)
+        reasons = sorted(reasons, key=lambda each: each.persons)
+        shown = _bytes(reduce(or_, (each.shown for each in reasons)))
         jobs = tuple(dict.fromkeys(filter(None, (self._first_jobs.get(each.other) for each in reasons))))
-        return [Objection("min_rows", f"{sentences}; the answers can show these persons", in_study, fewest, jobs)]
+        sentence = f"{sentences}; the answers can show these persons"
+        return [Objection("min_rows", sentence, in_study, reasons[0].persons, jobs, shown)]
 
     def _differences(
         self, rows: int, column: str, edits: Mapping[int, int], most_rows: int
@@ -223,10 +243,13 @@ class _FewPersons:
         persons = max(1, len(np.unique(self._persons[self._present & (bits > 0)])))
         return persons if persons < self._least else 0
 
-    def nearest(self, rows: int, others: Iterable[int]) -> tuple[int, int] | None:
-        """The first of the others that differs by too few persons, and the fewest by which any does."""
+    def nearest(self, rows: int, others: Iterable[int]) -> _Nearness | None:
+        """Those of the others that differ by too few persons; None if there are none."""
         near = {other: persons for other in others if (persons := self.count(rows ^ other))}
-        return (next(iter(near)), min(near.values())) if near else None
+        if not near:
+            return None
+        closest = min(near, key=near.__getitem__)
+        return _Nearness(next(iter(near)), closest, near[closest], reduce(or_, (rows ^ other for other in near)))
 
 
 def _bytes(rows: int) -> bytes:

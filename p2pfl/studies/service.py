@@ -51,7 +51,7 @@ from p2pfl.studies.training_jobs import TrainingJobs
 __all__ = ["SiteService"]
 
 _LOOK_SECONDS = 1.0  # expiries and invitations cause no event
-_CATCH_UP_SECONDS = 10.0  # after a start, to hear of results before jobs count as expired
+_CATCH_UP_SECONDS = 10.0  # after a start, to hear of results before jobs count as expired or stranded
 _MAX_EXPIRY_SECONDS = 366 * 86400
 _CONSENT = " consent"  # after the id of a job, in the name of a task
 _CALLS = ("sites", "submit", "jobs", "job", "wait", "result", "approve", "refuse", "cancel", "publish")
@@ -109,13 +109,7 @@ class SiteService:
                     with suppress(asyncio.CancelledError):
                         self._tasks.pop(job_id).result()
                 for record in list(self._open.values()):
-                    if self.studies.has_lost_its_study(record):
-                        self._flow.say(record, "cancelled", "the study has ended there; ask again, as a single job")
-                    elif self._now() < record.job.expires:
-                        self._begin(record)
-                    elif record.id not in overdue or self._now() >= caught_up:
-                        waits = "; ".join(f"{site} {why}" for site, why in self._views.waits(record).items())
-                        self._flow.say(record, "expired", waits or "it was still running")
+                    self._follow(record, was_overdue=record.id in overdue, has_caught_up=self._now() >= caught_up)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_LOOK_SECONDS):
                         await node.change(seen)
@@ -133,6 +127,20 @@ class SiteService:
             self._ask_the_others(record)  # the service may have stopped just before that
 
     # -- a job's way -----------------------------------------------------------------------------------------------
+
+    def _follow(self, record: JobRecord, *, was_overdue: bool, has_caught_up: bool) -> None:
+        """End an open job that cannot go on, or begin this site's part. `was_overdue`: when the service started."""
+        if self.studies.has_lost_its_study(record):
+            self._flow.say(record, "cancelled", "the study has ended there; ask again, as a single job")
+        elif removed := self._views.removed_from(record):
+            if has_caught_up:
+                why = f"the job needs {', '.join(removed)}, which the federation has removed; ask again"
+                self._flow.say(record, "cancelled", why)
+        elif self._now() < record.job.expires:
+            self._begin(record)
+        elif has_caught_up or not was_overdue:
+            waits = "; ".join(f"{site} {why}" for site, why in self._views.waits(record).items())
+            self._flow.say(record, "expired", waits or "it was still running")
 
     def _begin(self, record: JobRecord) -> None:
         is_due = self.node.id in record.job.sites and record.id not in self._tasks
@@ -204,7 +212,7 @@ class SiteService:
             last = latest(old, self.store.records.values())
             if last.wants_rare_cells:
                 job = msgspec.structs.replace(job, rare_cells=True)
-            is_open = last.ending is None and now < last.job.expires
+            is_open = last.ending is None and now < last.job.expires and not self._views.removed_from(last)
             if last.state == "done" or (is_open and last.job.study == job.study):
                 return last.id
         while (signed := SignedText.of(job, self.federation.signer)).id in self.store.records:  # the clock stood still

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
+from operator import or_
 from typing import Any
 
 import msgspec
@@ -55,6 +57,12 @@ class StudyRuling:
         """The objections that are left, as they are shown and approved."""
         return tuple(each.text for each in self.left)
 
+    @property
+    def rows(self) -> bytes:
+        """The rows that the objections which are left could show."""
+        rows = reduce(or_, (int.from_bytes(each.rows) for each in self.left), 0)
+        return rows.to_bytes((rows.bit_length() + 7) // 8)
+
     def is_held(self, record: JobRecord) -> bool:
         """Whether an objection is left that no person has overruled."""
         return not {*self.texts} <= {*record.stored.approved}
@@ -95,7 +103,7 @@ class SiteStudies:
         if study is None or not self._is_possible(study):
             return StudyRuling(objections)
         if covering_study(self._store, record, data, config, self._now()):
-            logged = tuple(each for each in objections if each.in_study == "logged")
+            logged = tuple(replace(each, rows=b"") for each in objections if each.in_study == "logged")
             return StudyRuling(unmoved, study.id, logged, terms=(f"The job lies within the study {study.id[:8]}.", ""))
         beyond = "; ".join(excesses(study.proposal, record.job, data, config))
         if not beyond:
@@ -129,6 +137,13 @@ class SiteStudies:
         """Whether this site has accepted a job within a study that has ended since."""
         study = self._store.studies.get(record.stored.within)
         return study is not None and study.is_over_at(self._own, self._now())
+
+    def lapse_of(self, record: JobRecord) -> str:
+        """A sentence for a job whose study has no effect here any more; empty for any other job."""
+        study = self._store.studies.get(record.job.study)
+        if study is None or not study.is_proposed or not (reason := self._state(study)[1]):
+            return ""
+        return f"Its study {study.id[:8]} does not hold here ({reason}), so the rules for single jobs apply."
 
     def awaited_approval(self, record: JobRecord, site: str) -> str:
         """Words for the approval that a job needs at a site; empty if that site has not asked a person."""
@@ -219,8 +234,19 @@ class SiteStudies:
             submitter=name_of(proposal.submitter), sites=tuple(map(name_of, proposal.sites)), created=proposal.created,
             expires=proposal.expires, reason=reason, waits_for=self._waits(study) if not reason else {},
             needs_approval=self._needs_approval(study), terms=self._terms(study) if is_site and not obstacle else (),
-            folder=str(study.folder), study=details,
+            folder=str(study.folder), study=details, advice=self._after_the_end(study),
         )  # fmt: skip
+
+    def _after_the_end(self, study: StudyRecord) -> str:
+        """A warning for a site that has decided on another member's study: its end does not bar that member."""
+        if self._obstacle(study) or self._needs_approval(study) or study.proposal.submitter == self._own:
+            return ""
+        analyst = self._federation.name_of(study.proposal.submitter)
+        return (
+            f"Without the study, questions of {analyst} that need no approval, such as many regressions, still run "
+            f"under the rules for single jobs. To stop {analyst} altogether, list only the others as `submitters` in "
+            "site.toml, and restart the service."
+        )
 
     def _state(self, study: StudyRecord) -> tuple[JobState, str]:
         """The state at this member, and the reason if the study has no effect here."""
@@ -255,11 +281,17 @@ class SiteStudies:
         return {self._federation.name_of(site): why for site, why in waits.items()}
 
     def _log(self, study: StudyRecord) -> Iterable[LoggedQuestion]:
-        records = self._store.records
-        for record in records.values():
-            for each in record.stored.logged if record.stored.within == study.id else ():
-                question = "; ".join(question_of(record.job.tables))
-                yield LoggedQuestion(record.id, record.stored.received, question, each.text, each.persons, each.earlier)
+        for record in self._store.records.values():
+            if record.stored.within == study.id and record.stored.logged:
+                found = sorted(record.stored.logged, key=lambda each: (not each.persons, each.persons))
+                yield LoggedQuestion(
+                    job=record.id,
+                    time=record.stored.received,
+                    question="; ".join(question_of(record.job.tables)),
+                    findings=tuple(each.sentence for each in found),
+                    persons=found[0].persons,
+                    earlier=tuple(dict.fromkeys(job for each in found for job in each.earlier)),
+                )
 
     def _terms(self, study: StudyRecord) -> tuple[str, ...]:
         return study_terms(study.proposal, self._federation, self._data[study.proposal.data].rules.policy.rows)

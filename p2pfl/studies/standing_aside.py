@@ -34,7 +34,7 @@ _WITHOUT = "ask without {}"
 _CURES = {
     "not_chosen": "choose more sites",
     "no_column": f"{_WITHOUT} (`p2pfl sites` lists the columns)",
-    "few_rows": "widen data.where, and check the spelling of its values",
+    "few_rows": "choose a larger subset in `where`, and check any text in its condition for a typing error",
     "few_values": _WITHOUT,
     "few_complete": "ask without some of {}",
     "small_groups": f"{_WITHOUT}, or with larger groups",
@@ -151,8 +151,13 @@ def _cure_of(absent: LeftOut) -> str:
     return _CURES[absent.cause].format(listed(absent.columns))
 
 
-def too_few_left(absent: Sequence[LeftOut], fewest: int, name_of: Callable[[str], str]) -> str:
-    """The sentence for a question that too few sites can answer, with each way to win one of them back."""
+def too_few_left(absent: Sequence[LeftOut], fewest: int, name_of: Callable[[str], str], *, is_whole: bool) -> str:
+    """The sentence for a question that too few sites can answer, with each way to win one of them back.
+
+    `is_whole`: whether all other sites are known to be able to answer. A job ends at the first that cannot.
+    """
+    absent = sorted(absent, key=lambda each: name_of(each.site))
     reasons = ", ".join(f"{name_of(each.site)} ({reason_of(each)})" for each in absent)
     cures = dict.fromkeys(map(_cure_of, absent))
-    return f"fewer than {fewest} sites remain without {reasons}; {', or '.join(cures)}"
+    further = "" if is_whole else ", and further sites may be unable to answer too"
+    return f"fewer than {fewest} sites remain without {reasons}{further}; {', or '.join(cures)}"

@@ -68,6 +68,8 @@ class StoredJob(msgspec.Struct, frozen=True):
     objections: tuple[str, ...] = ()
     approved: tuple[str, ...] = ()
     """The objections that a person has read and overruled."""
+    approved_rows: bytes = b""
+    """The rows that these objections were about. The final design may show them without another approval."""
     defers: bool = False
     """Whether the approval of its study would leave no objection."""
     within: str = ""

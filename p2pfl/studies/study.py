@@ -173,7 +173,8 @@ class Study:
         """Run any method of p2pfl on tables. After an interruption, the same question finds the same job."""
         asked = {f"course.{name}": value for name, value in (course | {"name": method}).items()}
         settings = {**self.settings, **asked, "data.derive": self._needed(course)}
-        if method in ("glm", "cox") and name_key(str(settings.get("course.weight", ""))) in self._propensities:
+        is_regression = entry_of(method).result in ("coefficients", "hazards")
+        if is_regression and name_key(str(settings.get("course.weight", ""))) in self._propensities:
             settings.setdefault("course.errors", "robust")  # in a balanced trial they are all 2, but still no counts
         require(entry_of(method).kind == "tables", f"{method!r} is no method on tables; use `p2pfl submit` to train")
         if self._frames:

@@ -18,8 +18,9 @@ def study_terms(study: StudyProposal, federation: Federation, min_rows: int) -> 
         "single rows. All partners get the results.",
         "A question may leave out sites. Answers with and without this site show this site's own totals. So can "
         "those without other sites, or a category that few sites have. A question may also ask for its own estimates.",
-        f"Questions whose rows differ by fewer than {min_rows} persons go into a log here. One that is about so few "
-        "persons, or fits rows exactly, still waits for you or is refused. You can end the study at any time.",
+        f"Answers that differ by fewer than {min_rows} persons, or that fit a person exactly only together, are given "
+        "and only logged here. A single answer that fits a person exactly, or whose whole subset is so small, waits "
+        "for you or is refused. You can end the study at any time.",
     ]
     unproven = {study.submitter, *study.sites} - {federation.signer.peer_id, *federation.invited}
     if unproven:

@@ -73,7 +73,7 @@ def planned_job(
         lacks = error.lacks
     absent = [LeftOut(site, "no_column", lacks[name_of(site)]) for site in offers if name_of(site) in lacks]
     fewest = runner.fewest_sites(CourseShape(given), len(offers))
-    require(len(offers) - len(absent) >= fewest, too_few_left(absent, fewest, name_of))
+    require(len(offers) - len(absent) >= fewest, too_few_left(absent, fewest, name_of, is_whole=True))
     return completed_course(given, {name: named[name] for name in named if name not in lacks}, runner, code), absent
 
 

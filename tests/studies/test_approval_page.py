@@ -146,7 +146,7 @@ async def test_a_study_is_approved_on_one_screen_and_ended_by_a_button():
                 assert browser.each("html", "it.scrollHeight <= 720 && it.scrollWidth <= 1280") == [True]
             browser.click("#approve")
             browser.until(lambda: service.approved)
-            log = (LoggedQuestion("cd" * 16, 0, MARKUP, MARKUP, 3),)
+            log = (LoggedQuestion("cd" * 16, 0, MARKUP, (MARKUP,), 3),)
             hostile = StudyView(MARKUP, (MARKUP,), (MARKUP,), log)
             service.view = study_view(1, state="running", needs_approval=False, study=hostile, sites=(MARKUP,))
             browser.get(f"{link}&job=ab")

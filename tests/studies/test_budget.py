@@ -5,6 +5,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from p2pfl.errors import UserError
@@ -63,6 +64,20 @@ async def test_within_a_budget_anyone_gets_an_answer(tmp_path: Path) -> None:
         assert (await sites.ask(with_noise(NOISY, epsilon=100.0), by="ben")).state == "refused"
         await sites.configure("north", 'submitters = ["anna"]', BUDGET)
         assert (await sites.ask(NOISY | {"seed": 1}, by="ben")).state == "refused"
+
+
+async def test_only_a_budget_lets_the_submitter_add_the_sums(tmp_path: Path) -> None:
+    async with in_memory(tmp_path) as sites:
+        for name in ("east", "north"):
+            await sites.configure(name, policy=BUDGET)
+        usual = await sites.ask(NOISY, "east")
+        await sites["east"].cancel(usual.id)
+        seats = tuple(signer_of(name).peer_id for name in SITES)
+        job = msgspec.structs.replace(sites["east"].store.records[usual.id].job, sites=seats)
+        record = sites["east"].store.add(SignedText.of(job, signer_of("east")), sites.now())
+        sites["east"].exchange.spread(record)
+        view = await sites["east"].wait(record.id, 20)
+        assert [*view.waits_for] == ["south"] and "submitter_may_lead" in await objections(sites, "south", view)
 
 
 async def test_another_spelling_is_free_and_fresh_noise_is_not(tmp_path: Path) -> None:

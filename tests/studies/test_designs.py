@@ -153,6 +153,43 @@ async def test_answers_that_fit_a_row_together_are_logged_or_wait(tmp_path, seri
             assert "with earlier answers" in (await objections(sites, job))["east"]
 
 
+async def test_an_approval_of_a_few_rows_covers_no_other_person_whom_the_design_shows(tmp_path):
+    first, second, last = (f"I(kg * {kink}) ~ 1" for kink in KINKS.values())
+    async with in_memory(tmp_path, frames()) as sites:
+        for formula in (first, second):
+            assert (await sites.ask(course(formula=formula))).state == "done"
+        job = await sites.ask(course(formula=last, data={"where": "day != 2"}))
+        for name in SITES:
+            await sites[name].approve(job.id)
+        await asyncio.sleep(5)
+        assert list(await objections(sites, job)) == ["east"]  # at the others, it shows only day 2
+
+
+async def test_the_terms_of_a_design_are_compared_with_the_rows_of_earlier_jobs(tmp_path):
+    async with in_memory(tmp_path, frames()) as sites:
+        study = await approved_study(sites)
+        await sites.ask(course(formula="kg ~ 1", data={"where": "sex == 'm' and ill == 1 and day > 20"}), study=study)
+        job = await sites.ask(course(formula="kg ~ sex * ill"), study=study)
+        assert [each.earlier for each in sites["east"].store.records[job.id].stored.logged if each.earlier]
+
+
+async def test_a_job_is_compared_with_the_terms_of_earlier_designs(tmp_path):
+    async with in_memory(tmp_path, frames()) as sites:
+        assert (await sites.ask(course(formula="kg ~ sex * ill"))).state == "done"
+        job = await sites.ask(course(formula="kg ~ 1", data={"where": "sex == 'm' and ill == 1 and day > 20"}))
+        assert "the job's rows and those of an earlier job" in (await objections(sites, job))["east"]
+
+
+async def test_a_site_without_min_rows_holds_no_exact_fit(tmp_path):
+    async with in_memory(tmp_path, frames()) as sites:
+        await sites.configure("east", policy="min_rows = 1\nsite_statistics = true")
+        assert "east" not in await objections(
+            sites, await sites.ask(course(formula=f"kg ~ {TERMS}", data={"derive": KINKS}))
+        )
+        for where in ("day < 300", "day > 300", ""):
+            assert (await sites.ask(course(formula="age ~ 1", data={"where": where}))).state == "done"
+
+
 async def test_a_job_that_a_release_held_for_its_rows_stays_held(tmp_path):
     async with in_memory(tmp_path) as sites:
         job, north = await sites.ask(course(formula="ill ~ age", privacy="plain")), sites["north"]

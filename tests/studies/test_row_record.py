@@ -105,9 +105,10 @@ def test_bitmaps_agree_with_sets(tmp_path_factory, both, least):
 def test_a_final_design_is_compared_with_earlier_jobs_but_not_with_its_own(tmp_path):
     RowRecord(tmp_path, 10).add(first := replace(sets(), job="first"))
     record, second = RowRecord(tmp_path, 10), sets(where="n > 0")
-    (found,) = record.design_objections(second, ())
+    (found,) = record.design_objections(second, (), 0)
+    assert not record.design_objections(second, (), int.from_bytes(found.rows))  # a person has approved these rows
     assert (found.in_study, found.persons, found.earlier) == ("logged", 1, ("first",))
-    assert not record.design_objections(second, first.sets)
+    assert not record.design_objections(second, first.sets, 0)
 
 
 def test_a_full_record_stops_growing_and_says_so(tmp_path, monkeypatch):

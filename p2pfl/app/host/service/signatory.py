@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.app.host.service.access_files import ACCESS, AccessFiles, NodeCard
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accepted_last, hub_key, offered
 from p2pfl.crypto.identity import SEED_BYTES, Identity, is_peer_id
@@ -21,6 +22,10 @@ __all__ = ["Signatory", "choose_card"]
 _MIN_PREFIX = 6  # characters of an id
 _WAIT_SECONDS = 5.0  # for a running node to notice a statement
 _NO_MANAGER = "this node may not invite or remove; ask the course's author, or a node in topology.managers"
+_NO_FOUNDER = (
+    "this node may not invite or remove; ask the founder or a manager. After a vote, the successor may once its "
+    "service has heard from more than half of the voters: try again when `p2pfl sites` shows them online"
+)
 _LIST = "`p2pfl invite --list` shows the sites"
 
 
@@ -43,7 +48,7 @@ def choose_card(identity: Path | None, *, founds: bool = False) -> NodeCard:
     if cards:
         return cards[0]
     joined = not HUB_IDENTITY.exists() and accepted_last() is not None
-    require(not joined, _NO_MANAGER)
+    require(not joined, _refusal())
     has_hub = founds or HUB_IDENTITY.exists()
     require(has_hub, "no node has begun a course in this folder; run this command in the folder of the hub")
     hub, shared, before = Identity.load_or_create(HUB_IDENTITY).peer_id, shared_key(hub_key()).peer_id, offered()
@@ -151,7 +156,7 @@ class Signatory:
     def _signer(self) -> IdentitySigner:
         card = self.card
         allowed = card.id in self.entries.managers and card.id not in self.entries.barred
-        require(allowed, _NO_MANAGER)
+        require(allowed, _refusal())
         for file in [Path(card.identity)] if card.identity else sorted(ACCESS.parent.glob("identity*.key")):
             if (identity := Identity.load(file)).peer_id == card.id:
                 return IdentitySigner(identity)
@@ -165,6 +170,11 @@ class Signatory:
         except OSError as error:
             raise ConfigError(f"{ACCESS} cannot be written ({error.strerror}); check its owner and the disk") from error
         self.entries.add(entries)
+
+
+def _refusal() -> str:
+    """The sentence for a node that is no manager. A standing site has no course, and so no author."""
+    return _NO_FOUNDER if Path(SITE_STATE).is_dir() else _NO_MANAGER
 
 
 def _begins(peer_id: str, start: str) -> bool:

@@ -43,7 +43,8 @@ MANUAL = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "topologies" / "READ
 
 def commands() -> list[str]:
     """Indented lines and words in code type that are whole command lines, without their comments."""
-    text = "\n".join(page.read_text("utf-8") for page in PAGES)
+    # test_gossip_page.py runs the commands of that page, with the files that the page has the reader write.
+    text = "\n".join(page.read_text("utf-8") for page in PAGES if page.name != "gossip.md")
     indented = re.findall(r"^    ((?:p2pfl|python -m p2pfl\.node) .*?)(?:\s+#.*)?$", text, re.MULTILINE)
     inline = re.findall(r"`((?:p2pfl|python -m p2pfl\.node) [^`]*\s[^`]*)`", text)
     return list(dict.fromkeys((*indented, *inline)))

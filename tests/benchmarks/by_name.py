@@ -43,6 +43,12 @@ ALGORITHMS = {name: each for name, each in KNOWN.items() if each.has_model and n
 Tables = Mapping[str, Mapping[str, Any]]
 
 SKEWED: Tables = {"partition": {"scheme": "dirichlet", "alpha": 0.1}}
+AMONG_PEERS: Tables = {
+    **SKEWED,
+    "course": {"coordinator": "elect", "server_trains": True, "privacy": "secagg+consistency"},
+    "topology": {"n": 8},  # as many as a server has clients
+}
+ALSO_AMONG_PEERS = ("fedopt", "fedavgm")
 OWN_TESTS: Tables = {"partition": {"scheme": "dirichlet", "alpha": 0.1, "consistent": True}}
 NORMALISED: Tables = {
     "partition": {"scheme": "dirichlet", "alpha": 0.1, "consistent": True, "min_examples": 2},
@@ -71,7 +77,8 @@ class Group:
 
 GROUPS = {
     "server": Group("One model, with a server", "fedavg", "accuracy", SKEWED),
-    "gossip": Group("One model, without a server", "dpsgd", "accuracy", SKEWED),
+    "peers": Group("One model, among masked peers", "fedavg", "accuracy", AMONG_PEERS),
+    "gossip": Group("One model, in gossip", "dpsgd", "accuracy", SKEWED),
     "personal": Group(
         "A model for each client",
         "fedavg",
@@ -87,7 +94,7 @@ GROUPS = {
         {**NORMALISED, "course": {"evaluate": "clients"}},
     ),
     "neighbours": Group(
-        "A model for each node, without a server",
+        "A model for each node, in gossip",
         "dpsgd",
         "client_accuracy",
         {**OWN_TESTS, "course": {"evaluate": "clients"}},
@@ -150,9 +157,9 @@ def group_of(name: str) -> str:
 
 def runs(names: Iterable[str], seeds: Sequence[int]) -> list[Run]:
     """All that it takes to compare these algorithms, baselines first."""
-    groups = {name: group_of(name) for name in names}
-    pairs = dict.fromkeys((group, GROUPS[group].baseline) for group in groups.values())
-    pairs |= dict.fromkeys((group, name) for name, group in groups.items())
+    wanted = [(group_of(name), name) for name in names]
+    wanted += [("peers", name) for _, name in wanted if name in ALSO_AMONG_PEERS]
+    pairs = dict.fromkeys((group, GROUPS[group].baseline) for group, _ in wanted) | dict.fromkeys(wanted)
     return [Run(group, name, seed) for group, name in pairs for seed in seeds]
 
 

@@ -200,4 +200,4 @@ def test_every_algorithm_has_a_baseline() -> None:
     assert {groups[name] for name in ("fedavg", "scaffold", "pooled")} == {"server"}
     assert {groups[name] for name in ("dpsgd", "choco", "swift")} == {"gossip"}
     assert {groups[name] for name in ("ditto", "fedper", "local")} == {"personal"}
-    assert set(groups.values()) == set(by_name.GROUPS)
+    assert {run.group for run in by_name.runs(by_name.ALGORITHMS, [1])} == set(by_name.GROUPS)

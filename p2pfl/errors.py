@@ -183,10 +183,14 @@ class LinkToSelf(LinkRefused):
 
 
 class HandshakeFailed(LinkError):
-    """The two ends could not set up a secure channel."""
+    """The two ends could not set up a secure channel.
 
-    expected = ""
-    """The id of the peer that was dialled, if another one has answered."""
+    `expected` is the id of the peer that was dialled, if another one has answered.
+    """
+
+    def __init__(self, *args: object, remedy: str = "", expected: str = "") -> None:
+        super().__init__(*args, remedy=remedy)
+        self.expected = expected
 
 
 class UntrustedPeer(HandshakeFailed):

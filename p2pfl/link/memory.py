@@ -237,7 +237,7 @@ class MemoryTransport:
         if answering == self.peer_id:
             raise LinkToSelf(f"memory:{name} is this node itself")
         if expect is not None and answering != expect:
-            raise UntrustedPeer(f"{answering} answers at memory:{name}, but {expect} was expected")
+            raise UntrustedPeer(f"{answering} answers at memory:{name}, but {expect} was expected", expected=expect)
         if self.network.separates(answering, self.peer_id):
             raise PeerUnreachable(f"memory:{name} does not answer")
         for end in (self.peer_id, answering):

@@ -22,6 +22,7 @@ from p2pfl.data.specs import SiteSpec
 from p2pfl.errors import ConfigError, CourseError, LinkError, PeersLost, PolicyError, require
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.rounds.compatibility import CourseRefused
 from p2pfl.studies.runner import LocalJob
 from p2pfl.studies.served_data import ServedData
 from p2pfl.studies.store import JobStore, save
@@ -57,9 +58,9 @@ class TrainingJobs:
         completed = _with_defaults(tables, course=usual)
         try:
             from_mapping(completed)
-        except ConfigError as error:  # leaving it out would not help here
+        except CourseRefused as error:  # leaving it out would not help here
             fix = "set course.server_trains = false, so that the first site only adds"
-            raise ConfigError(str(error).replace("leave out course.server_trains", fix)) from error
+            raise ConfigError(error.worded({"course.server_trains": fix})) from error
         return completed
 
     def columns(self, config: Config[Any]) -> Sequence[str]:

@@ -31,7 +31,7 @@ from p2pfl.app.terminal.options import Positional, Repeated, with_values
 from p2pfl.app.terminal.parser import given_options
 from p2pfl.data.specs import DataSpec, is_table, names_function
 from p2pfl.data.tables.decision import Decision
-from p2pfl.errors import ConfigError, CourseError, require
+from p2pfl.errors import ConfigError, CourseError, LabelsNotClasses, require
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.privacy.policy_reader import POLICY
 from p2pfl.rounds.common_settings import CommonSettings
@@ -79,6 +79,7 @@ _OF_TEXTS = (
     Decision("train.optimizer", "AdamW", "The usual optimizer for transformers."),
     Decision("train.lr", 0.003, "The learning rate. Lower it if the loss jumps."),
 )
+_OF_PLAIN_TEXT = Decision("model.name", "transformer", "A small model that predicts the next byte of the text.")
 _LOCAL = Decision("privacy.mode", "ldp", "Each site adds its own noise, so it need not trust the others.")
 _SHARED = Decision("privacy.mode", "ddp", "Each site adds a share of the noise, inside the masked sum.")
 _OF_ROWS = Decision("privacy.unit", "example", "Epsilon protects each row. If a person has several, set data.person.")
@@ -202,7 +203,7 @@ def init_command(arguments: list[str]) -> int:
     code = [options.algorithm] * (":" in options.algorithm) + [*filter(None, [setup.config.data.tokenizer])]
     commands = _commands(options.folder, options.data[0] if options.data else "", code, endless=options.endless)
     sys.stdout.write(f"{file} is written, with the reason for each setting. Next:\n\n{commands}")
-    if _TREES in settings["course.name"].reason:
+    if settings["course.name"] == _name(options, of_table=True) and options.algorithm == DEFAULT_ALGORITHM:
         sys.stdout.write(f"\nThis course trains a neural network. {_TREES}\n")
     return 0
 
@@ -212,7 +213,8 @@ def _options(arguments: list[str]) -> tuple[InitOptions, dict[str, Any]]:
     typed = given_options(InitOptions, arguments, "p2pfl init", page=_HELP)
     if ("spec", "text") in typed:
         typed.setdefault(("spec", "tokenizer"), _ENCODER)
-    options: InitOptions = with_values(InitOptions, typed)
+    source = {("spec", "source"): typed["data",][0]} if typed.get(("data",)) else {}  # other settings depend on it
+    options: InitOptions = with_values(InitOptions, typed | source)
     last = Path(options.data[-1] if len(options.data) > 1 and ("folder",) not in typed else "")
     if last.name and not (last.is_file() or is_table(last)):  # the folder may follow the files
         options = replace(options, folder=last, data=options.data[:-1])
@@ -394,6 +396,8 @@ def _opened(settings: _Settings, nodes: int | None) -> _Settings:
 def _of_table(path: Path, given: Mapping[str, Any], options: InitOptions) -> Sequence[Decision]:
     """The settings for a table of features. Those of the user stay, but may get further columns and texts."""
     spec = msgspec.convert({**given, "source": str(path)}, DataSpec)
+    if spec.is_plain_text:
+        return [_OF_PLAIN_TEXT]
     if not (path.is_file() and is_table(path)) or (spec.task == "language" and not spec.text):
         return ()
     from p2pfl.data.tables.ratings import find_ratings  # noqa: PLC0415 - loads polars
@@ -451,8 +455,8 @@ def _fitting(settings: _Settings, nodes: int | None) -> tuple[_Settings, Setup, 
         return whole, setup, [*data_notes(setup), *setup.noise_warnings, *notes]
     except ConfigError as error:
         optional = (name for name, each in settings.items() if each.reason and name.startswith(_OPTIONAL))
-        refused = next((name for name in optional if name in str(error) and name not in _ASKED_FOR), None)
-        numbers = "regression" in str(error) and "data.source" in settings and _TASK.field not in settings
+        refused = next((name for name in optional if name in error.settings and name not in _ASKED_FOR), None)
+        numbers = isinstance(error, LabelsNotClasses) and "data.source" in settings and _TASK.field not in settings
         if refused is None and not numbers:
             raise
         kept = {name: each for name, each in settings.items() if name != refused}

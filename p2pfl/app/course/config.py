@@ -41,7 +41,7 @@ from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, SeatTables, TrainSpecs, check_host_train, model_table
 from p2pfl.privacy.spec import COORDINATED, PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings
-from p2pfl.rounds.compatibility import CHECKPOINTS, OWN_DATA, VARIED, Conflict, conflicts
+from p2pfl.rounds.compatibility import CHECKPOINTS, OWN_DATA, VARIED, Conflict, CourseRefused, conflicts
 from p2pfl.rounds.endless import ENDLESS
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.availability import AvailabilitySpec
@@ -379,8 +379,8 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
     ]
     if not any(each.is_about(field) for each in found for field in said):
         found = []  # an algorithm that needs another table: `prepare` refuses it, unless that table comes later
-    if sentences := [*mistakes.values(), *dict.fromkeys(each.sentence for each in found)]:
-        raise ConfigError("\n".join(sentences))
+    if found or mistakes:
+        raise CourseRefused(found, mistakes)
     return config
 
 
@@ -401,8 +401,8 @@ def with_declared_settings(config: Config[Any]) -> Config[Any]:
 
 def check_config(config: Config[Any], *, checkpoints: bool = False) -> None:
     """Raise ConfigError with a line for each conflict between options. `checkpoints`: whether the run makes some."""
-    if found := dict.fromkeys(each.sentence for each in _conflicts(config, checkpoints=checkpoints)):
-        raise ConfigError("\n".join(found))
+    if found := _conflicts(config, checkpoints=checkpoints):
+        raise CourseRefused(found)
 
 
 def check_end(config: Config[Any]) -> None:

@@ -297,12 +297,11 @@ class Handshake:
             error.is_twin = caps != self._settings.caps_json  # those of a host have a random word for its process
             raise error
         if self._expect is not None and remote != self._expect:
-            stranger = HandshakeFailed(
+            raise HandshakeFailed(
                 f"{short_id(remote)} answers, but {short_id(self._expect)} was expected; if that is right, restart "
-                "this node, and let the other one keep its identity in a key file"
+                "this node, and let the other one keep its identity in a key file",
+                expected=self._expect,
             )
-            stranger.expected = self._expect
-            raise stranger
         said = _parse_caps(caps)
         if _SUCCEEDS in said:
             self._settings.trust.succeed(_parse_succession(said[_SUCCEEDS], public_key))

@@ -399,7 +399,9 @@ class PreparedMethod:
         features = list(shared_columns([site.names for site in sites], known.changes)[0])
         check_column_names([(each.site, site.names) for each, site in zip(told, sites, strict=True)])
         if not features and self.learner.wanted.features:
-            raise CourseError("the sites have no column to learn from in common; give their columns the same names")
+            raise CourseError(
+                "the sites have no column to learn from in common", remedy="give their columns the same names"
+            )
         classes, strict = all(site.classes for site in sites), any(site.strict for site in sites)
         guarded = (strict or bool(self.learner.formula.interactions)) and self.learner.wanted.products
         truths = list(shared_columns([site.truths for site in sites], [])[0])
@@ -485,8 +487,9 @@ class PreparedMethod:
             elif each.values and (wanted.products or each is by) and other > _MAX_UNNAMED * (sum(named) + other):
                 drop = ", or the column in data.drop" * (each is not by)
                 raise CourseError(
-                    f"most rows of column {each.name!r} have a value that no site has {max(1, least)} times, and would "
-                    f"count as one; list its values in data.categories{drop}"
+                    f"most rows of column {each.name!r} have a value that no site has {max(1, least)} times, and "
+                    "would count as one",
+                    remedy=f"list its values in data.categories{drop}",
                 )
             elif each.values and other and not (wanted.products or each is by):  # those have their own records
                 known.changes.append(other_values(each.name, counted(other, min(others, max(behind)), least), least))
@@ -549,13 +552,14 @@ def _check_classes(label: str, counts: Sequence[int], least: int, reading: str) 
         fix = "name a column in which two values occur" if reading in ("classes", "outcomes") else fix
         fix = "check the spelling of the value that it compares with" if "=" in label or "%in%" in label else fix
         raise CourseError(
-            f"data.label is {label!r}, which has too few classes that {max(1, least)} rows of a site share; {fix}, or "
-            "list its classes in data.labels"
+            f"data.label is {label!r}, which has too few classes that {max(1, least)} rows of a site share",
+            remedy=f"{fix}, or list its classes in data.labels",
         )
     if reading not in ("task", "outcomes") and np.count_nonzero([*named, unnamed]) > 2:
         raise CourseError(
             f"data.label is {label!r}, which is coded differently at the sites: together they have more than two "
-            "values; write the same two values at all sites"
+            "values",
+            remedy="write the same two values at all sites",
         )
 
 
@@ -568,7 +572,7 @@ def _varying(varies: Mapping[str, bool], known: KnownTotals) -> list[str]:
         known.changes.append(DataChange("column_dropped", name, None, *why))
     if varies and not kept:
         raise CourseError(
-            "no column varies among the rows of the sites, so there is nothing to learn from; add columns"
+            "no column varies among the rows of the sites, so there is nothing to learn from", remedy="add columns"
         )
     return kept
 

@@ -338,16 +338,19 @@ def _sides(census: Mapping[str, Counts], name: str, least: int) -> list[list[int
 
 def _singling_out(name: str, least: int, where: str) -> CourseError:
     rare = f"column {name!r} singles out fewer than {least} complete rows or persons {where}"
-    return CourseError(f"{rare}; list it in data.drop, merge its rare values, or {_LOWER}")
+    return CourseError(rare, remedy=f"list it in data.drop, merge its rare values, or {_LOWER}")
 
 
 def _refuse_size(rows: int, terms: int, where: str) -> None:
     if terms > MAX_TERMS:
-        raise CourseError(f"the model has {terms:,} terms, more than {MAX_TERMS}; list some columns in data.drop")
+        raise CourseError(
+            f"the model has {terms:,} terms, more than {MAX_TERMS}", remedy="list some columns in data.drop"
+        )
     if rows < _ROWS_PER_TERM * terms:
         raise CourseError(
             f"the model has {terms} terms, which need {_ROWS_PER_TERM * terms} complete rows, but there are fewer "
-            f"{where}; list some columns in data.drop, or add rows"
+            f"{where}",
+            remedy="list some columns in data.drop, or add rows",
         )
 
 
@@ -358,7 +361,8 @@ def _refuse_few(
     rows = _sides(census, "rows", least)[0][0]
     if is_small(rows, least):
         raise CourseError(
-            f"fewer than {least} rows or persons have no missing cell {where}; list columns in data.drop, or {_LOWER}"
+            f"fewer than {least} rows or persons have no missing cell {where}",
+            remedy=f"list columns in data.drop, or {_LOWER}",
         )
     if rows:
         _refuse_size(rows, size, where)
@@ -375,7 +379,7 @@ def _refuse_rare_label(design: Design, census: Mapping[str, Counts], least: int,
     counts = [ones for _, ones in _sides(census, "rows", least)][: 1 + zeros]
     if design.label and design.label.values and any(is_small(count, least) for count in counts):
         rare = f"data.label is {design.label.name!r}, and one of its values has fewer than {least} complete rows"
-        raise CourseError(f"{rare} or persons {where}; add rows, or {_LOWER}")
+        raise CourseError(f"{rare} or persons {where}", remedy=f"add rows, or {_LOWER}")
 
 
 def _take_census(state: FitState, counts: Mapping[str, Counts], *, zeros: bool) -> None:
@@ -388,15 +392,17 @@ def _take_census(state: FitState, counts: Mapping[str, Counts], *, zeros: bool) 
     gaps = listed([name for count, name in sorted(zip(missing, columns, strict=True), reverse=True) if count])
     size = len(design.terms(reference=True))
     if gaps and state.rows < max(1, least, _ROWS_PER_TERM * size) <= state.rows + state.dropped:
-        raise CourseError(f"too few rows are complete, as {gaps} lack values; fill these in, or list them in data.drop")
+        raise CourseError(
+            f"too few rows are complete, as {gaps} lack values", remedy="fill these in, or list them in data.drop"
+        )
     _refuse_size(state.rows, max(1, size), "at all sites together")
     _refuse_few(design, counts, size, least, "at all sites together")
     _refuse_rare_label(design, counts, least, "at all sites together", zeros=zeros)
     state.few_censored = is_small(_sides(counts, "rows", least)[1][1], least)
     if design.label and design.label.values and state.events in (0, state.rows):
         raise CourseError(
-            f"data.label is {design.label.name!r}, which has only one value in the complete rows; list columns with "
-            "missing cells in data.drop"
+            f"data.label is {design.label.name!r}, which has only one value in the complete rows",
+            remedy="list columns with missing cells in data.drop",
         )
     if state.dropped:
         why = f"a cell is missing in {gaps} or in the label" if gaps else "the label is missing"
@@ -441,7 +447,7 @@ def _independent(state: FitState, information: Numbers) -> list[int]:
     if len(found) == len(terms):
         why = "; ".join(sentences(changes))
         fix = "add columns that vary within a site or, to compare sites in cox, set course.baseline to 'common'"
-        raise CourseError(f"no term is left to estimate; {why}; {fix}")
+        raise CourseError("no term is left to estimate", remedy=f"{why}; {fix}")
     state.changes += changes
     return [place for place in range(len(terms)) if place not in found]
 
@@ -458,6 +464,6 @@ def _separation(asked: FitQuestion, step: Sequence[float]) -> CourseError:
     extreme = ", or has an extreme value" * any(term.kind == "number" for term in terms)
     return CourseError(
         f"the estimate of {listed([term.name for term in terms]) or 'the intercept'} grows without bound, because it "
-        f"tells for certain what {label.name!r} is in some rows (separation){extreme}; {fix}, or set course.l2 "
-        "to 1 or more"
+        f"tells for certain what {label.name!r} is in some rows (separation){extreme}",
+        remedy=f"{fix}, or set course.l2 to 1 or more",
     )

@@ -47,6 +47,12 @@ def test_numbers_are_predicted_by_a_regression(here: Path) -> None:
     assert (config.data.label, config.data.task, config.data.source) == ("price", "regression", "../houses.csv")
 
 
+def test_a_plain_text_gets_a_language_model(here: Path) -> None:
+    (here / "a.txt").write_text("To be, or not to be, that is the question.\n" * 300)
+    assert main(["init", "--data", "a.txt", "--data.task", "language"]) == 0
+    assert prepare(load_config(here / "course.toml")).config.data.is_plain_text
+
+
 def test_trees_are_recommended_only_for_a_table_that_gets_a_network(here, capsys):
     (here / "people.csv").write_text(PEOPLE)
     for folder, arguments in {

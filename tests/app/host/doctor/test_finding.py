@@ -46,8 +46,11 @@ def test_the_answer_that_says_most_counts(knocks: list[Knock], trouble: Problem 
         (UntrustedPeer("x"), Problem.UNTRUSTED),
         (VersionMismatch("x"), Problem.VERSION),
         (HandshakeFailed("x"), Problem.NETWORK),
-        (HandshakeFailed("aaa answers, but bbbbbbbbbb was expected"), Problem.OTHER),
-        (UntrustedPeer("aaa answers at memory:x, where bbbbbbbbbbcc was expected"), Problem.OTHER),
+        (HandshakeFailed("aaa answers, but bbbbbbbbbb was expected", expected="bbbbbbbbbbcc"), Problem.OTHER),
+        (
+            UntrustedPeer("aaa answers at memory:x, where bbbbbbbbbbcc was expected", expected="bbbbbbbbbbcc"),
+            Problem.OTHER,
+        ),
         (LinkToSelf("x"), Problem.SELF),
         (LinkRefused("x"), Problem.FULL),
         (PeerUnreachable("x"), Problem.SILENT),

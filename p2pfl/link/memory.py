@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Agenda", "MemoryLink", "MemoryListener", "MemoryNetwork", "MemoryTransport"]
 
+_SHORT_ID = 16  # characters
 CONNECT_SECONDS = 127.0  # Linux gives up an unanswered connection after this time, and so does this module
 GOODBYE_SECONDS = 2.0  # time that close() waits for the other end
 _ROUNDING = 1e-9  # seconds; a shorter lag counts as none
@@ -121,7 +122,7 @@ class MemoryNetwork:
         """Cut all links of a peer, and block new ones from and to it, until `bring_online`."""
         self.offline.setdefault(peer_id, asyncio.Event())
         for link in tuple(self.links.get(peer_id, ())):
-            link.cut(f"{peer_id[:10]} went offline")
+            link.cut(f"{_shown(peer_id)} went offline")
 
     def bring_online(self, peer_id: str) -> None:
         """Allow links from and to a peer again."""
@@ -245,7 +246,7 @@ class MemoryTransport:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(CONNECT_SECONDS):
                         await away.wait()
-                raise PeerUnreachable(f"memory:{name} does not answer: {end[:10]} is offline")
+                raise PeerUnreachable(f"memory:{name} does not answer: {_shown(end)} is offline")
         near, far = self.network.connect(self, door)
         door.admit(far)
         return near
@@ -264,7 +265,7 @@ class MemoryTransport:
         return door
 
     def __repr__(self) -> str:
-        return f"<MemoryTransport of {self.peer_id[:10]}>"
+        return f"<MemoryTransport of {_shown(self.peer_id)}>"
 
 
 class MemoryListener:
@@ -409,26 +410,26 @@ class MemoryLink:
 
     async def close(self) -> None:
         """Say goodbye after the queued packets; see Link."""
-        self.say_goodbye(LinkClosed(f"{self.local[:10]} said goodbye", fault="goodbye"))
+        self.say_goodbye(LinkClosed(f"{_shown(self.local)} said goodbye", fault="goodbye"))
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(GOODBYE_SECONDS):
                     while self._error is None:
                         await self._woken()
         finally:
-            self.abort(LinkClosed(f"said goodbye to {self.remote[:10]}, which did not answer"))
+            self.abort(LinkClosed(f"said goodbye to {_shown(self.remote)}, which did not answer"))
 
     def abort(self, error: LinkError) -> None:
         """End the link at once; see Link. The other end gets LinkRefused if `error` is one, or else LinkTruncated."""
         if self._error is None:
             self._end(error)
             kind = LinkRefused if isinstance(error, LinkRefused) else LinkTruncated
-            self._put(kind(f"{self.local[:10]} ended the link: {error}"), 0)
+            self._put(kind(f"{_shown(self.local)} ended the link: {error}"), 0)
 
     def cut(self, reason: str = "") -> None:
         """Break the link. Packets on their way are lost, and both ends get LinkTruncated with the reason."""
         for end in (self, self.peer) if hasattr(self, "peer") else ():
-            end.abort(LinkTruncated(f"the link to {end.remote[:10]} was cut{reason and ': '}{reason}"))
+            end.abort(LinkTruncated(f"the link to {_shown(end.remote)} was cut{reason and ': '}{reason}"))
 
     def die(self, *, silently: bool) -> None:
         """End this end without calling its receiver, because its process is gone; see MemoryNetwork.kill."""
@@ -436,7 +437,7 @@ class MemoryLink:
         if self._error is None:
             self._end(LinkTruncated("killed"))
             if not silently:
-                self._put(LinkTruncated(f"{self.local[:10]} is gone without a goodbye"), 0)
+                self._put(LinkTruncated(f"{_shown(self.local)} is gone without a goodbye"), 0)
 
     def release(self) -> None:
         """Deliver the packets that a partition has delayed."""
@@ -504,7 +505,7 @@ class MemoryLink:
                 self.abort(error)
         else:
             if isinstance(item, LinkClosed) and not self._closing:
-                self.say_goodbye(LinkClosed(f"{self.local[:10]} answered the goodbye"))
+                self.say_goodbye(LinkClosed(f"{_shown(self.local)} answered the goodbye"))
             self._end(item)
 
     def _end(self, error: LinkError) -> None:
@@ -527,7 +528,7 @@ class MemoryLink:
 
     def __repr__(self) -> str:
         state = "open" if self._error is None else type(self._error).__name__
-        return f"<MemoryLink {self.local[:10]} {'->' if self.initiator else '<-'} {self.remote[:10]} {state}>"
+        return f"<MemoryLink {_shown(self.local)} {'->' if self.initiator else '<-'} {_shown(self.remote)} {state}>"
 
 
 def _readonly(packet: Packet) -> Packet:
@@ -597,3 +598,8 @@ def _new_signer() -> Signer:
     from p2pfl.crypto.signing import IdentitySigner  # noqa: PLC0415 - as above
 
     return IdentitySigner(Identity.generate())
+
+
+def _shown(peer_id: str) -> str:
+    """An id for a sentence. That of a simulated node stays whole, because only its end tells it from others."""
+    return peer_id if len(peer_id) <= _SHORT_ID else peer_id[:10]

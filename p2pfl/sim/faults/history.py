@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -153,7 +154,7 @@ class HistoryEntry:
         who = "        " if self.seat == NOBODY else f"seat {self.seat:3d}"
         what = str(self.what)
         if (peer := getattr(self.what, "peer", "")).startswith(_SEAT) and seat_of(peer) >= 0:  # ids all begin alike
-            what = what.replace(peer[:10], f"seat {seat_of(peer)}")
+            what = re.sub(f"{peer}|{peer[:10]}", f"seat {seat_of(peer)}", what)
         return f"{self.seconds:9.3f} s  {who}  {what}"
 
 

@@ -98,7 +98,7 @@ async def test_errors_that_nobody_asks_for_are_recorded() -> None:
 async def test_faults_are_nobodys_and_it_reads_well() -> None:
     history, cut = History(2, NUMBERS), Cut(1.0, 1.0, 0, 1)
     history.fault(cut, True)
-    history.event(2.5, 1, PeerLost("seat0000000", "seat000000 ended the link"))
+    history.event(2.5, 1, PeerLost("seat0000000", "seat0000000 ended the link"))
     history.event(2.5, 1, RoundEnded(1, 2))
     history.fault(cut, False)
     assert [entry.seat for entry, _ in history.of(Injected)] == [NOBODY, NOBODY]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import MISSING, Field, fields, is_dataclass
-from functools import lru_cache
+from functools import cache
 from typing import Any
 
 __all__ = ["without_unused"]
@@ -26,11 +26,12 @@ def without_unused(table: Mapping[str, Any], settings: Any) -> dict[str, Any]:
     return kept
 
 
-@lru_cache(maxsize=256)
+@cache
 def _newer_defaults(kind: type) -> dict[str, Any]:
     """The defaults of the fields that p2pfl has declared since 0.5.0. A field that a user declares is never newer."""
     ours = [base for base in kind.__mro__ if base.__module__.startswith("p2pfl.") and is_dataclass(base)]
-    released = {"name"}.union(*(_RELEASED.get(base.__name__, ()) for base in ours))  # a new algorithm has a name, too
+    # A new algorithm is sent with its name, which its class declares.
+    released = {"name"}.union(*(_released_fields().get(base.__name__, ()) for base in ours))
     declared = {each for base in ours for each in fields(base)}
     return {each.name: _default(each) for each in fields(kind) if each in declared and each.name not in released}
 
@@ -39,14 +40,15 @@ def _default(field: Field[Any]) -> Any:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
-def _by_class(text: str) -> dict[str, list[str]]:
-    entries = (entry.partition(":") for entry in text.split(";"))
+@cache
+def _released_fields() -> dict[str, list[str]]:
+    entries = (entry.partition(":") for entry in _RELEASED.split(";"))
     return {owner.strip(): names.split() for owner, _, names in entries if names}
 
 
 # The fields that each class of 0.5.0 adds to its bases. They are always sent and hashed, except as `ADDED` says.
 # This is history: a new field does not belong here.
-_RELEASED = _by_class("""
+_RELEASED = """
 AdpsgdSettings: name patience_seconds;
 ApflSettings: alpha adapt;
 ArmSettings: over;
@@ -154,4 +156,4 @@ VerticalForestSettings: row_share column_share;
 VerticalSettings: name rounds rows key_bits insecure_keys rejoin_seconds min_rows label_epsilon short_noise select;
 VerticalStatisticsSettings: bins cuts;
 VerticalTreeSettings: depth bins send column_epsilon;
-""")
+"""

@@ -16,7 +16,7 @@ import p2pfl
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, every_setting, from_mapping, to_mapping
 from p2pfl.app.course.identity import portable, stored_differences
-from p2pfl.app.course.newer_settings import _RELEASED
+from p2pfl.app.course.newer_settings import _released_fields
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
 
@@ -142,6 +142,6 @@ def test_every_released_class_is_still_found_under_its_name():
     """The fields of a renamed one would count as new, and drop out of the hashes."""
     assert all(algorithm.settings for algorithm in ALGORITHMS.values())  # imports them
     modules = [module for name, module in list(sys.modules.items()) if name.startswith("p2pfl.")]
-    classes = {name: each for module in modules for name, each in vars(module).items() if name in _RELEASED}
-    for name, released in _RELEASED.items():
+    classes = {name: each for module in modules for name, each in vars(module).items() if name in _released_fields()}
+    for name, released in _released_fields().items():
         assert set(released) <= classes[name].__dataclass_fields__.keys(), name

@@ -84,7 +84,7 @@ class TopologySpec:
     least: int = 2
     """The number of nodes, with the server, at which an open course begins."""
     degree: int = 6
-    """The number of links that each node keeps in an open course among peers."""
+    """The number of links that each node keeps in an open course of gossip."""
     managers: tuple[str, ...] = ()
     """The peer ids that may invite and remove sites, besides the course's author. `p2pfl id` prints a node's id."""
 

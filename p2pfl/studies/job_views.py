@@ -52,17 +52,17 @@ class JobViews:
     def _advice(self, record: JobRecord) -> Iterator[str]:
         if self.is_held(record) and (lapse := self._studies.lapse_of(record)):
             yield lapse
-        for member in sorted(_awaited(record)) if record.ending is None else ():
-            if member in self._federation.members and not self._federation.is_online(member):
-                yield self._cure_of_absence(record, member)
+        federation = self._federation
+        awaited = _awaited(record) & federation.members if record.ending is None else ()
+        if offline := {member for member in awaited if not federation.is_online(member)}:
+            yield from self._cures_of_absence(offline, {*record.job.sites})
 
-    def _cure_of_absence(self, record: JobRecord, member: str) -> str:
-        name, sites = self._federation.name_of(member), record.job.sites
-        removal = "If it is gone for good, the founder or its successor ends this wait with `p2pfl remove`."
-        if member not in sites:
-            return f"The job goes on when {name} is back, and consents to an answer without it. {removal}"
-        others = ", or you can choose the other sites with `at`" * (len(sites) > MIN_MASKED)
-        return f"The job goes on when {name} is back{others}. {removal}"
+    def _cures_of_absence(self, offline: set[str], sites: set[str]) -> Iterator[str]:
+        if left_out := offline - sites:
+            yield f"An answer without {', '.join(sorted(map(self._federation.name_of, left_out)))} needs consent there."
+        can_choose = not left_out and len(sites - offline) >= MIN_MASKED
+        yield f"Wait until the offline sites are back{', or choose the others with `at`' * can_choose}."
+        yield "If one is gone for good, the founder or its successor runs `p2pfl remove`, and you ask again."
 
     def removed_from(self, record: JobRecord) -> list[str]:
         """The names of the removed members without whom a job cannot go on."""

@@ -135,6 +135,7 @@ async def test_own_estimates_in_disguise_need_a_study(tmp_path, tables):
     "series",
     [
         [course(formula=f"I(kg * {kink}) ~ 1") for kink in KINKS.values()],
+        [course(formula="kg ~ 1", weight="v", data={"derive": {"v": f"1 + {kink}"}}) for kink in KINKS.values()],
         [course(formula="kg ~ 1", data={"where": each}) for each in ("", "day < 300", "day > 300")],
     ],
 )
@@ -183,11 +184,19 @@ async def test_a_job_is_compared_with_the_terms_of_earlier_designs(tmp_path):
 async def test_a_site_without_min_rows_holds_no_exact_fit(tmp_path):
     async with in_memory(tmp_path, frames()) as sites:
         await sites.configure("east", policy="min_rows = 1\nsite_statistics = true")
-        assert "east" not in await objections(
-            sites, await sites.ask(course(formula=f"kg ~ {TERMS}", data={"derive": KINKS}))
-        )
         for where in ("day < 300", "day > 300", ""):
             assert (await sites.ask(course(formula="age ~ 1", data={"where": where}))).state == "done"
+        job = await sites.ask(course(formula=f"kg ~ {TERMS}", data={"derive": KINKS}))
+        assert "east" not in await objections(sites, job)
+
+
+async def test_two_categories_that_are_rare_at_one_site_are_no_small_difference(tmp_path):
+    own = frames()
+    for name in SITES:
+        own[name] = own[name].with_columns(unit=pl.col("ward").reverse())
+    async with in_memory(tmp_path, own) as sites:
+        for column in ("ward", "unit"):
+            assert (await sites.ask(course(formula=f"kg ~ {column}"))).state == "done"
 
 
 async def test_a_job_that_a_release_held_for_its_rows_stays_held(tmp_path):

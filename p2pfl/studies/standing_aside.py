@@ -34,7 +34,7 @@ _WITHOUT = "ask without {}"
 _CURES = {
     "not_chosen": "choose more sites",
     "no_column": f"{_WITHOUT} (`p2pfl sites` lists the columns)",
-    "few_rows": "choose a larger subset in `where`, and check any text in its condition for a typing error",
+    "few_rows": "choose a larger subset in .where() or data.where, and check that its texts are spelt as in the data",
     "few_values": _WITHOUT,
     "few_complete": "ask without some of {}",
     "small_groups": f"{_WITHOUT}, or with larger groups",

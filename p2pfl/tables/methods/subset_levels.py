@@ -56,7 +56,8 @@ def level_summand(asked: Enquiry, table: SiteTable, *, complete: bool = False) -
     if len(own) != len(asked.columns):
         raise CourseError("the question is about columns that this site does not have")
     if complete:
-        table = table.take(~np.isnan([column.cells for column in table.columns.values()]).any(0))
+        has_gap = np.isnan([column.cells for column in table.columns.values()]).any(0)
+        table = table.take(np.flatnonzero(~has_gap))
     counts = {}
     for column in asked.columns:
         values = column.values or []
@@ -72,9 +73,9 @@ def take_levels(known: KnownTotals, total: Total) -> list[UnmaskedAnswer]:
     sites = [decoded(each, SiteNames) for each in told]
     least = max(1, asked.min_rows, *(site.min_rows for site in sites))
     enough = {}
-    for column in asked.columns:
-        counted = zip(column.values or (), total.counts[column.name], strict=True)
-        enough[name_key(column.name)] = [value for value, persons in counted if persons >= least]
+    for each in asked.columns:
+        counted = zip(each.values or (), total.counts[each.name], strict=True)
+        enough[name_key(each.name)] = [value for value, persons in counted if persons >= least]
     for site in sites:
         whole = {column.name: column for column in site.whole or ()}
         for column in site.columns:

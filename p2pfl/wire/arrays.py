@@ -10,7 +10,7 @@ import types
 import typing
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
+from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, cast
 
 from p2pfl.errors import ImpossibleValue, MessageError
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 __all__ = [
-    "UNNAMED", "Array", "ArrayType", "UnfitArrayError", "array_type", "as_tensors", "bytes_of", "is_array", "is_torch",
-    "named_arrays", "schema_of", "spec_of", "to_torch",
+    "UNNAMED", "Array", "ArrayType", "UnfitArrayError", "array_type", "as_tensors", "bytes_of", "is_array",
+    "is_numpy_number", "is_torch", "named_arrays", "schema_of", "spec_of", "to_torch",
 ]  # fmt: skip
 
 UNNAMED = ""  # the name in the schema of an array that is not in a dict
@@ -59,6 +59,12 @@ def is_torch(value: object) -> bool:
 def is_array(value: object) -> TypeGuard[Array]:
     """Whether this is a `torch.Tensor` or an `np.ndarray`."""
     return is_torch(value) or isinstance(value, _loaded("numpy", "ndarray") or ())
+
+
+def is_numpy_number(value: object) -> bool:
+    """Whether this is a scalar of numpy that a bool, an int or a float holds exactly, as `array.sum()` gives."""
+    is_scalar = isinstance(value, _loaded("numpy", "generic") or ())
+    return is_scalar and cast("Any", value).dtype.kind in "biuf" and cast("Any", value).itemsize <= 8
 
 
 def _loaded(module: str, name: str) -> Any:

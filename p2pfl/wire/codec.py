@@ -25,7 +25,16 @@ import msgspec
 import orjson
 
 from p2pfl.errors import ImpossibleValue, MessageError, RemoteProtocolError
-from p2pfl.wire.arrays import UNNAMED, Array, UnfitArrayError, array_type, as_tensors, is_array, named_arrays
+from p2pfl.wire.arrays import (
+    UNNAMED,
+    Array,
+    UnfitArrayError,
+    array_type,
+    as_tensors,
+    is_array,
+    is_numpy_number,
+    named_arrays,
+)
 from p2pfl.wire.fields import WIRE_TYPES, has_arrays, is_fixed, is_recursive
 from p2pfl.wire.message import Message, reveals_of, task_in
 from p2pfl.wire.packet import Body, Incoming, Packet
@@ -254,6 +263,8 @@ def _plain(value: Any, buffers: _Buffers) -> Any:
         return _arrays({UNNAMED: value}, buffers)
     if isinstance(value, Mapping):
         return _mapping(value, buffers)
+    if is_numpy_number(value):
+        return _plain(value.item(), buffers)
     raise _UnsendableError(f"{type(value).__name__} is not a wire type: {WIRE_TYPES}")
 
 

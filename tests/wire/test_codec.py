@@ -217,8 +217,8 @@ def test_packets_without_a_message(number, reason) -> None:
         (-(1 << 63) - 1, "does not fit 64 bits"),
         ("\ud800", r"Loose\.value: a str contains '\\ud800'"),
         ({1, 2}, r"Loose\.value: set is not a wire type"),
-        (np.float32(1), "float32 is not a wire type"),
-        (np.int64(1), "int64 is not a wire type"),
+        (np.complex64(1), "complex64 is not a wire type"),
+        (np.datetime64(1, "ns"), "datetime64 is not a wire type"),
         (object(), "object is not a wire type"),
         (Point, "type is not a wire type"),
         (bytearray(2), "bytearray is not a wire type"),
@@ -557,3 +557,15 @@ def test_who_could_change_a_message_is_given_one_of_his_own() -> None:
     first, second = (decode(Lists, unpack(pack("tell", number, body))[2]) for number in (1, 2))
     first.value.append(3)
     assert second.value == [1, 2]
+
+
+class Tallies(Message):
+    total: int
+    mean: float
+    flags: list[bool]
+
+
+def test_scalars_of_numpy_travel_as_the_numbers_of_python() -> None:
+    values = np.array([1, 2], np.float32)
+    sent = Tallies(values.astype(np.int64).sum(), values.mean(), [values.any()])
+    assert encode(sent).json == encode(Tallies(3, 1.5, [True])).json

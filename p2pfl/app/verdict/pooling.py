@@ -149,9 +149,9 @@ class MetricsPool:
         quality = self._result.quality
         seats = self._result.seats if self._is_elected else self._summed
         if quality is None or not seats or (judge.seat in self._seats and seats != self._summed):
-            few = "fewer than three sites are there, or " * self._may_lack_sites
-            gone = "another site has gone, or cannot take part; its own verdict says why"
-            return Pooled(reason=refusal or few + gone)
+            absent = "another site has gone, or cannot take part; its own verdict says why"
+            few = "; or fewer than three sites are there" * self._may_lack_sites
+            return Pooled(reason=refusal or absent + few)
         if quality.by in quality.left_out:
             return Pooled(reason=HIDDEN)
         return Pooled(quality, len(seats), seats=seats if self._is_elected else ())
@@ -187,7 +187,7 @@ class MetricsPool:
         if not self._setup.config.metrics.pooled:
             return "the course does not have metrics.pooled = true"
         if self._terms.is_hubless and not self._is_elected:
-            return "in an open course among peers, no node knows all sites"
+            return "in an open course of gossip, no node knows all sites"
         if not self._terms.noise.plain:
             return "exact sums would get around the noise"
         return "a masked sum needs three sites with rows"
@@ -210,7 +210,8 @@ class MetricsPool:
         elif merges and await asyncio.to_thread(_spoils_accuracy, found, judge.person_keys, least):
             refusal = (
                 f"this site predicts several classes for fewer held-out rows than its min_rows, {least}, and hiding "
-                f"those would falsify the accuracy; it needs more than {least} held-out rows for each class"
+                f"those would falsify the accuracy; hold out more rows with data.test_share, or train longer if "
+                "the model hardly predicts some classes yet"
             )
         elif merges:
             totals = await asyncio.to_thread(_guarded_totals, found, judge.person_keys, least)

@@ -149,9 +149,9 @@ def test_a_program_prints_what_the_page_says(file: str, printed: str, capsys: py
 @pytest.mark.sockets
 async def test_the_same_roles_run_with_a_network_key(capsys: pytest.CaptureFixture[str]) -> None:
     address = f"127.0.0.1:{free_port()}"
-    (server, _), (client, _) = command_lines(MESSAGES, "python hosts.py")
+    names = [name for name, _ in command_lines(MESSAGES, "python hosts.py")]
     run = runpy.run_path("hosts.py")["main"]
-    await all_of(run(server, address), run(client, address), run(client, address))
+    await all_of(*(run(name, address) for name in names))
     assert "[2.0, -3.0]" in capsys.readouterr().out.splitlines()
 
 

@@ -47,10 +47,10 @@ nav:
       - Privacy settings and policies: how-to/privacy-settings.md
       - Monitor and operate: how-to/operation.md
   - Explanation:
+      - Architecture: explanation/architecture.md
       - Privacy and threats: explanation/privacy.md
       - Faults: explanation/faults.md
       - Results: explanation/results.md
-      - Architecture: explanation/architecture.md
   - Reference:
       - Commands: reference/commands.md
       - Course files: reference/course-files.md

@@ -438,7 +438,8 @@ async def test_a_standing_site_answers_despite_a_cell_and_tells_only_its_user(tm
     last = pl.when(pl.int_range(pl.len()) == 0).then(pl.lit("secret"))
     frames["north"] = frames["north"].with_columns(test=last, note=last)
     async with in_memory(tmp_path, frames) as sites:
-        await sites.configure("north", policy="example_epsilon_max = 3.0")
+        for name in sorted(frames.keys() - {"anna"}):
+            await sites.configure(name, policy="example_epsilon_max = 3.0")
         view = await sites.ask(course | {"data": data})
         assert view.state == "done"
         terms = {name: " ".join((await sites[name].job(view.id)).terms) for name in ("north", "anna")}

@@ -31,7 +31,7 @@ def test_the_table_says_what_the_file_is(name: str) -> None:
 
 
 def test_the_table_has_no_other_rows() -> None:
-    text = README.read_text(encoding="utf-8").split("## How to choose")[0]
+    text = README.read_text(encoding="utf-8").split("## A family with parameters")[0]
     assert re.findall(r"^\| `(.+?)`", text, re.MULTILINE) == NAMES
 
 

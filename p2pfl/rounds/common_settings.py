@@ -124,7 +124,7 @@ class CommonSettings:
     offset = Setting("")
     entry = Setting("")
     baseline = Setting("")  # only cox has one; its own default, "site", is always sent
-    errors = Setting("")
+    errors = Setting("auto")  # a course is sent without it while it has this value
     strata = Setting[tuple[str, ...]](())
     formula = Setting("")
     depth = Setting(0)

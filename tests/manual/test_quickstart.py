@@ -105,7 +105,7 @@ def test_three_machines_end_with_the_same_model(tmp_path: Path) -> None:
         terminal.type(table)
     for line in alone:
         first.type(line)
-    [here] = re.findall(rf"`({host} --listen :)7700`", section(2))
+    [here] = re.findall(rf"`({host} --listen 127\.0\.0\.1:)7700`", section(2))
     with ExitStack() as started:
         processes = [started.enter_context(running(first, f"{here}{free_port()}"))]
         told = first.see(r"(p2pfl join p2pfl1.*)")

@@ -76,9 +76,10 @@ def question(times: int) -> dict[str, float]:
     if not Path(os.environ["PYTHONPATH"], "p2pfl/studies").is_dir():  # the tests use the paths of today
         for module in ("", ".control", ".jobs", ".service", ".site_file"):
             sys.modules[f"p2pfl.studies{module}"] = import_module(f"p2pfl.app.studies{module}")
-    from tests.benchmarks.standing_sites import costs
+    from tests.benchmarks.standing_sites import GLM, ROWS, costs
+    from tests.studies.kit import usual_frames
 
-    return {"CPU s": median(cpu for cpu, _ in costs(times))}
+    return {"CPU s": median(costs(usual_frames(ROWS), [GLM] * times))}
 
 
 def _need(*places: str) -> None:

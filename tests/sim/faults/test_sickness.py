@@ -23,6 +23,7 @@ from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.election.peer_events import LeaderCannotSave
 from p2pfl.rounds.server.attempts import RoundAttempts
 from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.end_reason import EndReason
 from p2pfl.rounds.server.server import Leader
 from p2pfl.sim.faults import sickness_checkers
 from p2pfl.sim.faults.checkers import Evidence, check
@@ -158,7 +159,7 @@ def test_i17_sees_a_round_that_is_given_up(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_i17_sees_a_course_that_ends_too_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Leader, "_ended", lambda self: f"all {self._round} rounds are done")
+    monkeypatch.setattr(Leader, "_ended", lambda self: EndReason.done(self._round))
     assert "seat 0 ends after 1 of 3 rounds" in sentences(trial_of("I17", **FIXED))
 
 

@@ -177,7 +177,8 @@ def test_rare_values_get_a_term_together_or_count_as_the_reference(rows, term):
     frame = people().dropna().reset_index(drop=True)
     frame.loc[: rows - 1, "town"] = [f"village {at}" for at in range(rows)]
     result = glm(frame)
-    assert ("town=(other)" in column(result, "p"), "'town=Bonn'" in result.notes[0]) == (term, not term)
+    assert ("town=(other)" in column(result, "p")) == ("'town=(other)'" in result.notes[0]) == term
+    assert "the reference level 'town=Bonn'" in result.notes[0]
     assert b"village" not in msgspec.json.encode(result)
 
 

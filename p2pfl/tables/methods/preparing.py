@@ -144,8 +144,8 @@ class TableLearner(ABC):
         return b""
 
     def added(self, question: bytes, table: SiteTable) -> AddedRows:
-        """See DesignedMethod."""
-        raise NotImplementedError
+        """See DesignedMethod. Only a method that gives a `design_key` is asked for this."""
+        raise CourseError("this method shows no design")
 
 
 class _SiteColumns(Struct):

@@ -8,11 +8,11 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from p2pfl.errors import ConfigError, LinkError, RemoteError
-from p2pfl.group.commits import FOUNDER
-from p2pfl.group.driver import ConsensusDriver, Deposed
-from p2pfl.group.founding import SETTLE_SECONDS, Founding
-from p2pfl.group.host_list import HostList
-from p2pfl.group.voter_chain import chained_name
+from p2pfl.group.agreement.driver import ConsensusDriver, Deposed
+from p2pfl.group.agreement.founding import SETTLE_SECONDS, Founding
+from p2pfl.group.agreement.host_list import HostList
+from p2pfl.group.agreement.voter_chain import chained_name
+from p2pfl.group.calls.commits import FOUNDER
 from p2pfl.journal.disk import Disk
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import change_by, wait_while

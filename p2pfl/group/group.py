@@ -13,17 +13,17 @@ from typing import Any, Self, TypeVar
 
 from p2pfl.errors import ConfigError, InvalidTree, JournalError, P2pflError, UserError, require
 from p2pfl.group.admission import Admitter
-from p2pfl.group.call import GroupCall
-from p2pfl.group.caller import GroupCaller
-from p2pfl.group.commits import Commits
-from p2pfl.group.ending import tell_end
-from p2pfl.group.founding import SETTLE_SECONDS
-from p2pfl.group.host_list import HostList
-from p2pfl.group.results import StepResult
+from p2pfl.group.agreement.ending import tell_end
+from p2pfl.group.agreement.founding import SETTLE_SECONDS
+from p2pfl.group.agreement.host_list import HostList
+from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.caller import GroupCaller
+from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.results import StepResult
+from p2pfl.group.calls.step_maker import FEWEST_MASKED
+from p2pfl.group.calls.step_messages import Operation
 from p2pfl.group.site import GroupOptions, GroupSite, open_site
 from p2pfl.group.spread_sums import SpreadSumMember
-from p2pfl.group.step_maker import FEWEST_MASKED
-from p2pfl.group.step_messages import Operation
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node, address_tuple

@@ -8,13 +8,13 @@ from itertools import count
 from random import Random
 
 from p2pfl.errors import CourseError, JournalError, LinkError
-from p2pfl.group.actions import Blame, Claim, Fail, FetchChain, HoldState, Resolve, SaveVote, SendRequest
-from p2pfl.group.consensus import Consensus
-from p2pfl.group.events import LeaderElected
-from p2pfl.group.messages import Endorse, Endorsed, Follow, Promised
-from p2pfl.group.objections import StateRefused
-from p2pfl.group.voter import Voter
-from p2pfl.group.voter_chain import VoterChain
+from p2pfl.group.agreement.actions import Blame, Claim, Fail, FetchChain, HoldState, Resolve, SaveVote, SendRequest
+from p2pfl.group.agreement.consensus import Consensus
+from p2pfl.group.agreement.events import LeaderElected
+from p2pfl.group.agreement.messages import Endorse, Endorsed, Follow, Promised
+from p2pfl.group.agreement.objections import StateRefused
+from p2pfl.group.agreement.voter import Voter
+from p2pfl.group.agreement.voter_chain import VoterChain
 from p2pfl.sim.signer import SimulatedSigner
 from tests.group.certificates import RUN, peer, sign
 

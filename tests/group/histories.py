@@ -15,11 +15,11 @@ from functools import cache
 from typing import NamedTuple
 
 from p2pfl.errors import CourseError
-from p2pfl.group.actions import Claim, Fail, HoldState, Resolve, SaveVote, SendRequest
-from p2pfl.group.consensus import Consensus
-from p2pfl.group.events import LeaderElected
-from p2pfl.group.messages import Consult, Endorsed, Promised, Stand
-from p2pfl.group.voter import Voter
+from p2pfl.group.agreement.actions import Claim, Fail, HoldState, Resolve, SaveVote, SendRequest
+from p2pfl.group.agreement.consensus import Consensus
+from p2pfl.group.agreement.events import LeaderElected
+from p2pfl.group.agreement.messages import Consult, Endorsed, Promised, Stand
+from p2pfl.group.agreement.voter import Voter
 from p2pfl.sim.signer import SimulatedSigner
 from tests.group.certificates import RUN, peer
 

@@ -8,13 +8,23 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.errors import CourseError, JournalError, LinkError
-from p2pfl.group.actions import Blame, Claim, Deposed, Fail, FetchChain, HoldState, Resolve, SaveVote, SendRequest
-from p2pfl.group.consensus import Consensus
-from p2pfl.group.events import LeaderElected, LeaderStalled, VotersChanged
-from p2pfl.group.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
-from p2pfl.group.seating import MOST_SEATS
-from p2pfl.group.voter import Refusal, Voter
-from p2pfl.group.voter_chain import VoterChain
+from p2pfl.group.agreement.actions import (
+    Blame,
+    Claim,
+    Deposed,
+    Fail,
+    FetchChain,
+    HoldState,
+    Resolve,
+    SaveVote,
+    SendRequest,
+)
+from p2pfl.group.agreement.consensus import Consensus
+from p2pfl.group.agreement.events import LeaderElected, LeaderStalled, VotersChanged
+from p2pfl.group.agreement.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
+from p2pfl.group.agreement.seating import MOST_SEATS
+from p2pfl.group.agreement.voter import Refusal, Voter
+from p2pfl.group.agreement.voter_chain import VoterChain
 from p2pfl.sim.signer import SimulatedSigner
 from tests.group.certificates import RUN, certificate, committed, named, peer, sign
 

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from p2pfl.crypto.signing import verify_signed
-from p2pfl.group.driver import ConsensusDriver
+from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.node.node import Node
 from tests.group.voters import Counting, count

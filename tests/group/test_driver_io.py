@@ -8,10 +8,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from p2pfl.errors import ConfigError, CourseError, JournalError, P2pflError, RemoteError
-from p2pfl.group.driver import ConsensusDriver, Deposed
-from p2pfl.group.events import LeaderElected
-from p2pfl.group.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
-from p2pfl.group.voter import Voter
+from p2pfl.group.agreement.driver import ConsensusDriver, Deposed
+from p2pfl.group.agreement.events import LeaderElected
+from p2pfl.group.agreement.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
+from p2pfl.group.agreement.voter import Voter
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.sim.signer import SimulatedSigner

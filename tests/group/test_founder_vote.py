@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from p2pfl.group.founder_vote import Bid, FounderVote, VoterStance
+from p2pfl.group.agreement.founder_vote import Bid, FounderVote, VoterStance
 
 
 class Hosts:

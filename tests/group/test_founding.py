@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Sequence
 import pytest
 
 from p2pfl.errors import ConfigError, JournalError
-from p2pfl.group.founding import Founding, SettingsDiffer
-from p2pfl.group.host_list import HostList
+from p2pfl.group.agreement.founding import Founding, SettingsDiffer
+from p2pfl.group.agreement.host_list import HostList
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.sim.disk import SimulatedDisk

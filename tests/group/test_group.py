@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, Group, InvalidTree, PolicyError, UserError
-from p2pfl.group.call import WeightDominates
+from p2pfl.group.calls.call import WeightDominates
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts

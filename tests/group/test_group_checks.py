@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from p2pfl.group.objections import LeaderRefused, StateDiffers
-from p2pfl.group.step_maker import StepMaker
+from p2pfl.group.agreement.objections import LeaderRefused, StateDiffers
+from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.events import SliceWrong
 from p2pfl.sums.sliced.slicer import Slicer

@@ -12,11 +12,11 @@ import pytest
 
 from p2pfl import ConfigError, InvalidTree, Policy, RemoteError, SumLost
 from p2pfl.errors import AggregationAborted, JournalError
-from p2pfl.group.call import CallVector
-from p2pfl.group.caller import StepsMissed
-from p2pfl.group.commits import Commits
+from p2pfl.group.agreement.replica import Replica
+from p2pfl.group.calls.call import CallVector
+from p2pfl.group.calls.caller import StepsMissed
+from p2pfl.group.calls.commits import Commits
 from p2pfl.group.held_sums import FinishableSum
-from p2pfl.group.replica import Replica
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing

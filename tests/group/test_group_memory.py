@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl.crypto import drg
 from p2pfl.group import group as group_module
-from p2pfl.group import replica
+from p2pfl.group.agreement import replica
 from p2pfl.sums.sliced import parts, slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.trees.encoding import TreeEncoding

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl.group import seating
-from p2pfl.group.actions import HoldState, SaveVote
-from p2pfl.group.messages import Endorse, Follow
+from p2pfl.group.agreement import seating
+from p2pfl.group.agreement.actions import HoldState, SaveVote
+from p2pfl.group.agreement.messages import Endorse, Follow
 from tests.group.cluster import Cluster
 from tests.group.histories import Histories
 from tests.sweeps import full, slow

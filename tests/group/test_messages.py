@@ -1,10 +1,10 @@
 import pytest
 
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.group.events import LeaderElected
-from p2pfl.group.messages import Consult, Endorse, Endorsed, Follow, Promised, Stand, VoterState
-from p2pfl.group.seating import MOST_SEATS
-from p2pfl.group.voter import Refusal
+from p2pfl.group.agreement.events import LeaderElected
+from p2pfl.group.agreement.messages import Consult, Endorse, Endorsed, Follow, Promised, Stand, VoterState
+from p2pfl.group.agreement.seating import MOST_SEATS
+from p2pfl.group.agreement.voter import Refusal
 from p2pfl.wire.codec import Incoming, decode, encode, pack, unpack
 from tests.group.certificates import certificate, committed
 

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from p2pfl.group.actions import HoldState
-from p2pfl.group.messages import Endorse
+from p2pfl.group.agreement.actions import HoldState
+from p2pfl.group.agreement.messages import Endorse
 from tests.group.certificates import committed
 from tests.group.cluster import Cluster
 from tests.group.test_consensus import Bench

@@ -13,7 +13,8 @@ import pytest
 from p2pfl import ConfigError, Group, Identity, NetworkKey
 from p2pfl.app.host.relay_command import RelayNode, RelayOptions
 from p2pfl.errors import ListenFailed
-from p2pfl.group import founding, own_node, quiet_log
+from p2pfl.group import own_node, quiet_log
+from p2pfl.group.agreement import founding
 from p2pfl.group.own_node import GroupNetwork
 from p2pfl.node.access import contacts
 from p2pfl.node.access.invitation import RELAY_KEY, Invitation, Personal, relay_key

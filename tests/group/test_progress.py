@@ -8,9 +8,9 @@ from itertools import pairwise
 import pytest
 
 from p2pfl import Node
-from p2pfl.group.call import CallVector
-from p2pfl.group.commits import Commits
-from p2pfl.group.events import LeaderElected, LeaderStalled
+from p2pfl.group.agreement.events import LeaderElected, LeaderStalled
+from p2pfl.group.calls.call import CallVector
+from p2pfl.group.calls.commits import Commits
 from p2pfl.node.pace import PeerPaceChanged
 from tests.group.members import Hosts
 from tests.sweeps import slow

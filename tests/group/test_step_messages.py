@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.group.step_messages import FirstTree, PlainTree, RefuseTree, bytes_spec
+from p2pfl.group.calls.step_messages import FirstTree, PlainTree, RefuseTree, bytes_spec
 from p2pfl.node.node import Node
 from p2pfl.wire.codec import decode, encode, pack
 

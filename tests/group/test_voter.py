@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.errors import JournalError
-from p2pfl.group.quorums import SignatureCount, is_certified, majority, overlap, same_round
-from p2pfl.group.voter import Refusal, Voter
+from p2pfl.group.agreement.quorums import SignatureCount, is_certified, majority, overlap, same_round
+from p2pfl.group.agreement.voter import Refusal, Voter
 from tests.group.certificates import RUN, certificate, committed, peer, sign, verify
 
 # -- voters ------------------------------------------------------------------------------------------------------------

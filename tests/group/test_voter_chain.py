@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from p2pfl.group import chain_transfer
-from p2pfl.group.chain_transfer import ShowVoters, VotersShown, fetch_chain, page_of
-from p2pfl.group.messages import Follow
-from p2pfl.group.voter import Voter
-from p2pfl.group.voter_chain import VoterChain, VoterChange, chained_name
+from p2pfl.group.agreement import chain_transfer
+from p2pfl.group.agreement.chain_transfer import ShowVoters, VotersShown, fetch_chain, page_of
+from p2pfl.group.agreement.messages import Follow
+from p2pfl.group.agreement.voter import Voter
+from p2pfl.group.agreement.voter_chain import VoterChain, VoterChange, chained_name
 from p2pfl.journal.journal import Journal
 from tests.group.certificates import RUN, committed, named, peer, verify
 from tests.group.cluster import Cluster

@@ -12,9 +12,9 @@ import msgspec
 
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import LinkError
-from p2pfl.group.driver import ConsensusDriver, Deposed
-from p2pfl.group.events import LeaderElected
-from p2pfl.group.quorums import same_round
+from p2pfl.group.agreement.driver import ConsensusDriver, Deposed
+from p2pfl.group.agreement.events import LeaderElected
+from p2pfl.group.agreement.quorums import same_round
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.node.events import Event
 from p2pfl.node.settings import NodeSettings

@@ -39,7 +39,7 @@ from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import command_line, counted, measured, measured_by_group
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.events import LeaderElected
+from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.evaluation.fairness import spreads

@@ -25,8 +25,8 @@ from p2pfl.data.partition import partition
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.messages import Promised, Stand
-from p2pfl.group.replica import Snapshot
+from p2pfl.group.agreement.messages import Promised, Stand
+from p2pfl.group.agreement.replica import Snapshot
 from p2pfl.journal.disk import Disk
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.compression.settings import CompressSpec

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from p2pfl.app.status.slow_peers import SlowPeers
 from p2pfl.app.terminal.words import listed, short
-from p2pfl.group.quorums import majority
+from p2pfl.group.agreement.quorums import majority
 from p2pfl.node.node import Node
 
 __all__ = ["PeerCensus", "PeerWatch", "seat_name"]

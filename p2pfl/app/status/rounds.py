@@ -14,7 +14,7 @@ from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews, TurnoverLog
 from p2pfl.app.terminal.words import short
-from p2pfl.group.events import LeaderElected
+from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.node.events import CourseEnded, Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged

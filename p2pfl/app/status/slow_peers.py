@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from p2pfl.errors import P2pflError
-from p2pfl.group.events import LeaderElected
+from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.node.events import Event, PeerLost, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.pace import PeerPaceChanged

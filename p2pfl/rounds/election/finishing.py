@@ -15,7 +15,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from p2pfl.group.driver import ConsensusDriver
+from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.group.held_sums import FinishableSum, HoldingMember
 from p2pfl.group.spread_sums import spread_stage
 from p2pfl.node.events import Event

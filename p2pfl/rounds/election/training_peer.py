@@ -1,7 +1,7 @@
 """A seat of a course among peers. It holds the server's state, follows the leader, and leads while it is elected.
 
 Before a round is committed, a quorum has saved its state to disk. So any later leader can continue from it.
-group/consensus.py has the rules by which two leaders cannot both commit a round.
+group/agreement/consensus.py has the rules by which two leaders cannot both commit a round.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from p2pfl.errors import (
     RemoteProtocolError,
     RequestOutdated,
 )
-from p2pfl.group.driver import Deposed
-from p2pfl.group.ending import Conclude, Concluded, tell_end
+from p2pfl.group.agreement.driver import Deposed
+from p2pfl.group.agreement.ending import Conclude, Concluded, tell_end
+from p2pfl.group.agreement.objections import StateDiffers, StateRefused
+from p2pfl.group.agreement.progress import ProgressWatch
+from p2pfl.group.agreement.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, TensorHash
 from p2pfl.group.held_sums import HoldingMember
-from p2pfl.group.objections import StateDiffers, StateRefused
-from p2pfl.group.progress import ProgressWatch
-from p2pfl.group.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, TensorHash
 from p2pfl.group.spread_sums import SpreadSumMember
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import wait_while

@@ -40,12 +40,12 @@ from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
 from p2pfl.group.admission import Admitter
-from p2pfl.group.caller import GroupCaller
-from p2pfl.group.commits import Commits
-from p2pfl.group.founding import Founding
-from p2pfl.group.readmission import Readmission
+from p2pfl.group.agreement.founding import Founding
+from p2pfl.group.agreement.readmission import Readmission
+from p2pfl.group.calls.caller import GroupCaller
+from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.steps import StepLeader
 from p2pfl.group.spread_sums import SpreadShare, SpreadSumMember
-from p2pfl.group.steps import StepLeader
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.guard import AccessGuard

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from p2pfl.errors import RequestOutdated
-from p2pfl.group import replica
-from p2pfl.group.replica import Fetch, Replica
+from p2pfl.group.agreement import replica
+from p2pfl.group.agreement.replica import Fetch, Replica
 from p2pfl.journal import held
 from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal

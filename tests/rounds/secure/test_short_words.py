@@ -8,7 +8,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.crypto import masks
-from p2pfl.group.replica import Replica
+from p2pfl.group.agreement.replica import Replica
 from p2pfl.rounds.election import sliced
 from p2pfl.sums.protocols import enlisting
 from p2pfl.sums.secagg import AdvertisedKeys

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from p2pfl.group.replica import StateDiffers
+from p2pfl.group.agreement.replica import StateDiffers
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.server.summed_state import ClientsForgotten, Contributors
 from tests.rounds.planes import ELECTED, Planes

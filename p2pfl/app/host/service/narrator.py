@@ -16,7 +16,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import measured, round_of, span
 from p2pfl.errors import LinkClosed, NotAdmitted
-from p2pfl.group.events import LeaderElected, VotersChanged
+from p2pfl.group.agreement.events import LeaderElected, VotersChanged
 from p2pfl.link.ways import through
 from p2pfl.node import events
 from p2pfl.node.introductions import PeerRouted

@@ -19,7 +19,7 @@ from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.crypto.identity import peer_id_of
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, CourseError, NotAdmitted, UntrustedPeer
-from p2pfl.group.voter_chain import chained_name
+from p2pfl.group.agreement.voter_chain import chained_name
 from p2pfl.link.base import Link
 from p2pfl.link.successors import Successors
 from p2pfl.link.trust import AllowList

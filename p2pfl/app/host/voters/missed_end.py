@@ -10,10 +10,10 @@ from typing import Any
 from p2pfl.app.host.voters.archive import AskRun, FetchLastRound, FetchLastTensor, FetchLastVoters, LastRound
 from p2pfl.app.host.voters.stored_runs import GrantedSeat, genuine_seats, stored_seats
 from p2pfl.errors import LinkError, P2pflError, RemoteProtocolError, RemoteUnready, UnknownRequest
-from p2pfl.group.actions import Claim
-from p2pfl.group.chain_transfer import ShowVoters
-from p2pfl.group.driver import ConsensusDriver
-from p2pfl.group.replica import DescribeState, Fetch, StateDescribed
+from p2pfl.group.agreement.actions import Claim
+from p2pfl.group.agreement.chain_transfer import ShowVoters
+from p2pfl.group.agreement.driver import ConsensusDriver
+from p2pfl.group.agreement.replica import DescribeState, Fetch, StateDescribed
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

@@ -12,7 +12,7 @@ from p2pfl.app.host.joining.offers import CourseServer, CourseText, FetchCourse
 from p2pfl.app.host.joining.seats import Join, SeatAllocator
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.group.voter import VOTE, Voter
+from p2pfl.group.agreement.voter import VOTE, Voter
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal

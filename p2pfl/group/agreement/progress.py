@@ -1,7 +1,7 @@
 """Measures whether the leader makes progress. A link that answers pings does not show that.
 
 A leader whose event loop still runs watches its own work, since only it knows whether it waits for others. A leader
-whose loop is frozen is silent, and each follower ends its link. Either way, group/consensus.py elects another.
+whose loop is frozen is silent, and each follower ends its link. Either way, consensus.py elects another.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
-from p2pfl.group.driver import ConsensusDriver
+from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.node.node import Node
 from p2pfl.node.pace import LOOK_SECONDS, Pace
 from p2pfl.node.peer import Peer

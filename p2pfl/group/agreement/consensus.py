@@ -5,7 +5,7 @@ A driver passes in what happens, and then does what `actions` returns:
     consensus.tick(now)
     consensus.receive(ticket, sender, request)
     for action in consensus.actions():
-        ...                                     # see group/actions.py
+        ...                                     # see group/agreement/actions.py
 
 "Votes" in docs/reference/protocol.md states the rules, and why they are safe. They come from:
 
@@ -28,7 +28,7 @@ from typing import Any
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError, LinkError, P2pflError, RemoteError
-from p2pfl.group.actions import (
+from p2pfl.group.agreement.actions import (
     Action,
     Blame,
     Claim,
@@ -41,8 +41,8 @@ from p2pfl.group.actions import (
     SendRequest,
     Ticket,
 )
-from p2pfl.group.events import LeaderElected, LeaderStalled, VotersChanged
-from p2pfl.group.messages import (
+from p2pfl.group.agreement.events import LeaderElected, LeaderStalled, VotersChanged
+from p2pfl.group.agreement.messages import (
     Consult,
     Dissent,
     Endorse,
@@ -54,12 +54,12 @@ from p2pfl.group.messages import (
     VoteRequest,
     VoterState,
 )
-from p2pfl.group.objections import LeaderRefused, StateRefused
-from p2pfl.group.phases import Campaign, LeaderSearch, Proposal, Tenure
-from p2pfl.group.quorums import SignatureCount, is_certified, majority, overlap, same_round
-from p2pfl.group.seating import Lineup, Seating
-from p2pfl.group.voter import Voter
-from p2pfl.group.voter_chain import VoterChain, VoterChange
+from p2pfl.group.agreement.objections import LeaderRefused, StateRefused
+from p2pfl.group.agreement.phases import Campaign, LeaderSearch, Proposal, Tenure
+from p2pfl.group.agreement.quorums import SignatureCount, is_certified, majority, overlap, same_round
+from p2pfl.group.agreement.seating import Lineup, Seating
+from p2pfl.group.agreement.voter import Voter
+from p2pfl.group.agreement.voter_chain import VoterChain, VoterChange
 from p2pfl.journal.certificate import Certificate, Contribution
 
 __all__ = ["Consensus"]
@@ -325,7 +325,7 @@ class Consensus:
         return seat
 
     def readmit(self, ticket: Ticket, term: int, accepted: Certificate | None) -> None:
-        """End this member's abstention; see group/readmission.py. Fails with the error of a write."""
+        """End this member's abstention; see group/agreement/readmission.py. Fails with the error of a write."""
         self._steps.append((ticket, self._readmit(term, accepted)))
 
     def withdraw(self, ticket: Ticket) -> None:

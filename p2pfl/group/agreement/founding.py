@@ -12,9 +12,9 @@ from dataclasses import dataclass
 import msgspec
 
 from p2pfl.errors import ConfigError, LinkError, RemoteError
-from p2pfl.group.founder_vote import Bid, FounderVote, VoterStance
-from p2pfl.group.host_list import HostList
-from p2pfl.group.settings import disagreement
+from p2pfl.group.agreement.founder_vote import Bid, FounderVote, VoterStance
+from p2pfl.group.agreement.host_list import HostList
+from p2pfl.group.agreement.settings import disagreement
 from p2pfl.journal.disk import Disk
 from p2pfl.node.events import Trouble
 from p2pfl.node.peer import Peer

@@ -14,10 +14,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
-from p2pfl.group.commits import Commits, TreeSum
-from p2pfl.group.held_sums import FinishableSum
-from p2pfl.group.spread_sums import spread_stage
-from p2pfl.group.step_messages import (
+from p2pfl.group.calls.commits import Commits, TreeSum
+from p2pfl.group.calls.step_messages import (
     BeginSum,
     CallStatus,
     FetchTree,
@@ -29,6 +27,8 @@ from p2pfl.group.step_messages import (
     StateVersion,
     bytes_spec,
 )
+from p2pfl.group.held_sums import FinishableSum
+from p2pfl.group.spread_sums import spread_stage
 from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace

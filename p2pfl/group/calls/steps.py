@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import replace
 
 from p2pfl.errors import JournalError, RemoteProtocolError
-from p2pfl.group.call_wait import CallWait
-from p2pfl.group.commits import Commits
-from p2pfl.group.progress import ProgressWatch
-from p2pfl.group.step_maker import FEWEST_MASKED, GroupStep, StepFailed, StepMaker
-from p2pfl.group.step_messages import (
+from p2pfl.group.agreement.progress import ProgressWatch
+from p2pfl.group.calls.call_wait import CallWait
+from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.step_maker import FEWEST_MASKED, GroupStep, StepFailed, StepMaker
+from p2pfl.group.calls.step_messages import (
     CallStatus,
     GiveUpSums,
     RefuseTree,

@@ -1,4 +1,4 @@
-"""Connects the consensus to a node: its links, its disk and its clock. All rules are in group/consensus.py.
+"""Connects the consensus to a node: its links, its disk and its clock. All rules are in group/agreement/consensus.py.
 
 A leader uses it like this:
 
@@ -21,7 +21,7 @@ from random import Random
 from typing import Any, TypeVar, cast
 
 from p2pfl.errors import ConfigError, LinkClosed, P2pflError, RequestOutdated
-from p2pfl.group.actions import (
+from p2pfl.group.agreement.actions import (
     Action,
     Blame,
     Claim,
@@ -34,9 +34,9 @@ from p2pfl.group.actions import (
     SendRequest,
     Ticket,
 )
-from p2pfl.group.chain_transfer import ShowVoters, VotersShown, fetch_chain, page_of
-from p2pfl.group.consensus import Consensus
-from p2pfl.group.messages import (
+from p2pfl.group.agreement.chain_transfer import ShowVoters, VotersShown, fetch_chain, page_of
+from p2pfl.group.agreement.consensus import Consensus
+from p2pfl.group.agreement.messages import (
     Consult,
     Dissent,
     Endorse,
@@ -47,9 +47,9 @@ from p2pfl.group.messages import (
     Stand,
     VoterState,
 )
-from p2pfl.group.spread_votes import SpreadEndorse, SpreadFollow, may_spread, short_for
-from p2pfl.group.voter import Voter
-from p2pfl.group.voter_chain import VoterChain
+from p2pfl.group.agreement.spread_votes import SpreadEndorse, SpreadFollow, may_spread, short_for
+from p2pfl.group.agreement.voter import Voter
+from p2pfl.group.agreement.voter_chain import VoterChain
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while

@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from p2pfl.errors import JournalError, P2pflError
-from p2pfl.group.driver import ConsensusDriver
-from p2pfl.group.ending import Conclude, Concluded
-from p2pfl.group.replica import HeldState, Replica, RoundStep, Snapshot
-from p2pfl.group.results import ByteArrays, GroupState
-from p2pfl.group.voter import VOTE
+from p2pfl.group.agreement.driver import ConsensusDriver
+from p2pfl.group.agreement.ending import Conclude, Concluded
+from p2pfl.group.agreement.replica import HeldState, Replica, RoundStep, Snapshot
+from p2pfl.group.agreement.voter import VOTE
+from p2pfl.group.calls.results import ByteArrays, GroupState
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node

@@ -25,11 +25,10 @@ from p2pfl.errors import (
     SessionsExceeded,
     SumLost,
 )
-from p2pfl.group.call import CallVector, GroupCall
-from p2pfl.group.commits import Commits
-from p2pfl.group.held_sums import HoldingMember
-from p2pfl.group.results import StepResult
-from p2pfl.group.step_messages import (
+from p2pfl.group.calls.call import CallVector, GroupCall
+from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.results import StepResult
+from p2pfl.group.calls.step_messages import (
     BeginSum,
     CallStatus,
     FetchTree,
@@ -42,7 +41,8 @@ from p2pfl.group.step_messages import (
     StateVersion,
     TakeLatest,
 )
-from p2pfl.group.steps import StepLeader
+from p2pfl.group.calls.steps import StepLeader
+from p2pfl.group.held_sums import HoldingMember
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import Trouble

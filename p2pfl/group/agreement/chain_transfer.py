@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from p2pfl.errors import LinkClosed, RemoteProtocolError
-from p2pfl.group.voter_chain import VoterChain, VoterChange
+from p2pfl.group.agreement.voter_chain import VoterChain, VoterChange
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

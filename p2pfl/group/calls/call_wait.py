@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
-from p2pfl.group.step_messages import ReportStatus
+from p2pfl.group.calls.step_messages import ReportStatus
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pfl.group.messages import Endorse, Endorsed, Follow, VoteRequest, VoterState
+from p2pfl.group.agreement.messages import Endorse, Endorsed, Follow, VoteRequest, VoterState
 from p2pfl.node.spread.pieces import SpreadNotice
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals

@@ -1,4 +1,4 @@
-"""The messages of voters; see group/consensus.py.
+"""The messages of voters; see group/agreement/consensus.py.
 
 All messages are requests: a node that has not started its roles refuses a request, but is not blamed for that.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pfl.errors import ImpossibleValue
-from p2pfl.group.voter import Refusal
+from p2pfl.group.agreement.voter import Refusal
 from p2pfl.journal.certificate import Certificate
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

@@ -6,9 +6,9 @@ import secrets
 from dataclasses import dataclass, field
 
 from p2pfl.errors import AggregationAborted, P2pflError, PolicyError
-from p2pfl.group.commits import TreeSum
-from p2pfl.group.results import GroupState, StepResult
-from p2pfl.group.step_messages import Operation, kind_of
+from p2pfl.group.calls.commits import TreeSum
+from p2pfl.group.calls.results import GroupState, StepResult
+from p2pfl.group.calls.step_messages import Operation, kind_of
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.group.replica import HeldState
+from p2pfl.group.agreement.replica import HeldState
 from p2pfl.sums.trees.layout import FLOATS, TreeLayout, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from p2pfl.group.actions import Claim, Ticket
+from p2pfl.group.agreement.actions import Claim, Ticket
 
 __all__ = ["MOST_SEATS", "Lineup", "Seating", "changed_voters"]
 

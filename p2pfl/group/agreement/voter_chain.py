@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from p2pfl.group.quorums import Verify, is_certified, majority
+from p2pfl.group.agreement.quorums import Verify, is_certified, majority
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 

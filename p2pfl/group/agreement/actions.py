@@ -1,4 +1,4 @@
-"""The actions that the consensus asks of its driver; see group/consensus.py."""
+"""The actions that the consensus asks of its driver; see group/agreement/consensus.py."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pfl.errors import CourseError
-from p2pfl.group.events import LeaderElected, LeaderStalled, VotersChanged
-from p2pfl.group.messages import VoteRequest
-from p2pfl.group.objections import LeaderRefused
-from p2pfl.group.voter import Voter
-from p2pfl.group.voter_chain import VoterChain
+from p2pfl.group.agreement.events import LeaderElected, LeaderStalled, VotersChanged
+from p2pfl.group.agreement.messages import VoteRequest
+from p2pfl.group.agreement.objections import LeaderRefused
+from p2pfl.group.agreement.voter import Voter
+from p2pfl.group.agreement.voter_chain import VoterChain
 from p2pfl.journal.certificate import Certificate
 
 __all__ = [

@@ -44,7 +44,7 @@ class Voter:
     # the last endorsed certificate, without signatures; None once its round is committed
     accepted: Certificate | None = None
     committed: Certificate | None = None  # the last round known to be committed, with the signatures of a quorum
-    abstains: bool = False  # it has lost the record of its votes, and only learns; see group/readmission.py
+    abstains: bool = False  # it has lost the record of its votes, and only learns; see group/agreement/readmission.py
 
     @property
     def rounds(self) -> int:

@@ -20,8 +20,8 @@ import msgspec
 import numpy as np
 
 from p2pfl.errors import ImpossibleValue, LinkClosed, LinkError, RemoteError, RemoteProtocolError, RequestOutdated
-from p2pfl.group.driver import ConsensusDriver
-from p2pfl.group.objections import StateDiffers, StateRefused, StateRepaired, StateTaken
+from p2pfl.group.agreement.driver import ConsensusDriver
+from p2pfl.group.agreement.objections import StateDiffers, StateRefused, StateRepaired, StateTaken
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal

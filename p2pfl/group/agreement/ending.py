@@ -6,7 +6,7 @@ import asyncio
 import math
 from contextlib import suppress
 
-from p2pfl.group.driver import ConsensusDriver
+from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node

@@ -16,8 +16,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from p2pfl.errors import LinkError, RemoteError
-from p2pfl.group.driver import ConsensusDriver
-from p2pfl.group.quorums import majority
+from p2pfl.group.agreement.driver import ConsensusDriver
+from p2pfl.group.agreement.quorums import majority
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import change_by
 from p2pfl.node.events import Event

@@ -6,10 +6,10 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from p2pfl.group.actions import Claim, Ticket
-from p2pfl.group.messages import Endorse, Stand
-from p2pfl.group.quorums import SignatureCount
-from p2pfl.group.seating import Seating
+from p2pfl.group.agreement.actions import Claim, Ticket
+from p2pfl.group.agreement.messages import Endorse, Stand
+from p2pfl.group.agreement.quorums import SignatureCount
+from p2pfl.group.agreement.seating import Seating
 from p2pfl.journal.certificate import Certificate
 
 __all__ = ["Campaign", "LeaderSearch", "Proposal", "Tenure"]

@@ -16,7 +16,7 @@ test: .venv/quick lint # one of the tests is `make types`
 	$(PYTEST) --part quick
 
 test-slow: .venv/installed docs
-	$(PYTEST) --part slow
+	$(PYTEST) --part slow $(SLOW_OPTIONS)
 
 test-all: .venv/installed lint docs
 	$(PYTEST) -m "" --hypothesis-profile thorough

@@ -80,8 +80,13 @@ class Exchange:
         if self._rounds is not None and self._rounds.is_over:
             self._rounds.load_result()
 
+    def load_newest(self) -> None:
+        """Give the model the final weights or, if the course is not over, those of the last exchange."""
+        if self._rounds is not None:
+            self._rounds.load_newest()
+
     def end(self, error: BaseException | None = None) -> None:
-        """Leave the course. If it is over, the model gets the final weights."""
+        """Leave the course. The model gets the final weights or, if it is not over, those of the last exchange."""
         if error is None:
             self.load_result()
         rounds, self._rounds, self._round = self._rounds, None, None

@@ -91,7 +91,7 @@ class FederatedCallback(Callback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self._examples:  # the trainer ends between two exchanges
             self._swap(trainer)
-        self._exchange.load_result()
+        self._exchange.load_newest()
         for checkpoint in _checkpoints(trainer):
             _save_last(checkpoint, trainer)
 

@@ -116,6 +116,7 @@ async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: 
     async with hub(tmp_path) as (address, _):
         train, _, _ = make(address, tmp_path, 2)
         await asyncio.to_thread(train)
+    assert "now holds the common weights with which round 3 began" in caplog.text
     assert "the course has up to 3 more rounds, but this training ends after 2 of them; raise" in caplog.text
     assert "leaves before the end of the course" in caplog.text
 

@@ -4,6 +4,7 @@ these are never the site's own."""
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -142,3 +143,66 @@ async def train_lightning(
         await asyncio.to_thread(trainer.fit, Module(), loader, loader)
         told = await run
     return load_file(told.path / "model.safetensors")["1.bias"]
+
+
+@pytest.mark.slow
+async def test_a_trainer_that_stops_early_ends_with_its_last_exchange_not_with_its_best(tmp_path: Path) -> None:
+    from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
+
+    from p2pfl.integrations.transformers import FederatedCallback
+
+    given = TrainingArguments(
+        str(tmp_path / "kept"), disable_tqdm=True, use_cpu=True, report_to="none", dataloader_pin_memory=False,
+        per_device_train_batch_size=8, eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True,
+        metric_for_best_model="loss", greater_is_better=True, learning_rate=0.001,
+    )  # fmt: skip
+    async with hub(tmp_path, MOMENTUM) as (address, _):
+        callbacks = [FederatedCallback(address, **mine(tmp_path)), EarlyStoppingCallback(1, 100.0)]
+        trainer = Trainer(Classifier(), given, train_dataset=Images(), eval_dataset=Images(), callbacks=callbacks)
+        await asyncio.to_thread(trainer.train)
+    assert (trainer.state.best_global_step, trainer.state.global_step) == (3, 6)
+    last = load_file(tmp_path / "kept/checkpoint-6/model.safetensors")["net.1.bias"]
+    assert torch.equal(trainer.model.net[1].bias, last)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fails", [False, True], ids=["stops", "fails"])
+async def test_lightning_ends_early_with_its_last_exchange(fails: bool, tmp_path: Path) -> None:
+    """It ends after one round. `WeightAveraging` puts weights of its own into the model at an orderly end."""
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
+
+    from p2pfl.integrations.lightning import FederatedCallback
+
+    exchanged: list[Tensor] = []
+
+    class Module(LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.net = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+
+        def training_step(self, x: Tensor, at: int) -> Tensor:
+            if self.global_step == 4:
+                raise OSError("the data are gone")
+            return (self.net(x) - 1).square().mean()
+
+        def on_train_epoch_end(self) -> None:
+            exchanged.append(self.net[1].bias.detach().clone())
+            self.trainer.should_stop = not fails
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    module, loader = Module(), DataLoader(torch.ones(12, 64) / 8, batch_size=4)
+    async with hub(tmp_path, MOMENTUM) as (address, _):
+        kept = ModelCheckpoint(tmp_path / "kept", save_last=True)
+        trainer = Trainer(
+            accelerator="cpu", max_epochs=9, logger=False, enable_progress_bar=False, enable_model_summary=False,
+            callbacks=[WeightAveraging(), FederatedCallback(address, **mine(tmp_path)), kept],
+        )  # fmt: skip
+        with pytest.raises(OSError, match="gone") if fails else nullcontext():
+            await asyncio.to_thread(trainer.fit, module, loader)
+    [common] = exchanged
+    assert torch.equal(module.net[1].bias, common)
+    saved = torch.load(tmp_path / "kept/last.ckpt")  # noqa: TID251 - our own file
+    assert torch.equal(saved["current_model_state"]["net.1.bias"], common)

@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse, Script
+from p2pfl.app.client.arrivals import Arrivals
 from p2pfl.app.client.forked_children import withhold
 from p2pfl.app.host.joining.offers import CourseText
 from p2pfl.app.host.service.process import loop_factory
@@ -78,6 +79,8 @@ class ClientThread:
         self._loop: asyncio.AbstractEventLoop
         self._items: asyncio.Queue[Item]
         self._closing: asyncio.Event
+        self._arrivals: Arrivals
+        self._lingering: asyncio.Task[None] | None = None
         self._files = [options.identity or Path(".p2pfl")]
         self._began = Future[None]()
         self._thread = threading.Thread(target=self._serve, name="p2pfl client", daemon=True)
@@ -108,17 +111,35 @@ class ClientThread:
         with suppress(RuntimeError):  # it has ended already
             self._loop.call_soon_threadsafe(self._closing.set)
 
-    def close(self) -> None:
-        """Stop the client, and wait for it."""
-        self.leave()
-        self._thread.join()
+    def close(self, last_round: int | None = None) -> None:
+        """Stop the client, and wait for it. `last_round`: it first lets this round, from 0, reach the other scripts."""
+        if last_round is None:
+            self.leave()
+        else:
+            with suppress(RuntimeError):  # it has ended already
+                self._loop.call_soon_threadsafe(self._linger, last_round)
+        try:
+            self._thread.join()
+        finally:
+            self.leave()  # Ctrl-C ends the wait for others
         atexit.unregister(self.close)
+
+    def _linger(self, round: int) -> None:
+        self._lingering = asyncio.create_task(self._arrivals.wait_for_others(round))
+        self._lingering.add_done_callback(lambda _: self._closing.set())
 
     async def _next(self) -> Item:
         while True:
             item = await self._items.get()
-            if not (isinstance(item, (TrainingRequest, EvaluationRequest)) and item.answer.cancelled()):
-                return item  # the server waits for it
+            if not self._is_outdated(item):
+                return item
+
+    def _is_outdated(self, item: Item) -> bool:
+        """Whether the server has withdrawn this request. If a script has left in its round, this loop may do so too."""
+        if not isinstance(item, (TrainingRequest, EvaluationRequest)) or not item.answer.cancelled():
+            return False
+        may_be_last = isinstance(item, TrainingRequest) and item.round == self._arrivals.left_in
+        return not (may_be_last and self._items.empty())
 
     def _serve(self) -> None:
         try:
@@ -134,6 +155,8 @@ class ClientThread:
         self._began.set_result(None)
         running = asyncio.create_task(self._run())
         await self._closing.wait()
+        if self._lingering is not None and not self._lingering.done():
+            self._lingering.cancel()
         running.cancel()
         await asyncio.wait([running])
 
@@ -147,6 +170,8 @@ class ClientThread:
                 )
                 self._node = client.node
                 self._node.observe(self)
+                self._arrivals = Arrivals(self._node)
+                self._node.add(self._arrivals)
                 item: Item = await client.run()
             except RunReplaced as replaced:
                 log.warning("%s; this client joins the new run", replaced)
@@ -170,6 +195,7 @@ class ClientThread:
 
     def _enter(self, entry: JoinedCourse) -> None:
         self._files.append(entry.folder)
+        self._arrivals.note_seat(trains=entry.seat in entry.trainers)
         self._items.put_nowait(entry)
 
     def _locked(self) -> list[Path]:
@@ -184,6 +210,7 @@ class ClientThread:
     ) -> tuple[dict[str, Floats], int, Metrics, int | None]:
         answer: asyncio.Future[tuple[int, Metrics, int | None]] = asyncio.get_running_loop().create_future()
         self._items.put_nowait(TrainingRequest(round, seed, spec, correction, weights, answer))
+        self._arrivals.note_arrival(round)
         return weights, *await answer  # the user's thread has written the trained weights into these arrays
 
     async def _score(self, weights: dict[str, Floats], round: int, seed: int) -> tuple[int, Metrics]:

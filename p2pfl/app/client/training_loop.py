@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import operator
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
-from dataclasses import replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, MutableMapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import NoneType
@@ -21,10 +21,12 @@ from p2pfl.app.client.keyword_options import as_keywords, process_options
 from p2pfl.app.client.launched import Launched
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.own_model import OwnModel
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import further_parameters
 from p2pfl.errors import ConfigError, P2pflError, require
+from p2pfl.learn.arrays import Floats
 from p2pfl.learn.seeded import reseed, seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.link.address import parse_address
@@ -55,6 +57,7 @@ def join(
                 round.done(len(examples), {"loss": loss})
 
     `async with` and `async for` work too. The client runs on a thread of its own, so training may block.
+    After the loop, the model has the course's final weights; if you leave early, those with which your round began.
 
     `peers`: one or more addresses of nodes of the course, or an invitation, or the path of a file with one.
     `model`: a torch module on any device, or a dict of numpy arrays. Each round begins with the course's weights in it.
@@ -143,11 +146,23 @@ class Round:
         return f"<Round {self.number} of {self.rounds}>"
 
 
+@dataclass(frozen=True, slots=True)
+class _CourseWeights:
+    """Weights that the course has loaded into the model. `when` follows "the weights" in a sentence."""
+
+    arrays: Mapping[str, Floats]
+    when: str
+
+    def copy(self) -> _CourseWeights:
+        return replace(self, arrays={name: array.copy() for name, array in self.arrays.items()})
+
+
 class Rounds:
     """The rounds in which a client trains: `with ... as rounds: for round in rounds: ...`, also with `async`.
 
     If the block ends with an error, or before the last round, the run stays unfinished. The same program then resumes
-    it.
+    it. The model goes back to the weights with which its round began, also after `round.done`: the round's result may
+    never come, or reach only some of the sites that leave.
     """
 
     def __init__(self, client: ClientThread, model: OwnModel, evaluate: Callable[[int], object] | None):
@@ -156,6 +171,7 @@ class Rounds:
         self._evaluate = evaluate
         self._entry: JoinedCourse | None = None
         self._round: Round | None = None
+        self._newest: _CourseWeights | None = None
         self._ended: RunFolder | None = None
         self._is_open = False
 
@@ -186,6 +202,13 @@ class Rounds:
         self._model.weights.check({name: array.shape for name, array in final.items()}, None)
         self._model.load(final)
 
+    def load_newest(self) -> None:
+        """Load the newest weights that the course has given this site, in place of what has been trained since."""
+        if self.is_over:
+            self.load_result()
+        elif self._newest is not None:
+            self._model.load(self._newest.arrays)
+
     @property
     def _known(self) -> JoinedCourse:
         if self._entry is None:
@@ -207,11 +230,13 @@ class Rounds:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._client.close()
-        self._leave(kind)
+        try:
+            self._client.close(self._round_to_share(kind))
+        finally:
+            self._leave(kind)
 
     def __iter__(self) -> Iterator[Round]:
-        return self if self._is_open or self._ended else self._opened()
+        return _Loop(self) if self._is_open or self._ended else self._opened()
 
     def _opened(self) -> Iterator[Round]:
         """The rounds of `for round in p2pfl.join(...)`. To leave the loop closes the generator, and so the client."""
@@ -237,11 +262,13 @@ class Rounds:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await self._closed()
-        self._leave(kind)
+        try:
+            await self._closed(self._round_to_share(kind))
+        finally:
+            self._leave(kind)
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncIterator[Round]:
+        return _Loop(self)
 
     async def __anext__(self) -> Round:
         self._check_done()
@@ -250,9 +277,27 @@ class Rounds:
                 return round
         raise StopAsyncIteration
 
-    async def _closed(self) -> None:
-        self._client.leave()
-        await asyncio.to_thread(self._client.close)
+    async def _closed(self, last_round: int | None = None) -> None:
+        try:
+            await asyncio.to_thread(self._client.close, last_round)
+        finally:
+            self._client.leave()  # a cancellation ends the wait for others
+
+    def _round_to_share(self, kind: type[BaseException] | None) -> int | None:
+        """The round, from 0, that must reach the other scripts before this one leaves; None if it may go at once."""
+        is_interrupted = kind is not None and issubclass(kind, (KeyboardInterrupt, asyncio.CancelledError))
+        if is_interrupted or self._round is None or self.is_over:
+            return None
+        shape = self._known.shape
+        is_server = shape.flow == "server" and self.seat == 0
+        if is_server or shape.settings.is_elected:
+            return self._round.number - 1
+        return None
+
+    def _end_loop(self) -> None:
+        """A loop has ended within the block. A round that is not done stays open, since `done` may still follow."""
+        if self._is_open and not self.is_over and self._round is not None and self._round.is_done:
+            self.load_newest()
 
     def _check_done(self) -> None:
         require(self._is_open, "the rounds are not open; use `with p2pfl.join(...) as rounds`")
@@ -265,12 +310,28 @@ class Rounds:
     def _leave(self, kind: type[BaseException] | None) -> None:
         self._is_open = False
         self._model.unhook()
-        if kind not in (None, GeneratorExit):  # GeneratorExit: the program has left `for round in p2pfl.join(...)`
-            return
+        has_failed = kind not in (None, GeneratorExit)  # the latter: it has left `for round in p2pfl.join(...)`
         if self._ended is not None:
-            self._ended.end()  # last, or a program that is killed before would begin a new run
-        else:
-            log.warning("this client leaves before the end of the course; start the program again to continue")
+            if not has_failed:
+                self._ended.end()  # last, or a program that is killed before would begin a new run
+        elif not has_failed:
+            leaves = "this client leaves before the end of the course; start the program again to continue"
+            log.warning("%s. The model %s", leaves, self._go_back())
+        elif self._newest is not None:
+            log.warning("the loop has ended before the course. The model %s", self._go_back())
+        self._newest = None
+
+    def _go_back(self) -> str:
+        """Load the newest weights of the course. Returns the words for what the model then holds."""
+        if self._newest is None:
+            return "is unchanged, since no round has begun here"
+        try:
+            self.load_newest()
+        except (ConfigError, ValueError) as error:  # the script has resized a tensor or an array
+            return f"may still hold this site's own training, because {error}"
+        if _has_one_model(self._known.shape):
+            return f"now holds the common weights {self._newest.when}, without your training since"
+        return f"now holds this site's weights {self._newest.when}; in this course, other sites may have different ones"
 
     def _take(self, item: Item) -> Round | None:
         """Handle an item. Returns the round if it begins one. Raises the error that has ended the client."""
@@ -291,6 +352,7 @@ class Rounds:
                     self._client.answer(item, self._rated(item))
             case RunFolder():
                 self._ended = item
+                self._newest = None
                 self.load_result()
             case Exception():
                 raise as_keywords(item) if isinstance(item, P2pflError) else item
@@ -299,6 +361,7 @@ class Rounds:
     def _rated(self, request: EvaluationRequest) -> tuple[int, Metrics]:
         assert self._evaluate is not None, "the client asks only then"
         self._model.load(request.weights)
+        self._newest = _CourseWeights(request.weights, f"of round {request.round + 1}")
         with seeded(request.seed):
             return _rating(self._evaluate(request.round + 1))
 
@@ -313,6 +376,8 @@ class Rounds:
     def _begin(self, training: TrainingRequest) -> Round:
         def done(num_examples: int, metrics: Metrics) -> None:
             steps = self._model.end_training(num_examples)
+            if self._newest is not None and self._newest.arrays is training.weights:
+                self._newest = self._newest.copy()  # only now, so that the training needs no more memory
             self._model.weights.save(training.weights)
             if broken := [name for name, array in training.weights.items() if not np.isfinite(array).all()]:
                 raise ConfigError(
@@ -322,10 +387,47 @@ class Rounds:
             self._client.answer(training, (num_examples, dict(metrics), steps))
 
         self._model.load(training.weights)
+        if not self._follows_personal_training(training):
+            self._newest = _CourseWeights(training.weights, f"with which round {training.round + 1} began")
         self._model.begin_training(training.correction)
         reseed(training.seed)
         self._round = Round(training, self._known, done)
         return self._round
+
+    def _follows_personal_training(self, training: TrainingRequest) -> bool:
+        """Whether this is Ditto's second training in a round. The first has the model that the site ends with."""
+        shape = self._known.shape
+        is_repeated = self._round is not None and self._round.number == training.round + 1
+        return is_repeated and "ditto" in (shape.algorithm, shape.settings.personal)
+
+
+class _Loop:
+    """One `for` or `async for` within the block. Python tells an iterator of a `break` only by dropping it."""
+
+    def __init__(self, rounds: Rounds) -> None:
+        self._rounds = rounds
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Round:
+        return next(self._rounds)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __anext__(self) -> Awaitable[Round]:
+        return anext(self._rounds)
+
+    def __del__(self) -> None:
+        self._rounds._end_loop()
+
+
+def _has_one_model(shape: CourseShape) -> bool:
+    """Whether all sites get the same weights in a round."""
+    is_tuned = shape.settings.personal != "none" or shape.settings.finetune_epochs > 0
+    has_one_server = shape.flow == "server" and shape.algorithm != "hierarchical"
+    return has_one_server and not is_tuned and not shape.has_personal_models
 
 
 def _numbers(metrics: Mapping[str, Any]) -> dict[str, float]:

@@ -18,6 +18,7 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.hierarchical import Edge
+from p2pfl.app.client.arrivals import Arrivals
 from p2pfl.app.client.flower.roles import AppClient
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
@@ -106,6 +107,7 @@ OF_EVERY_HOST = (
     DiskReports,
     SlowPeers,
     CourseServer,
+    Arrivals,  # only with a script
 )
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies

@@ -46,6 +46,18 @@ class ListedHosts:
         relays = self._options.relays
         listed = HostList(self._node, (address for address in self._options.peers if address not in relays))
         self._hosts = listed if self._founding is None else self._founding.hosts
+        self._has_sought_port = False
+
+    async def listen(self) -> None:
+        """Listen at this host's address in the list, unless the user has decided otherwise. Raises ConfigError."""
+        node = self._node
+        addresses = self._hosts.addresses
+        if self._has_sought_port or len(addresses) < 2 or node.addresses or self._options.dial_only:
+            return
+        self._has_sought_port = True
+        if failure := await listen_as_listed(node, addresses, self._config.shape.seats):
+            self._joiner.policy.warn(f"the other hosts cannot reach this one at its address in --peers: {failure}")
+        node.dialler.hurry()
 
     async def offer(self, left: StoredRun | None) -> Offered | None:
         """Wait until a peer offers the course; None if this node is to be the hub. `left`: its unfinished run.
@@ -53,9 +65,7 @@ class ListedHosts:
         Raises UserError, CourseError and JournalError.
         """
         node, addresses = self._node, self._hosts.addresses
-        if len(addresses) > 1 and not (node.addresses or self._options.dial_only):
-            await listen_as_listed(node, addresses, self._config.shape.seats)
-            node.dialler.hurry()
+        await self.listen()
         if not (addresses and node.addresses):  # nobody can reach this node, so it is not in the list
             return await self._joiner.offer(left, chosen=True)
         if left is not None:

@@ -16,10 +16,11 @@ __all__ = ["listen_as_listed"]
 _LOOKUP_SECONDS = 5.0
 
 
-async def listen_as_listed(node: Node, listed: Sequence[str], seats: int) -> None:
+async def listen_as_listed(node: Node, listed: Sequence[str], seats: int) -> ListenFailed | None:
     """Listen at the first free address of this host in the list, if there is one. Raises ConfigError.
 
-    `seats`: those of the course. A list with an address for each of them must mean this node too.
+    `seats`: those of the course. A list with an address for each of them must mean this node too. If no such
+    port can be opened then, the last error is returned.
     """
     is_complete = len(listed) >= seats
     addresses = [each for each in map(parse_address, listed) if not each.tls and each.path == PATH]  # not by a proxy
@@ -30,10 +31,15 @@ async def listen_as_listed(node: Node, listed: Sequence[str], seats: int) -> Non
         own = [each for each in own if not is_loopback(each.host)]
     elif not own and len({each.port for each in addresses}) == 1:  # a router has this host's address
         own = addresses[:1]
+    failure = None
     for address in own:
-        with suppress(ListenFailed):  # another node of this host has the port
+        try:
             await node.listen(address.label if is_loopback(address.host) else Address("0.0.0.0", address.port).label)
-            return
+        except ListenFailed as error:  # another node of this host may have the port
+            failure = error
+        else:
+            return None
+    return failure if is_complete else None
 
 
 async def _is_this_host(host: str) -> bool:

@@ -42,3 +42,15 @@ async def test_the_port_is_that_of_this_host(
     monkeypatch.setattr(own_port, "_is_this_host", is_this_host)
     await own_port.listen_as_listed(node := Ports(), listed.split(), seats)
     assert node.opened == opened
+
+
+@pytest.mark.parametrize(("seats", "is_told"), [(2, True), (3, False)])
+async def test_a_port_in_use_is_a_failure_if_the_list_must_mean_this_node(
+    monkeypatch: pytest.MonkeyPatch, seats: int, is_told: bool
+) -> None:
+    async def is_this_host(host: str) -> bool:
+        return host == "here"
+
+    monkeypatch.setattr(own_port, "_is_this_host", is_this_host)
+    failure = await own_port.listen_as_listed(Ports(), ["north:7700", "here:7709"], seats)
+    assert isinstance(failure, ListenFailed) == is_told

@@ -18,6 +18,7 @@ from p2pfl.data.described import ColumnRead
 from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.on_disk import changed
+from p2pfl.data.row_history import RowHistory
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import FieldKind
 from p2pfl.data.shift import Shift
@@ -127,6 +128,7 @@ class Dataset:
     record: DataRecord = field(default_factory=DataRecord)  # of a table: what was changed as it was read
     expression_inputs: ExpressionInputs | None = field(default=None, kw_only=True)  # of a table
     stated: int = 0  # the training records before any was left out for its content; 0: not counted
+    history: RowHistory | None = None  # on a host that reads data of its own
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:
         """Raise ConfigError if the examples are in a store. `needs`: the setting or command that needs rows of x."""

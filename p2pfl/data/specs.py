@@ -416,6 +416,8 @@ class SiteSpec(DataSpec):
     """Whether a row with a missing cell is left out and not refused, as a refusal would show the cell."""
     whole_groups: bool = False
     """Whether each natural id is held out with all its rows, because it is a patient."""
+    run_folder: str | None = None
+    """On a host: the folder of its run, whose rows keep their parts. Empty while the run has none."""
 
     @classmethod
     def of(cls, spec: DataSpec, own: OwnExport | None = None, features: Sequence[str] = ()) -> SiteSpec:

@@ -157,7 +157,9 @@ def _with_table(config: Config[Any], node: NodeSpec) -> Config[Any]:
         general = {each.name: getattr(data, each.name) for each in dataclasses.fields(DataSpec)}
         data = _section("data", DataSpec, {**msgspec.to_builtins(general), "files": (), **node.data})
         if isinstance(config.data, SiteSpec):
-            data = dataclasses.replace(SiteSpec.of(data, config.data.own), first=True)
+            data = dataclasses.replace(
+                SiteSpec.of(data, config.data.own), first=True, run_folder=config.data.run_folder
+            )
     model = _section("model", ModelSpec, model_table(msgspec.to_builtins(config.model), node.model))
     return dataclasses.replace(config, data=data, model=model)
 

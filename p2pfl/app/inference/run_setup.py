@@ -29,7 +29,8 @@ def prepared_again(folder: Path, config: Config[Any]) -> Setup:
         config = replace(config, data=replace(config.data, standardise=False))  # the first weights may have decided so
     if mark is None:
         return prepare(config)
-    own = config if stored is None else replace(config, data=SiteSpec.of(config.data, stored.own))
+    spec = SiteSpec.of(config.data, None if stored is None else stored.own)
+    own = replace(config, data=replace(spec, run_folder=str(folder)))
     agreement = Agreement.of(Journal(Folder(folder), mark.run))
     agreed = None if agreement is None or not agreement.kind.shape else ExpectedSchema(agreement.kind, "the hub")
     return replace(prepare(own, mark.seat, agreed), config=config)

@@ -17,13 +17,16 @@ from p2pfl.app.course.building.preparation import scaled_alone, simulated, stand
 from p2pfl.app.course.building.public_data import set_aside
 from p2pfl.app.course.building.seats import AlreadyRead, has_source, pools, source_of_seat
 from p2pfl.app.course.config import Config, seat_tables
+from p2pfl.app.course.stored_rows import stored_rows
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.graphs.linked import propagated, settle
 from p2pfl.data.input_comparison import absence_notes, check_inputs, difference_notes
 from p2pfl.data.partition import partition, partition_test
+from p2pfl.data.row_history import UsedRows
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, names_function
+from p2pfl.data.splitting.former_rows import with_former_parts
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.rounds.open_seats import OpenSeats
@@ -69,7 +72,8 @@ class _BySeat(Mapping[int, Shard]):
 def _dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | None, data: Any) -> SeatData:
     """Partition one data set, which every host has, among the seats."""
     reading = _reading(config, None if like is None else like.kind)
-    dataset, public = set_aside(config.data, load_examples(reading, config.seed, data), config.seed)
+    dataset = _as_before(load_examples(reading, config.seed, data), reading)
+    dataset, public = set_aside(config.data, dataset, config.seed)
     dataset = standardised_alone(config, _compared(config, {0: dataset}, is_host=False)[0])
     places = own_places(config.partition, dataset, len(seats), config.seed)
     dataset = scaled_alone(config, dataset if like is None else like.fit(dataset, "this host"))
@@ -153,6 +157,7 @@ def _read(
         dataset = data.dataset if isinstance(data, AlreadyRead) else load_of_seat(spec, config.seed, at, data)
         where = "data" if data is not None else f"the function {config.data.source!r}"
         if dataset is not None:
+            dataset = _as_before(dataset, spec)
             datasets[at], kind = dataset, kind if kind is not None and kind.shape else kind_of(dataset)
         elif at in holders:
             raise ConfigError(f"{where} has no examples for seat {at}, which trains; give it some")
@@ -167,6 +172,14 @@ def _read(
         if at in holders:
             read(at)
     return datasets
+
+
+def _as_before(dataset: Dataset, spec: DataSpec) -> Dataset:
+    """The data of a host, in which the rows that its run has used keep their parts. Raises ConfigError."""
+    if not isinstance(spec, SiteSpec) or spec.run_folder is None or spec.source in BUILT_IN_DATA:
+        return dataset
+    used = stored_rows(spec.run_folder) if spec.run_folder else UsedRows.empty()
+    return with_former_parts(dataset, used, spec.features)
 
 
 def _reading(config: Config[Any], kind: DataSchema | None) -> DataSpec:

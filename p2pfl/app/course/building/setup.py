@@ -247,15 +247,22 @@ class Setup:
         honest = self._honest(seat, compute)
         return honest if self.adversary is None else self.adversary.enlist(honest)
 
+    def divided(self, seat: int) -> tuple[Shard | None, Shard | None]:
+        """The examples that a seat trains on, and those that it holds out by `partition.holdout`."""
+        from p2pfl.data.splitting.former_rows import with_former_validation  # noqa: PLC0415 - loads torch
+
+        shard = self.shards.get(seat)
+        spec = self.config.partition
+        if shard is None or not spec.holdout or self.has_external_model:
+            return shard, None
+        return with_former_validation(*shard.split(spec.holdout, self.config.seed, by_class=spec.consistent))
+
     def _honest(self, seat: int, compute: Compute) -> Learner:
         from p2pfl.app.course.building.graph_data import whole_batches  # noqa: PLC0415 - loads torch
         from p2pfl.rounds.learner import Learner  # noqa: PLC0415 - loads torch
 
-        shard, validation = self.shards.get(seat), None
+        shard, validation = self.divided(seat)
         config = self.config
-        holdout, by_class = config.partition.holdout, config.partition.consistent
-        if shard is not None and holdout > 0 and not self.has_external_model:
-            shard, validation = shard.split(holdout, config.seed, by_class=by_class)
         variant = None if self.variants is None else self.variants[seat]
         own = variant or self
         test, own_test = own.dataset.test, self.tests.get(seat)

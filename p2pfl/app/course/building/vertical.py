@@ -10,6 +10,8 @@ from p2pfl.app.course.building.own_data import load_examples
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config
+from p2pfl.data.specs import SiteSpec
+from p2pfl.data.splitting.former_rows import with_keys
 from p2pfl.data.tables.vertical import check_all_made, deal_columns, read_party, transformed, with_gaps
 from p2pfl.errors import require
 from p2pfl.learn.columns.boosted_trees import TREES, trees_in_round, with_trees
@@ -50,6 +52,8 @@ def by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat:
         whole = load_examples(spec, config.seed, data)
         every = deal_columns(whole, config.partition.columns, topology.n)
         tables = {each: every[each] for each in seats}
+    if isinstance(spec, SiteSpec) and spec.run_folder is not None:  # no party can move a row by itself
+        tables = {each: with_keys(table) for each, table in tables.items()}
     if config.data.transform:
         tables = transformed(tables, scaled, complete=seat is None)
     if keeps_missing(config):

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
@@ -21,7 +21,7 @@ from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import first_model, withheld_start
 from p2pfl.app.host.founding import Founder
 from p2pfl.app.host.joining.driver import OwnCode
-from p2pfl.app.host.joining.first_model import FirstModelServer, has_first, stored_first
+from p2pfl.app.host.joining.first_model import FirstModelServer, has_first
 from p2pfl.app.host.joining.offers import CourseText, stored_text
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import StoredRun, begun, concluded
@@ -30,7 +30,7 @@ from p2pfl.app.host.joining_sites import joining_site
 from p2pfl.app.host.listed_hosts import STILL_RUNNING, ListedHosts
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.replaced_runs import following
-from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun, load_training
+from p2pfl.app.host.run_opening import Enrolled, RunOpener, load_training
 from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
@@ -49,6 +49,13 @@ if TYPE_CHECKING:
 __all__ = ["Enrolled", "Enrolment"]
 
 _ALONE_SECONDS = 15.0  # for nodes that are restarted at the same time as this one
+
+
+class _OwnRun(NamedTuple):
+    """A run that no peer's offer describes. `before`: its folder, unless it is new."""
+
+    config: Config[Any]
+    before: StoredRun | None
 
 
 class Enrolment:
@@ -143,17 +150,28 @@ class Enrolment:
                 say(f"others join with: {command}")
 
     async def _enrol(self) -> Enrolled:
-        own_hash = None if self.config is None else course_hash(self.config)
+        """Listen, find the run, and load it. A first start and a restart differ only in where they find the run."""
         if (binding := await asyncio.to_thread(binding_run, self.options, self.node.id)) is not None:
             self._refuse_other_course(binding)
+        if self.listed is not None:
+            await self.listed.listen()
+        run = await self._find_run(binding)
+        if isinstance(run, _OwnRun):
+            return await self.founder.found(run.config, run.before)
+        await load_training(run.course.terms)
+        return await self.opener.join(run, partial(joining_site, self.opener))
+
+    async def _find_run(self, binding: StoredRun | None) -> Offered | _OwnRun:
+        """The run that this host takes part in. `binding`: see `binding_run`."""
         if self.config is not None and not self.options.peers:
             await self._restore_lost_run()
-            return await self.founder.found(self.config)
+            return self._own_run()
+        own_hash = None if self.config is None else course_hash(self.config)
         if (over := await asyncio.to_thread(concluded, self.options, self.node.id, own_hash)) is not None:
-            return await self._conclude(over)
+            return self._stored_run(over)  # it needs no other node to end
         left = begun(self.options, self.node.id, own_hash)
         if left is not None and left == binding:
-            return await self._resume_vote(left)
+            return self._stored_run(left)  # whatever peers offer; its members tell whether it lives or has ended
         # The others may have finished, or be lost for good. With a fixed server, only the server has committed rounds.
         has_rounds = left is not None and await asyncio.to_thread(left.journal.last) is not None
         try:
@@ -162,31 +180,32 @@ class Enrolment:
         except TimeoutError:
             assert left is not None, "there is no limit otherwise"
             self.display.line("no peer offers the course; this node resumes its own run")
-            return await self.founder.found(self._stored(left))
+            return self._stored_run(left)
         if course is None:
-            assert self.config is not None, "only a host with the course can found a run"
-            return await self.founder.found(self.config)
+            return self._own_run()
         before = begun(self.options, self.node.id, course.hash, course.run)
         if before is None and course.hub == self.node.id and course.terms.settings.is_elected:
             require(self.config is not None, "this node began the run, and lacks its run folder; give it its --course")
-            if self.config is not None and await self._restore_lost_run():
-                return await self.founder.found(self.config)
-            raise ConfigError(STILL_RUNNING)
+            require(await self._restore_lost_run(), STILL_RUNNING)
+            return self._own_run()
         if left is not None and before is None:
             self.display.line(f"note: the hub has begun another run, so this node leaves {left.path} unfinished")
-        return await self._join(Offered(course, before))
+        return Offered(course, before)
 
-    async def _join(self, offered: Offered) -> Enrolled:
-        await load_training(offered.course.terms)
-        return await self.opener.join(offered, partial(joining_site, self.opener))
+    def _own_run(self) -> _OwnRun:
+        """The run of this host's course file, with this host as its hub."""
+        assert self.config is not None, "only a host with the course can found a run"
+        return _OwnRun(self.config, begun(self.options, self.node.id, course_hash(self.config)))
 
-    async def _resume_vote(self, left: StoredRun) -> Enrolled:
-        """Resume an elected run, whatever peers offer. Its members then tell whether it lives or has ended."""
-        course = stored_text(left.journal)
-        if course is None or course.hub == self.node.id or course.hash != left.mark.course:  # as after an upgrade
-            return await self.founder.found(self._stored(left))
+    def _stored_run(self, before: StoredRun) -> Offered | _OwnRun:
+        """The run in a folder. The offer that this host has stored takes the place of a peer's."""
+        course = stored_text(before.journal)
+        if course is None or course.hash != before.mark.course:  # an older p2pfl began the run
+            return _OwnRun(self._stored(before), before)
+        if course.hub == self.node.id:
+            return _OwnRun(self._stored(before), before)
         appoint_managers(self.node, course.hub, course.text, course.run)
-        return await self._join(Offered(course, left))
+        return Offered(course, before)
 
     async def _restore_lost_run(self) -> bool:
         """Make a folder for the run that this author's members go on with. False: they show none."""
@@ -213,15 +232,6 @@ class Enrolment:
             return (await self.opener.offer(left, chosen=self.config is not None)).course
         offered = await self.listed.offer(left)
         return None if offered is None else offered.course
-
-    async def _conclude(self, before: StoredRun) -> Enrolled:
-        """Resume a run that had finished its last round before this node was killed."""
-        seat, (config, like) = before.mark.seat, as_begun(self._stored(before), before)
-        if (first := await asyncio.to_thread(stored_first, before)) is not None:
-            setup = await self.opener.bare(config, seat, first, like)
-        else:
-            setup = await self.site.read(config, seat, like, blank=self.site.is_absent(config, seat))
-        return await self.opener.enrolled(await self.opener.seated(setup, before.mark.run, before.own, before), setup)
 
     def _stored(self, before: StoredRun) -> Config[Any]:
         """The course of this host's stored run. It may come from a peer, so it needs the same permission again."""

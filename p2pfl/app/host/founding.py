@@ -1,4 +1,4 @@
-"""Founds a run from a course file, or resumes a run without the help of peers. The founder is the hub."""
+"""Founds a run from a course file, or resumes a run that this host has founded. The founder is the hub."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 from p2pfl.app.course.building.notes import topology_notes
 from p2pfl.app.course.building.seats import build_topology, hides_statistics, may_pool
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import Config, course_hash, seat_tables, to_mapping
+from p2pfl.app.course.config import Config, seat_tables, to_mapping
 from p2pfl.app.course.permission import reaches
 from p2pfl.app.course.run_files import store_host_train
 from p2pfl.app.course.shape import OWN_MODEL
@@ -22,7 +22,7 @@ from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.first_model import first_of_client, stored_first
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, store_course
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, JointPreparation, Offer
-from p2pfl.app.host.joining.resume import OpenRun, StoredRun, begun, left_behind
+from p2pfl.app.host.joining.resume import OpenRun, StoredRun, left_behind
 from p2pfl.app.host.joining.seats import SeatAllocator, claim_seat, hub_seat
 from p2pfl.app.host.joining.steps import Seated
 from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun
@@ -53,9 +53,12 @@ class Founder:
         self.name_run = new_run
         """Gives the name of a new run. A simulation needs the same ones each time."""
 
-    async def found(self, config: Config[Any]) -> Enrolled:
-        """Be the hub, which passes on the course and gives seats. Or resume a run without its hub."""
-        before, self.policy.trial = begun(self.options, self.node.id, course_hash(config)), self.options.trial
+    async def found(self, config: Config[Any], before: StoredRun | None) -> Enrolled:
+        """Be the hub, which passes on the course and gives seats. `before`: the run to resume, if any.
+
+        The other nodes of a run come here only if they have not stored its offer, as older releases did not.
+        """
+        self.policy.trial = self.options.trial
         if before is None and (
             sentence := await asyncio.to_thread(left_behind, self.options, self.node.id, to_mapping(config))
         ):
@@ -120,7 +123,8 @@ class Founder:
         if blank:
             return None if like is None else await self.site.read(config, seat, like, blank=True)
         if before is not None or not (self.site.data.unnamed and is_import_path(config.model.name)):
-            return await self.opener.prepared(config, seat, like or ExpectedSchema.unknown(), describes=like is None)
+            expected = like or ExpectedSchema.unknown()
+            return await self.opener.prepared(config, seat, expected, before, describes=like is None)
         lack = f"the course has the model {config.model.name} and no [data]"
         needs_data = seat in holders or seat_tables(config).varied
         if needs_data or (first := await asyncio.to_thread(_named_model, config)) is None:

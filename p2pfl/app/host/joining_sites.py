@@ -93,7 +93,7 @@ class _DataHost(_Host):
         config, course, seat, holders = self.config, seated.course, seated.own.seat, holders_of(self.config)
         trains = seat in holders and not self.site.is_absent(config, seat)
         if course.lacks_description and trains and seat == holders[0]:
-            setup = await self.opener.prepared(config, seat, ExpectedSchema.unknown(), describes=True)
+            setup = await self.opener.prepared(config, seat, ExpectedSchema.unknown(), seated.before, describes=True)
             refuse_older_hub(self.node, course, ours := self.site.description(setup, seat))
             await self.opener.folder(seated, config)  # it records what leaves
             course = await describe_data(self.node, course, ours, pools=self.site.is_raw(setup))
@@ -111,7 +111,7 @@ class _DataHost(_Host):
         config, seat, kind = self.config, kept.mark.seat, None
         if trains:
             raw = self._setup = self._setup or await self.opener.prepared(
-                config, seat, expected_by(draft), describes=True
+                config, seat, expected_by(draft), self.offered.before, describes=True
             )
             if not self.site.is_raw(raw):
                 raise CourseError("the hub asks for pooled statistics, but its course does not pool such data")
@@ -129,7 +129,7 @@ class _DataHost(_Host):
             setup = await self.site.read(config, seat, like, blank=True)
         elif setup is not None and self.site.is_raw(setup):
             setup = await self.site.read(config, seat, like, raw=setup)
-        setup = setup or await self.opener.prepared(config, seat, like)
+        setup = setup or await self.opener.prepared(config, seat, like, seated.before)
         other, whose = course.hub, "the hub"
         if course.terms.is_hubless and (linked := contacts(self.node, course.run)):
             other, whose = linked[0].id, linked[0].label

@@ -93,7 +93,7 @@ class ModelRun(SeatRun):
         await self._enter()
         pool = MetricsPool(self.node, setup, kept.journal, self.options.rows, self.floors, self._consensus())
         roles, classes = (self.enrolled.courier, *self.roles), len(setup.dataset.classes)
-        async with NewData(setup, self.seat, site, self.policy, self.started_ns).watched():
+        async with NewData(setup, self.seat, site, self.policy, self.started_ns, kept=kept).watched():
             with self._soundness.explaining():
                 ran = await run_roles(
                     self.node, kept, self.display, roles, classes, self._reported, self._report_newest

@@ -13,11 +13,13 @@ from typing import NamedTuple
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.host.joining.resume import OpenRun
+from p2pfl.app.host.row_record import record_rows
 from p2pfl.app.host.site_data import SiteData, terms_of
 from p2pfl.app.terminal.words import counted
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.specs import BUILT_IN_DATA, names_function
-from p2pfl.errors import UserError, require
+from p2pfl.errors import JournalError, UserError, require
 
 __all__ = ["NewData"]
 
@@ -43,6 +45,7 @@ class NewData:
     site: SiteData
     vetting: PolicyCheck
     since_ns: int = field(default_factory=time.time_ns)
+    kept: OpenRun = field(kw_only=True)
 
     def __post_init__(self) -> None:
         self._source = self.setup.config.data.source.replace("{seat}", str(self.seat))
@@ -67,8 +70,8 @@ class NewData:
         while True:
             await asyncio.sleep(_CALL_SECONDS)
             try:
-                self._adopt(await self._read())
-            except UserError as error:
+                await self._adopt(await self._read())
+            except (UserError, JournalError) as error:
                 self._warn(error)
 
     async def _watch(self) -> None:
@@ -85,14 +88,14 @@ class NewData:
                 require(seen.whole or not had_break or not seen.changed_ns, "its last line is incomplete")
                 newer = await self._read()
                 if await asyncio.to_thread(_state_of, path) == seen:  # else a writer has come back
-                    self._adopt(newer)
-            except UserError as error:
+                    await self._adopt(newer)
+            except (UserError, JournalError) as error:
                 self._warn(error)
 
     async def _read(self) -> Setup | None:
         """The course with the present data; None if they are the same. Raises UserError, also for the policy."""
         try:
-            newer = await asyncio.to_thread(self.site.reread, self.setup, self.seat)
+            newer = await asyncio.to_thread(self.site.reread, self.setup, self.seat, self.kept.folder.path)
         except UserError:
             raise
         except Exception as error:  # a reader may raise anything for a file that is being written
@@ -102,16 +105,17 @@ class NewData:
         self.vetting.check(terms_of(newer.config), await asyncio.to_thread(self.site.facts, newer, self.seat))
         return newer
 
-    def _adopt(self, newer: Setup | None) -> None:
-        self._warned = False
+    async def _adopt(self, newer: Setup | None) -> None:
         if newer is not None:
+            await record_rows(self.kept, newer)
             self.setup.adopt(newer, self.seat)
             self._dataset, rows = newer.dataset, len(newer.shards.get(self.seat) or newer.dataset.test)
             use = "trains" if self.seat in newer.shards else "tests"
             self.site.display.line(f"{self._source} has changed; this node now {use} on {counted(rows, 'example')}")
             self.site.display.row("data", source=self._source, examples=rows)
+        self._warned = False
 
-    def _warn(self, error: UserError) -> None:
+    def _warn(self, error: UserError | JournalError) -> None:
         """Warn once, until the data can be used again."""
         if not self._warned:
             self._warned = True

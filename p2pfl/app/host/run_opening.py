@@ -26,6 +26,7 @@ from p2pfl.app.host.joining.resume import OpenRun, StoredRun
 from p2pfl.app.host.joining.seats import OwnSeat
 from p2pfl.app.host.joining.steps import Ready, Seated
 from p2pfl.app.host.options import NodeOptions
+from p2pfl.app.host.row_record import record_rows
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.site.rules import Breach
@@ -94,10 +95,16 @@ class RunOpener(Joiner):
         return replace(config, data=replace(data, **splits))
 
     async def prepared(
-        self, config: Config[Any], seat: int, like: ExpectedSchema | None, *, describes: bool = False
+        self,
+        config: Config[Any],
+        seat: int,
+        like: ExpectedSchema | None,
+        before: StoredRun | None,
+        *,
+        describes: bool = False,
     ) -> Setup:
         """Read this host's data, and check the course against them. Raises PolicyError, and other UserErrors."""
-        setup = await self.site.read(config, seat, like)
+        setup = await self.site.read(config, seat, like, folder=None if before is None else before.path)
         self.policy.check(terms_of(config), await asyncio.to_thread(self.site.facts, setup, seat, describes=describes))
         return setup
 
@@ -131,7 +138,7 @@ class RunOpener(Joiner):
         return await self.open(seated, to_mapping(config), sealed=self.site.own_course)
 
     async def enrolled(self, seated: Seated, setup: Setup) -> Enrolled:
-        """Open the privacy ledger and the folder, and store the hosts' agreement about their data.
+        """Open the privacy ledger and the folder, and store the hosts' agreement about their data and this host's rows.
 
         Raises PolicyError if the run is new on this host, and the budget allows none of its rounds.
         """
@@ -147,6 +154,8 @@ class RunOpener(Joiner):
         if is_external and not has_first(kept):
             await store_first(kept.journal, first_model(setup))
         await Agreement(kind, setup.config.data.standardise, setup.config.data.prepare).keep(kept.journal)
+        if change := await record_rows(kept, setup):
+            self.policy.warn(change)
         if self.data.train:
             self.display.line(f"this site trains with {as_options(self.data.train)}, as course.hosts_may_set allows")
         return Enrolled(ready.courier, kept, own, export, self.files.close)

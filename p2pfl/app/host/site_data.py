@@ -86,15 +86,18 @@ class SiteData:
         *,
         blank: bool = False,
         raw: Setup | None = None,
+        folder: Path | None = None,
     ) -> Setup:
         """Prepare the course for this seat, and settle what the course file leaves to the hub.
 
-        `raw`: the course as it was prepared for an outline. Its data are not read again.
+        `raw`: the course as it was prepared for an outline. Its data are not read again. `folder`: that of the run, if
+        this host resumes it.
         """
 
         def prepared() -> Setup:
             spec = SiteSpec.of(self._own(config), self.export(config, None if blank else seat))
             spec = replace(spec, first=like is None or (like.outline and not like.kind.shape))
+            spec = replace(spec, run_folder=str(folder or ""))
             data = None if raw is None else AlreadyRead(raw.dataset)
             nodes, table = dict(config.nodes), tables.name_of(seat)
             if tables.has_data(seat) and self.data.label:
@@ -115,10 +118,10 @@ class SiteData:
             return replace(setup, config=config)
         return replace(setup, config=settled(config, setup.dataset, blank=blank))
 
-    def reread(self, setup: Setup, seat: int) -> Setup:
-        """The running course with the data that this host has now. Raises UserError if they do not fit."""
+    def reread(self, setup: Setup, seat: int, folder: Path) -> Setup:
+        """The course in `folder` with the data that this host has now. Raises UserError if they do not fit."""
         config = setup.config
-        spec = replace(SiteSpec.of(self._own(config), self.export(config, seat)), first=False)
+        spec = replace(SiteSpec.of(self._own(config), self.export(config, seat)), first=False, run_folder=str(folder))
         return setup.reread(replace(config, data=spec), seat)
 
     def is_raw(self, setup: Setup) -> bool:

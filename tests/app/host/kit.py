@@ -54,6 +54,7 @@ class Sites:
 
     def __init__(self, base: Path, config: Config[Any]) -> None:
         self.base, self.config, self.network = base, config, MemoryNetwork()
+        self.listens = True
         self.lines: dict[str, list[str]] = {}
         self._signers: dict[str, IdentitySigner] = {}
         self._founding: dict[str, asyncio.Task[Enrolled]] = {}
@@ -64,7 +65,8 @@ class Sites:
         signer = self._signers.setdefault(name, IdentitySigner(Identity.generate()))
         transport = self.network.transport(signer.peer_id, signer=signer)
         peers = () if name == "hub" else peers
-        node = Node(*roles, transport=transport, name=name, listen=name, peers=peers, settings=QUIET)
+        listen = name if self.listens else ()
+        node = Node(*roles, transport=transport, name=name, listen=listen, peers=peers, settings=QUIET)
         node.dispatch.expecting = True
         try:
             async with node:

@@ -323,7 +323,7 @@ async def test_a_peers_course_runs_code_of_this_host_only_with_its_users_word(tm
         site.network = MemoryNetwork()
         trap.arm()
         async with site.node("a") as again:
-            with pytest.raises(ConfigError, match=rf"cannot resume {before.kept.folder.path}: .* --code {code}; or"):
+            with pytest.raises(ConfigError, match=rf"the peer's course has {field} .* --code {code}"):
                 await site.enrol(again, data)
             assert not trap.ran
             after = await site.enrol(again, data, code=(code,))

@@ -11,11 +11,14 @@ from typing import Any
 import pytest
 
 from p2pfl.app.course.config import Config
+from p2pfl.app.host import listed_hosts
 from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.options import LocalData
 from p2pfl.app.runs.run_folder import RunMark
-from p2pfl.errors import ConfigError, RunReplaced
+from p2pfl.errors import ConfigError, ListenFailed, RunReplaced
+from p2pfl.journal.journal import Commit
+from p2pfl.node.node import Node
 from tests.app.host.kit import Sites, course
 from tests.node.kit import SETTLED
 
@@ -103,6 +106,38 @@ async def test_a_majority_founds_one_run_that_each_restart_resumes(tmp_path: Pat
             assert await sites.one_run(*LISTED) == run
         assert sites.marks == marks
     assert [len(list((tmp_path / name).iterdir())) for name in LISTED] == [1, 1, 1], "one run folder, and no vote"
+
+
+@pytest.mark.parametrize("commit", [Commit(1, {}), Commit(1, {}, final=True)], ids=["a round", "the last round"])
+async def test_restarted_hosts_listen_at_their_listed_addresses(
+    tmp_path: Path, commit: Commit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def listen_as_listed(node: Node, *_: object) -> None:
+        await node.listen(node.name)
+
+    monkeypatch.setattr(listed_hosts, "listen_as_listed", listen_as_listed)
+    async with equal_sites(tmp_path, small(**COURSES["elected"])) as sites:
+        sites.listens = False
+        sites.start("a", "b")
+        run = await sites.one_run("a", "b")
+        for name in "ab":
+            await sites._open[name].kept.journal.commit(commit)
+        await sites.stop("a", "b")
+        sites.start("a", "b")
+        assert await sites.one_run("a", "b") == run
+        assert sites.network.doors.keys() == {"a", "b"}
+
+
+async def test_a_host_whose_listed_port_is_taken_says_so_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def listen_as_listed(*_: object) -> ListenFailed:
+        return ListenFailed("in use")
+
+    monkeypatch.setattr(listed_hosts, "listen_as_listed", listen_as_listed)
+    async with equal_sites(tmp_path) as sites:
+        sites.listens = False
+        sites.start("a")
+        await asyncio.sleep(SETTLED)
+    assert len([line for line in sites.lines["a"] if line.startswith("WARNING") and "in use" in line]) == 1
 
 
 async def test_hosts_that_have_a_run_help_to_found_no_other(tmp_path: Path) -> None:

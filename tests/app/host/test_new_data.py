@@ -31,12 +31,17 @@ async def site(tmp_path, source=""):
         enrolment = sites.enrolment(node, min_rows=10)
         enrolled = await enrolment.enrol()
         try:
-            async with NewData(enrolled.setup, 0, enrolment.site, enrolment.policy).watched():
+            async with NewData(enrolled.setup, 0, enrolment.site, enrolment.policy, kept=enrolled.kept).watched():
                 await asyncio.sleep(1)
                 sites.lines["hub"].clear()
                 yield enrolled.setup.learner(0, Inline()), sites.lines["hub"]
         finally:
             enrolled.close()
+
+
+def about(rows):
+    """Only new rows are drawn for the test, so its share varies."""
+    return pytest.approx(rows, abs=5)
 
 
 async def trained_rows(learner):
@@ -51,11 +56,27 @@ async def test_new_rows_get_the_agreed_scale(tmp_path):
         assert (await trained_rows(learner), lines) == (80, [])
         with (tmp_path / "hub.csv").open("a") as file:
             file.write("1000,120,ill\n" * 50)
-        assert await trained_rows(learner) == 120
+        assert await trained_rows(learner) == about(120)
     before, after = learner.shard.dataset, learner.at(1).shard.dataset
     assert before.scaling is not None
     assert after.x[:100].equal(before.x)
     assert after.x[-1, 0].item() == pytest.approx((1000 - before.scaling.means[0]) / before.scaling.divisors[0])
+
+
+async def test_no_training_row_of_any_earlier_data_becomes_a_test_row(tmp_path):
+    def rows(shard):
+        return {tuple(row) for row in shard.dataset.x[shard.indices].tolist()}
+
+    async with site(tmp_path) as (learner, _):
+        trained = rows(learner.shard)
+        for age in (200, 300):
+            header, *former = (tmp_path / "hub.csv").read_text().splitlines(keepends=True)
+            added = [f"{age + row},120,ill\n" for row in range(50)]
+            (tmp_path / "hub.csv").write_text("".join([header, *added, *former]))
+            await trained_rows(learner)
+            assert len(learner.at(1).shard) > len(trained)
+            assert not trained & rows(learner.at(1).test)
+            trained |= rows(learner.at(1).shard)
 
 
 @pytest.mark.slow
@@ -78,7 +99,7 @@ async def test_bad_data_leave_the_former_ones_with_one_warning(tmp_path, spoil):
             assert await trained_rows(learner) == 80
         assert [line.split()[0] for line in lines] == ["WARNING:"]
         patients(tmp_path / "hub.csv", 200, pressure=[str(100 + row / 2) for row in range(200)])  # no equal rows
-        assert await trained_rows(learner) == 160
+        assert await trained_rows(learner) == about(160)
 
 
 async def test_a_file_is_not_read_while_it_grows(tmp_path):
@@ -88,14 +109,14 @@ async def test_a_file_is_not_read_while_it_grows(tmp_path):
                 file.write(f"55,120.{row + 1}1,ill\n")
             await asyncio.sleep(3)
         assert not lines
-        assert (await trained_rows(learner), len(lines)) == (88, 1)
+        assert (await trained_rows(learner), len(lines)) == (about(88), 1)
 
 
 async def test_a_function_is_called_again(tmp_path, monkeypatch):
     async with site(tmp_path, f"{__name__}:examples") as (learner, lines):
         assert (await trained_rows(learner), lines) == (40, [])
         monkeypatch.setitem(globals(), "ROWS", [100])
-        assert await trained_rows(learner) == 80
+        assert await trained_rows(learner) == about(80)
 
 
 async def test_a_program_gives_new_examples_from_memory():

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import signal
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +14,10 @@ import pytest
 from torch import nn
 
 import p2pfl
+from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.crypto.identity import Identity, NetworkKey
-from tests.end_to_end.process import free_port, node
+from tests.app.host.kit import patients
+from tests.end_to_end.process import Running, free_port, launch, node
 
 pytestmark = [pytest.mark.sockets, pytest.mark.timeout(200)]
 
@@ -55,6 +59,49 @@ async def test_one_command_founds_one_run_and_brings_the_killed_founder_back(tmp
     assert len({report["model_hash"] for report in reports}) == 1
     events = [row for host in hosts.values() for row in host.rows if row["kind"] == "event"]
     assert not [row for row in events if "itself" in row["text"] or "rejected the handshake" in row["text"]]
+
+
+@pytest.mark.slow
+async def test_the_same_command_survives_the_death_of_the_leader_and_then_of_all(tmp_path: Path) -> None:
+    tables = '[data]\nlabel = "diagnosis"\n[partition]\nscheme = "own"\n[model]\nname = "logistic"\n'
+    (course := tmp_path / "course.toml").write_text(PEERS + tables)
+    NetworkKey.generate().save(key := tmp_path / "network.key")
+    command = ("--course", str(course), "--network-key", str(key), "--topology.n", "4", "--course.rounds", "15")
+    command += ("--course.round-seconds", "0.1", "--course.rejoin-seconds", "1")
+    command += ("--peers", *(f"127.0.0.1:{free_port()}" for _ in range(4)))
+    files = {name: patients(tmp_path / f"{name}.csv") for name in "abcd"}
+    hosts: dict[str, Running] = {}
+
+    async def start(*names: str) -> None:
+        for name in names:
+            started = node(tmp_path / name, *command, "--data", files[name], start=partial(launch, dev=False))
+            hosts[name] = await stack.enter_async_context(started)
+        for name in names:
+            await hosts[name].row("round")
+
+    async with AsyncExitStack() as stack:
+        await start(*files)
+        by_seat = {read_mark(tmp_path / name / "runs/run").seat: name for name in hosts}
+        *_, elected = (row["text"] for row in hosts["a"].rows if row.get("event") == "LeaderElected")
+        leader = by_seat[int(elected.split()[1])]
+        await hosts[leader].stop()
+        follower = next(host for host in hosts.values() if host.alive)
+        await follower.row("event", event="LeaderElected", since=len(follower.rows))
+        await follower.stop()  # two cannot go on, so the run does not end while the leader starts
+        await start(leader)
+        for host in hosts.values():
+            host.send_signal(signal.SIGKILL)
+        assert [await host.end() for host in hosts.values()] == [-signal.SIGKILL] * 4
+        patients(tmp_path / "a.csv", rows=80)
+        await start(*files)
+        for host in hosts.values():
+            assert await host.end() == 0, host.stderr
+        runs = {(await host.row("resumed"))["run"] for host in hosts.values()}
+        reports = [await host.row("report") for host in hosts.values()]
+    assert len(runs) == 1 and {report["run"] for report in reports} == runs
+    assert len({report["model_hash"] for report in reports}) == 1
+    told = [name for name, host in hosts.items() for row in host.rows if "has changed" in row.get("text", "")]
+    assert told == ["a"]
 
 
 @pytest.mark.slow

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pfl.app.course.build import Setup
+from p2pfl.app.host.changed_data import record_rows
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun
-from p2pfl.app.host.row_record import record_rows
 from p2pfl.app.host.site_data import SiteData, terms_of
 from p2pfl.app.terminal.words import counted
 from p2pfl.data.dataset import Dataset

@@ -17,6 +17,7 @@ from p2pfl.app.course.identity import former_splits
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
+from p2pfl.app.host.changed_data import record_rows
 from p2pfl.app.host.course_text import first_model, read_course, text_of
 from p2pfl.app.host.joining.driver import Joiner, OwnCode
 from p2pfl.app.host.joining.first_model import has_first, store_first
@@ -26,7 +27,6 @@ from p2pfl.app.host.joining.resume import OpenRun, StoredRun
 from p2pfl.app.host.joining.seats import OwnSeat
 from p2pfl.app.host.joining.steps import Ready, Seated
 from p2pfl.app.host.options import NodeOptions
-from p2pfl.app.host.row_record import record_rows
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.site.rules import Breach

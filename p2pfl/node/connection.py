@@ -474,8 +474,7 @@ class Connection:
         if now - self._due > silence / 4:
             self.session.excuse(now)  # this loop was blocked, so the peer may have sent something meanwhile
         try:
-            arrived = self.link.statistics.bytes_received + self.link.arriving
-            beat = self.session.heartbeat(now, arrived - self._received)
+            beat = self.session.heartbeat(now, self.bytes_heard - self._received)
         except LinkSilent as error:
             self.link.abort(error)
             return
@@ -484,9 +483,35 @@ class Connection:
         self._due = max(beat.next_at, now + silence / 100)  # a rounding error must not make this loop without a pause
         self._pulse = self.loop.call_at(self._due, self._heartbeat)
 
+    @property
+    def bytes_heard(self) -> int:
+        """All bytes that have come from the peer, with those of a packet that is still arriving."""
+        return self.link.statistics.bytes_received + self.link.arriving
+
     def probe(self) -> None:
         """Ask the peer for a sign of life now, before the keepalive would."""
         self.link.send(self.session.ping(self.loop.time()))
+
+    async def end_if_half_open(self, newer: Connection) -> None:
+        """End this link if the peer answers on a newer one, but not here. Its host has then failed and come back.
+
+        The requests that are open here then fail, and are sent again. The keepalive alone would take longer, and a peer
+        that has announced pauses would have an hour. The newer link is probed later than this one, so a peer that was
+        only busy answers here first.
+        """
+        seconds = self.session.limits.silence_seconds
+        if not self.link.relay:  # at a relay, a ping may wait long
+            seconds /= 4  # the time after which the keepalive pings, too
+        heard = self.bytes_heard
+        self.probe()
+        await asyncio.sleep(seconds)
+        if self.bytes_heard > heard:
+            return
+        heard_on_newer = newer.bytes_heard
+        newer.probe()
+        await asyncio.sleep(seconds)
+        if self.bytes_heard == heard and newer.bytes_heard > heard_on_newer:
+            self.link.abort(LinkSilent("the peer answers only on a newer link", fault="silent"))
 
     def announce_pauses(self) -> None:
         """Ask the peer not to end this link when this node is silent."""

@@ -244,7 +244,7 @@ class Pace:
         if connection is None or math.isinf(connection.session.limits.silence_seconds):
             return
         record = self._record(peer)
-        received = connection.link.statistics.bytes_received + connection.link.arriving
+        received = connection.bytes_heard
         seconds = min(_now() - record.looked_at, 2 * LOOK_SECONDS)  # while this loop is blocked, it hears nobody
         record.looked_at = _now()
         if received != record.received:

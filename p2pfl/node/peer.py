@@ -242,6 +242,9 @@ class Peer:
         new.start()
         if self.node.pauses:
             new.announce_pauses()
+        has_pings = math.isfinite(self.node.settings.session.silence_seconds)
+        if old is not None and has_pings:
+            self.spawn(old.end_if_half_open(new))
 
     # -- for its connections ---------------------------------------------------------------------------------------
 

@@ -139,7 +139,7 @@ class Replies(Asking[ReplyT]):
             connection = peer.connection()
         except LinkError as error:
             if self._rejoin_seconds and peer.lost_at is not None:
-                self._later(self._ask_again(peer, error, self._until(peer)))
+                self._later(self._ask_again(peer, error, self._until(peer), self._node.changes))
             else:
                 self._settle(peer, error)
         else:
@@ -152,7 +152,7 @@ class Replies(Asking[ReplyT]):
         def sink(result: Message | P2pflError) -> None:
             del self._open[peer]
             if self._rejoin_seconds and _may_come_back(result):
-                self._later(self._ask_again(peer, result, self._until(peer)))
+                self._later(self._ask_again(peer, result, self._until(peer), self._node.changes))
             else:
                 self._settle(peer, result)
 
@@ -179,15 +179,16 @@ class Replies(Asking[ReplyT]):
         self._patience[peer] = until, moved
         return until
 
-    async def _ask_again(self, peer: Peer, error: LinkError | RemoteUnready, until: float) -> None:
+    async def _ask_again(self, peer: Peer, error: LinkError | RemoteUnready, until: float, looked: int) -> None:
         """Ask again when the peer has returned.
 
-        If it is linked but not ready, its next membership record shows that it is.
+        If it is linked but not ready, its next membership record shows that it is. That may arrive before this task
+        begins, so `looked` is the node's count of changes at the time of the error.
         """
         try:
             async with asyncio.timeout_at(until):
                 if isinstance(error, RemoteUnready):
-                    await self._node.change()
+                    await self._node.change(looked)
                 while not peer.connected:
                     await self._node.change()
         except (TimeoutError, LinkClosed):  # the deadline has passed, or the node has stopped

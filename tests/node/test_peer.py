@@ -573,3 +573,38 @@ async def test_who_has_stopped_and_refuses_one_more_link_is_not_waited_for(end: 
         await steps()
         assert not hub.peer("s").connected
         assert hub.peer("s").lost_at is None
+
+
+# -- half-open links ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("first_dialler", ["a", "b"])
+async def test_a_request_on_a_half_open_link_is_sent_again_when_the_peer_is_back(first_dialler: str) -> None:
+    """If a has dialled the old link, it prefers that one. Otherwise it takes the new one."""
+    network = MemoryNetwork(delay=lambda *_: 0.01)
+    async with make(network, "a") as a:
+        async with make(network, "b") as b:
+            b.announce_pauses()
+            dialler, address = {"a": (a, "b"), "b": (b, "a")}[first_dialler]
+            await dialler.dialler.race([address], None)
+            await asyncio.sleep(1)
+            network.kill("b", silently=True)
+        log = Log(a)
+        asking = a.ask_all([a.peer("b")], Ping(1), rejoin_seconds=30)
+        async with asking as replies, make(network, "b", Echo(), peers=["a"]), asyncio.timeout(3):
+            assert [pong.n async for _, pong in replies] == [2]
+            assert not log.of(PeerLost)
+
+
+async def test_a_link_is_not_taken_for_half_open_while_the_peer_is_only_busy() -> None:
+    network = MemoryNetwork(delay=lambda *_: 0.01)
+    async with linked(far=(Echo(),), network=network) as (a, b):
+        old = a.peer("b").active
+        await b.dialler.race(["a"], None)
+        await until(lambda: len(a.peer("b").connections) == 2)
+        network.partition("a", "b")
+        asking = asyncio.create_task(a.peer("b").ask(Ping(1)))
+        await asyncio.sleep(3)
+        network.heal("a", "b")
+        assert (await asking).n == 2
+        assert a.peer("b").active is old

@@ -311,6 +311,20 @@ async def test_a_role_that_comes_later_is_asked_then(star: Star) -> None:
         assert type(strange.failed[star.hub.peer("w0")]) is UnknownRequest
 
 
+async def test_a_peer_is_asked_again_whose_record_arrives_together_with_its_refusal() -> None:
+    network = MemoryNetwork(delay=lambda *_: 0.01)
+    async with linked(network=network, settings=QUIET) as (a, b):
+        await asyncio.sleep(1)
+        b.dispatch.expecting = True
+        has_refused = asyncio.Event()
+        async with a.ask_all([a.peer("b")], Ping(1), rejoin_seconds=30) as replies:
+            network.watch = lambda link, packet: has_refused.set()
+            await has_refused.wait()
+            b.add(Echo())
+            await b.members.announce(seat=1)
+            assert [reply async for _, reply in replies] == [Pong(2)]
+
+
 async def test_leaving_the_block_ends_the_waiting_for_those_who_are_away(star: Star) -> None:
     async with star.hub.ask_all(star.peers, Ping(7), rejoin_seconds=30) as replies:
         star.network.take_offline("w3")

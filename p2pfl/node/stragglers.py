@@ -29,7 +29,7 @@ _PRECISION = 0.02  # of the time so far, in a simulation without pings
 class StragglerWatch:
     """Says when a stage goes on without those that have not answered. If all are slow, none is late."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - options, each given by its name
         self,
         node: Node,
         pace: Pace,
@@ -38,11 +38,13 @@ class StragglerWatch:
         wanted: float = math.inf,
         fewest: float = 0,
         idle: int = 0,
+        reserve: int = 0,
         has_limit: bool = True,
     ) -> None:
         """`wanted`: the answers that end the stage, if not all. `fewest`: those without which the stage is of no use.
 
-        `idle`: the members that are not asked, and wait too. `has_limit`: whether a linked peer can be late.
+        `idle`: the members that are not asked, and wait too. `reserve`: those that are not asked, and with which the
+        round can go on or be tried again. `has_limit`: whether a linked peer can be late.
         """
         self.is_over = False
         """Whether the others are no longer waited for."""
@@ -54,6 +56,7 @@ class StragglerWatch:
         self._wanted = wanted
         self._fewest = fewest
         self._idle = idle
+        self._reserve = reserve
         self._has_limit = has_limit
         self._clock = asyncio.get_running_loop().time
         self._began = self._clock()
@@ -76,15 +79,19 @@ class StragglerWatch:
         has_pings = math.isfinite(self._node.settings.session.silence_seconds)
         self.next_look = self._clock() + max(LOOK_SECONDS, 0.0 if has_pings else _PRECISION * self.seconds)
         done = answered + self._idle
-        if not waiting or 2 * done < min(self._wanted, done + len(waiting)):
+        has_half = 2 * done >= min(self._wanted, done + len(waiting))
+        may_all_be_slow = not has_half and not all(map(_is_cut_off, waiting))
+        if not waiting or may_all_be_slow:
             return
-        if math.isinf(self._half_seconds):
+        if has_half and math.isinf(self._half_seconds):
             self._half_seconds = self.seconds
             self._pace.note(self._round, self.seconds)  # nobody reads the answers while this node's own part hangs
-        is_needed = answered < self._fewest
-        can_spare = not is_needed and answered >= 2 * len(waiting)  # otherwise the fault may be here, or an outage
-        for peer in waiting if can_spare else ():
-            self._pace.hang_up_if_frozen(peer)
+        others = answered + self._reserve
+        is_needed = others < self._fewest
+        can_spare = not is_needed and others >= 2 * len(waiting)  # otherwise the fault may be here, or an outage
+        if can_spare:
+            for peer in waiting:
+                self._pace.hang_up_if_frozen(peer)
         until = partial(self._until, is_needed=is_needed, can_spare=can_spare)
         if all(until(peer) < self.next_look for peer in waiting):
             self.next_look = max(map(until, waiting))

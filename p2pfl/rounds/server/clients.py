@@ -365,7 +365,7 @@ class Clients:
                 return False
             return True
 
-        watch = self._watch(node, round, enough)
+        watch = self._watch(node, round, asking, enough, asks_itself=first is not None)
         unread: Replies[ReplyT] | None = None
         with suppress(TimeoutError):
             async with asyncio.timeout(self._limit) as limit, watch.over(asking, limit) as replies:
@@ -416,12 +416,29 @@ class Clients:
     def _limit(self) -> float | None:
         return self.rules.deadline_seconds or None
 
-    def _watch(self, node: Node, round: int, wanted: float = math.inf) -> StragglerWatch:
+    def _watch(
+        self, node: Node, round: int, asking: Asking[ReplyT], wanted: float = math.inf, *, asks_itself: bool = False
+    ) -> StragglerWatch:
         """Ends the wait for the last answers, unless the course has a deadline of its own."""
         has_sleepers = len(self.awake(node)) < len(self.seats)  # a missing link says nothing about those
         fewest = math.inf if self.strategy.needs_all or has_sleepers else self.rules.min_clients
         has_limit = not (self.rules.deadline_seconds or self.strategy.needs_all)
-        return StragglerWatch(node, self._pace, round, wanted=wanted, fewest=fewest, has_limit=has_limit)
+        reserve = self._reserve(node, round, asking.waiting, asks_itself=asks_itself)
+        return StragglerWatch(
+            node, self._pace, round, wanted=wanted, fewest=fewest, reserve=reserve, has_limit=has_limit
+        )
+
+    def _reserve(self, node: Node, round: int, asked: Iterable[Peer], *, asks_itself: bool) -> int:
+        """The number of healthy peers that a stage does not ask, such as those that have done their part before.
+
+        A fixed server counts none, since it gives each client the time for a restart.
+        """
+        if not self._is_among_peers:
+            return 0
+        unasked = set(self.present(node)) - set(map(seat_of, asked)) - self.missing.keys()
+        if asks_itself:
+            unasked.discard(self.learner.seat)
+        return sum(self._attendance.admits(seat, round) for seat in unasked)
 
     def patience(self, node: Node) -> float:
         """Seconds to wait for a client that is cut off; 0 for those on demand, which do not return by themselves."""
@@ -548,7 +565,7 @@ class Clients:
     async def answers(self, node: Node, clients: Cohort, request: Request[ReplyT], round: int) -> dict[Peer, ReplyT]:
         """The answers in an evaluation that arrive before the deadline. All others are reported as missing."""
         asking, found = await self.asking(node, clients, request), {}
-        watch = self._watch(node, round)
+        watch = self._watch(node, round, asking)
         with suppress(TimeoutError):
             async with asyncio.timeout(self._limit) as limit, watch.over(asking, limit) as replies:
                 async for peer, reply in replies:

@@ -39,11 +39,12 @@ if TYPE_CHECKING:
         RemoteError,
         RemoteProtocolError,
         SumLost,
+        TooFewMembers,
         UnknownRequest,
         UntrustedPeer,
         UserError,
     )
-    from p2pfl.group.group import Group
+    from p2pfl.group.group import BlockingGroup, Group
     from p2pfl.link.memory import MemoryNetwork
     from p2pfl.link.web.websocket import WebSocketTransport
     from p2pfl.node.events import (
@@ -79,15 +80,15 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
-    "ALGORITHMS", "Config", "ConfigError", "CourseEnded", "CourseError", "Diverged", "Event", "Group", "HandlerFailed",
-    "HandshakeFailed", "Identity", "IdentityError", "InvalidTree", "LinkClosed", "LinkError", "Listening",
-    "MemoryNetwork", "Message", "MessageError", "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey",
-    "Node", "NodeSettings", "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused",
-    "PeerUnreachable", "PeerUnreached", "Policy", "PolicyError", "RemoteError", "RemoteProtocolError", "Replies",
-    "Request", "Reveals", "RoundEnded", "RoundStarted", "Setup", "Stream", "Study", "SumLost", "Sweep", "TensorSpec",
-    "Tensors", "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest", "UntrustedPeer",
-    "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "from_mapping", "join", "load_config",
-    "load_run", "mount", "prepare", "run_virtual", "simulate", "study", "sweep",
+    "ALGORITHMS", "BlockingGroup", "Config", "ConfigError", "CourseEnded", "CourseError", "Diverged", "Event", "Group",
+    "HandlerFailed", "HandshakeFailed", "Identity", "IdentityError", "InvalidTree", "LinkClosed", "LinkError",
+    "Listening", "MemoryNetwork", "Message", "MessageError", "MessageIgnored", "MessageMismatch", "MissingPackage",
+    "NetworkKey", "Node", "NodeSettings", "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved",
+    "PeerRefused", "PeerUnreachable", "PeerUnreached", "Policy", "PolicyError", "RemoteError", "RemoteProtocolError",
+    "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Setup", "Stream", "Study", "SumLost", "Sweep",
+    "TensorSpec", "Tensors", "TooFewMembers", "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest",
+    "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "from_mapping",
+    "join", "load_config", "load_run", "mount", "prepare", "run_virtual", "simulate", "study", "sweep",
 ]  # fmt: skip
 
 _HOMES = {
@@ -104,9 +105,9 @@ _HOMES = {
     "errors": (
         "ConfigError CourseError HandshakeFailed IdentityError LinkClosed LinkError MessageError MessageMismatch "
         "MissingPackage P2pflError PeerUnreachable PolicyError RemoteError RemoteProtocolError UnknownRequest "
-        "InvalidTree SumLost UntrustedPeer UserError "
+        "InvalidTree SumLost TooFewMembers UntrustedPeer UserError "
     ),
-    "group.group": "Group",
+    "group.group": "BlockingGroup Group",
     "link.memory": "MemoryNetwork",
     "link.web.websocket": "WebSocketTransport",
     "node.events": (

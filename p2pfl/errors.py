@@ -299,6 +299,10 @@ class SumLost(CourseError):
     """A sum has failed after its masks had begun to come off. Its values must not be added again."""
 
 
+class TooFewMembers(CourseError):
+    """So many members have left a group in order that a call can no longer be made."""
+
+
 class SessionOutdated(AggregationAborted, RequestOutdated):
     """A request belongs to a secure sum that this node has left, or has forgotten in a restart."""
 

@@ -146,7 +146,7 @@ MOVED = {
     "group.{actions,chain_transfer,consensus,driver,ending,events,founder_vote,founding}": "group.agreement.*",
     "group.{call,call_wait,caller,commits,results,step_maker,step_messages,steps}": "group.calls.*",
     "group.{host_list,messages,objections,phases,progress,quorums,readmission,replica}": "group.agreement.*",
-    "group.{seating,settings,spread_votes,voter,voter_chain}": "group.agreement.*",
+    "group.{held_sums,seating,settings,spread_sums,spread_votes,voter,voter_chain}": "group.agreement.*",
     "learn.activations": "learn.training.batched_activations",
     "learn.blocks": "learn.columns.block_logistic",
     "learn.columns.described": "learn.columns.summary.described",

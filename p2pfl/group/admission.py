@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import NamedTuple
 
 from p2pfl.errors import ConfigError, LinkError, RemoteError
 from p2pfl.group.agreement.driver import ConsensusDriver, Deposed
@@ -13,28 +12,19 @@ from p2pfl.group.agreement.founding import SETTLE_SECONDS, Founding
 from p2pfl.group.agreement.host_list import HostList
 from p2pfl.group.agreement.voter_chain import chained_name
 from p2pfl.group.calls.commits import FOUNDER
-from p2pfl.journal.disk import Disk
-from p2pfl.journal.journal import Journal
+from p2pfl.group.notices import OlderRelease
+from p2pfl.group.runs import GroupSeat, KeptRun
 from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["Admit", "Admitted", "Admitter", "GroupSeat"]
+__all__ = ["Admit", "Admitted", "Admitter"]
 
-_SEAT = "seat"  # in the journal
+_PROTOCOL = {"the protocol of groups (upgrade p2pfl where it is unset)": "2"}  # older releases print this
 _RETRY_SECONDS = 0.5
 _ANSWER_SECONDS = 30.0
 _ELECTION_SECONDS = 30.0  # for a run that exists to find a leader, before the others found a new one
-
-
-class GroupSeat(NamedTuple):
-    """A node's place in a run."""
-
-    run: str
-    seat: int
-    founder: str
-    """The id with which the chain of voters begins."""
 
 
 class Admitted(Message, tag="group/admitted", reveals=Reveals.NODE):
@@ -51,51 +41,82 @@ class Admit(Request[Admitted], tag="group/admit", reveals=Reveals.NODE):
     """Asks for a new seat. The sender has no votes, or has forgotten them."""
 
     masked: bool
+    run_tag: str = ""
+    """See `KeptRun.tag`. Release 0.5 has none."""
 
 
 class Admitter:
     """The role that finds this node's seat, and then admits others."""
 
-    def __init__(self, hosts: HostList, disk: Disk | None, *, is_masked: bool) -> None:
+    def __init__(self, hosts: HostList, run: KeptRun, *, is_masked: bool) -> None:
         self.consensus: ConsensusDriver | None = None
-        """Set it once this node has its seat."""
+        """Set while this node admits others."""
+        self.founding: Founding | None = None
+        """A further role that this one has added to the node."""
+        self.is_new = False
+        """Whether this node has had no stored seat."""
         self._hosts = hosts
         self._node = hosts.node
-        self._disk = disk
+        self._run = run
+        self._former_runs = run.former_runs()
         self._is_masked = is_masked
-        self._run = ""
-        self._founder = ""
+        self._seat: GroupSeat | None = None
+        self._older: set[str] = set()  # the ids of the nodes whose release has been reported
         self._leader_seen = -float("inf")  # when a peer last named a leader, on the event loop's clock
 
     async def take_seat(self) -> GroupSeat:
         """Wait for a seat, and store it. Raises ConfigError and JournalError."""
-        journal = None if self._disk is None else Journal(self._disk, run="")
-        if journal is None or (seat := self._stored(journal)) is None:
+        seat = self._run.seat(self._node.id, is_masked=self._is_masked)
+        if seat is None:
+            self.is_new = True
             seat = await self._new_seat()
-            if journal is not None:
-                await journal.keep(_SEAT, {**seat._asdict(), "id": self._node.id, "masked": int(self._is_masked)})
-        self._run = seat.run
-        self._founder = seat.founder
+            await self._run.keep_seat(seat, self._node.id, is_masked=self._is_masked)
+        self._seat = seat
         self._node.members.reserve({FOUNDER: seat.founder})
         return seat
 
-    def _stored(self, journal: Journal) -> GroupSeat | None:
-        if (kept := journal.intact(_SEAT)) is None:
-            return None
-        if kept["id"] != self._node.id:
-            raise ConfigError(
-                f"folder belongs to the node {str(kept['id'])[:10]}; give this node that identity, or another folder"
-            )
-        self._check_masked(bool(kept["masked"]), "the group in folder")
-        return GroupSeat(str(kept["run"]), int(kept["seat"]), str(kept["founder"]))
+    def label(self, seat: GroupSeat) -> str:
+        """The run as a member's record names it."""
+        return f"{seat.run}/{self._run.tag}"
+
+    def is_elsewhere(self, peer_id: str) -> bool:
+        """Whether a node has a seat in a run of another name."""
+        record = self._node.members.get(peer_id)
+        return record is not None and record.seat is not None and not record.run.endswith(f"/{self._run.tag}")
+
+    async def report_older_releases(self) -> None:
+        """Name the linked hosts whose runs have no tag, until this is cancelled."""
+        node = self._node
+        looked = -1
+        while True:
+            if looked != node.relations:
+                looked = node.relations
+                for peer in self._hosts.linked:
+                    record = node.members.get(peer.id)
+                    if record is not None and record.seat is not None and "/" not in record.run:
+                        self._report_older(peer)
+            await node.change()
+
+    def _report_older(self, peer: Peer) -> None:
+        if peer.id not in self._older:
+            self._older.add(peer.id)
+            self._node.emit(OlderRelease(self._hosts.linked.get(peer, peer.name)))
 
     def _check_masked(self, theirs: bool, whose: str) -> None:
         if theirs != self._is_masked:
             raise ConfigError(f"masked is {self._is_masked}, but {whose} has masked={theirs}; give all the same")
 
     async def _new_seat(self) -> GroupSeat:
-        settings = {"masked": str(self._is_masked)}
-        founding = Founding(self._hosts, settings, self._disk or _NoDisk(), remedy="start again with an empty folder")
+        run = self._run
+        self.founding = founding = Founding(
+            self._hosts,
+            {"masked": str(self._is_masked), **_PROTOCOL},
+            run.disk or _NoDisk(),
+            priority=-run.inherited_state().version,
+            remedy="start again with an empty folder",
+            run=" ".join([run.tag, *run.gone]) if run.name or run.gone else "",
+            is_unanimous=bool(run.gone),
+        )
         self._node.add(founding)
         joining = asyncio.create_task(self._join())
         winning = asyncio.create_task(self._found(founding))
@@ -136,8 +157,12 @@ class Admitter:
         return 1 + sum(self._node.members.get(peer.id) is not None for peer in self._hosts.linked) >= self._hosts.size
 
     def _peers_in_runs(self) -> list[Peer]:
-        members = self._node.members
-        return [peer for peer in self._node.peers if (record := members.get(peer.id)) and record.seat is not None]
+        """The peers that have a seat in a run of this name, unless this node has left that run for good."""
+        records = {peer: self._node.members.get(peer.id) for peer in self._node.peers}
+        runs = {peer: record.run for peer, record in records.items() if record is not None and record.seat is not None}
+        suffix = f"/{self._run.tag}"
+        named = {peer: run.removesuffix(suffix) for peer, run in runs.items() if run.endswith(suffix)}
+        return [peer for peer, run in named.items() if run not in self._former_runs]
 
     async def _join(self) -> GroupSeat:
         node = self._node
@@ -151,7 +176,7 @@ class Admitter:
 
     async def _ask(self, peer: Peer) -> GroupSeat | None:
         async with asyncio.timeout(_ANSWER_SECONDS):
-            answer = await peer.ask(Admit(self._is_masked))
+            answer = await peer.ask(Admit(self._is_masked, self._run.tag))
         self._check_masked(answer.masked, peer.label)
         if answer.seat is not None:
             return GroupSeat(answer.run, answer.seat, answer.founder)
@@ -163,11 +188,16 @@ class Admitter:
     @Admit.handler
     async def admit(self, request: Admit, peer: Peer) -> Admitted:
         consensus = self.consensus
-        if consensus is None or request.masked != self._is_masked:
+        seat = self._seat
+        if not request.run_tag:
+            self._report_older(peer)
+        if request.run_tag != self._run.tag:
+            return Admitted(request.masked)
+        if consensus is None or seat is None or request.masked != self._is_masked:
             return Admitted(self._is_masked)
         if consensus.leads:
             with suppress(Deposed):
-                return Admitted(self._is_masked, self._run, await consensus.admit(peer.id), founder=self._founder)
+                return Admitted(self._is_masked, seat.run, await consensus.admit(peer.id), founder=seat.founder)
         lead = consensus.leadership
         leader = None if lead is None else self._node.members.at(lead.seat)
         return Admitted(self._is_masked, leader="" if leader is None else leader.id)

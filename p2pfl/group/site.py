@@ -12,8 +12,8 @@ from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.group.own_node import GroupNetwork
 from p2pfl.group.quiet_log import QuietLog
+from p2pfl.group.runs import KeptRun
 from p2pfl.group.site_rules import RowsUncounted, checked_policy
-from p2pfl.journal.disk import Disk, Folder
 from p2pfl.journal.owned import create_owned, make_owned_folder
 from p2pfl.journal.sent import SENT, SentLog
 from p2pfl.node.node import Node
@@ -42,6 +42,8 @@ class GroupOptions:
     folder: str | Path | None
     masked: bool
     policy: Policy | str | Path | None
+    run: str
+    gone: tuple[str, ...]
 
 
 @dataclass(slots=True)
@@ -50,7 +52,7 @@ class GroupSite:
 
     node: Node
     hosts: tuple[str, ...]
-    disk: Disk | None
+    run: KeptRun
     minimums: SiteMinimums
     network: GroupNetwork | None
     """None for a node of the user's own."""
@@ -65,6 +67,7 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
     """Raises UserError and ListenFailed."""
     policy = checked_policy(options.policy, is_masked=options.masked, has_folder=options.folder is not None)
     network = _network_of(options)
+    _check_gone(options.gone, options.peers if network is None else network.hosts)
     folder = _path(options.folder)
     async with AsyncExitStack() as held:
         minimums = policy.floors
@@ -81,7 +84,7 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
             identity = Identity.generate() if folder is None else held.enter_context(_identity_in(folder))
             node = await held.enter_async_context(network.node(identity, folder))
             hosts = network.hosts
-        site = GroupSite(node, hosts, None if folder is None else Folder(folder), minimums, network)
+        site = GroupSite(node, hosts, KeptRun(folder, options.run, options.gone), minimums, network)
         if network is not None:
             node.observe(QuietLog(node, (*network.hosts, *network.relays), lambda: site.is_member))
         if folder is not None:
@@ -89,6 +92,12 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         if policy.min_rows is not None and policy.min_rows > 1:
             node.emit(RowsUncounted(policy.min_rows))
         yield site
+
+
+def _check_gone(gone: tuple[str, ...], hosts: tuple[str, ...]) -> None:
+    for address in gone:
+        require(address in hosts, f"gone has {address}, which is not in peers; write it as it stands there")
+    require(not gone or bool(set(hosts) - set(gone)), "gone has all hosts of peers; list only those that are lost")
 
 
 def _path(folder: str | Path | None) -> Path | None:
@@ -161,7 +170,7 @@ class _SentTap:
                 dispatch.tap = None
 
     def sending(self, peer: str, body: Body) -> None:
-        if body.reveals is Reveals.COURSE:  # in the founding of a group, that is only the value of `masked`
+        if body.reveals is Reveals.COURSE:  # in the founding of a group, that is only `masked` and `run`
             return
         self._log.add(self._site.step(), body, lambda: self._site.node.peer(peer).name, lambda: None)
 

@@ -116,6 +116,11 @@ class Dispatch:
         self._table = _table_of(tuple(map(type, wanted)))
         self._roles = wanted
 
+    def remove(self, roles: Collection[object]) -> None:
+        """Remove roles. Their handlers that have begun go on."""
+        self._roles = [role for role in self._roles if not any(role is each for each in roles)]
+        self._table = _table_of(tuple(map(type, self._roles)))
+
     def release(self, peer: str, body: Body) -> None:
         """Let a message leave this node. All messages pass here first. Raises MessageError for a barred one."""
         if body.reveals in self.barred:
@@ -231,9 +236,10 @@ class Dispatch:
         Raises the first error, a RemoteProtocolError if there is one.
         """
         failures: list[RemoteProtocolError | HandlerError] = []
+        roles = self._roles  # one may be removed while a handler waits
         for role, method in entry.handlers:
             try:
-                handling = getattr(self._roles[role], method)(message, peer)
+                handling = getattr(roles[role], method)(message, peer)
                 if handling is not None:
                     await handling
             except RemoteProtocolError as error:

@@ -248,6 +248,11 @@ class Membership:
         )
         self._publish(changed)
 
+    def leave_run(self) -> None:
+        """Give up this node's seat and run, and tell all peers. The node can then take part in another run."""
+        self.reserved.clear()
+        self._publish(replace(self.own, seat=None, run="", grant=None, version=self.own.version + 1))
+
     def move(self, addresses: tuple[str, ...]) -> None:
         """Change this node's addresses; see `announce`."""
         self._publish(replace(self.own, addresses=addresses[:MAX_ADDRESSES], version=self.own.version + 1))

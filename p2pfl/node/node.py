@@ -180,6 +180,11 @@ class Node:
         self.dispatch.add(roles)
         self._roles.extend(roles)
 
+    def remove(self, *roles: object) -> None:
+        """Remove roles, so that their handlers get no further messages. Their own tasks go on."""
+        self.dispatch.remove(roles)
+        self._roles = [role for role in self._roles if not any(role is each for each in roles)]
+
     @property
     def is_running(self) -> bool:
         """Whether the node has been entered, and has not begun to stop."""

@@ -15,11 +15,28 @@ from tests.node.kit import Log
 Program = Callable[[Group, int], Awaitable[Any]]
 
 
-async def all_of(*works: Coroutine[Any, Any, Any]) -> list[Any]:
+async def all_of(*works: Coroutine[Any, Any, Any], seconds: float = 60) -> list[Any]:
     """Run programs side by side, and return their results."""
-    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
         tasks = [group.create_task(work) for work in works]
     return [task.result() for task in tasks]
+
+
+async def until(condition):
+    async with asyncio.timeout(300):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+def once(monkeypatch, owner, name, fault):
+    """Await `fault` in place of the next call of a method."""
+    real = getattr(owner, name)
+
+    async def replaced(*args):
+        monkeypatch.setattr(owner, name, real)
+        return await fault(lambda: real(*args))
+
+    monkeypatch.setattr(owner, name, replaced)
 
 
 class Hosts:
@@ -41,19 +58,21 @@ class Hosts:
         self.tasks[number] = asyncio.create_task(self._host(number, program, options))
         return self.tasks[number]
 
-    async def _host(self, number: int, program: Program, options: dict[str, Any]) -> Any:
+    def node(self, number: int) -> Node:
         identity = Identity.from_seed(self._rng.randbytes(32))
         if self.folder:
             identity = self.identities.setdefault(number, identity)
         transport = self.network.transport(identity.peer_id, signer=IdentitySigner(identity))
+        self.nodes[number] = node = Node(transport=transport, listen=f"host{number}", name=f"host{number}")
+        Log(node).events = self.events
+        return node
+
+    async def _host(self, number: int, program: Program, options: dict[str, Any]) -> Any:
         folder = self.folder and self.folder / str(number)
         options = {"peers": self.addresses, "folder": folder, **self.options, **options}
-        async with Node(transport=transport, listen=f"host{number}", name=f"host{number}") as node:
-            self.nodes[number] = node
-            Log(node).events = self.events
-            async with Group(node, **options) as group:
-                self.groups[number] = group
-                return await program(group, number)
+        async with self.node(number) as node, Group(node, **options) as group:
+            self.groups[number] = group
+            return await program(group, number)
 
     async def run(self, program: Program, seconds: float = 600) -> list[Any]:
         """Start all hosts. Returns what each program returns or raises."""

@@ -219,8 +219,8 @@ async def test_a_member_stays_out_of_sums_that_are_too_small_for_its_policy():
     assert await hosts.outcomes() == [1011] * 4
 
 
-@pytest.mark.parametrize("weight", [0, -1, math.nan, math.inf])
-async def test_a_weight_must_be_positive(weight):
+@pytest.mark.parametrize("weight", [-1, math.nan, math.inf])
+async def test_a_weight_must_not_be_negative(weight):
     (refused,) = await Hosts(1, masked=False).run(lambda group, number: group.average(1.0, weight))
     assert isinstance(refused, ConfigError) and str(refused).startswith("weight is")
 

@@ -12,15 +12,15 @@ import pytest
 
 from p2pfl import ConfigError, InvalidTree, Policy, RemoteError, SumLost
 from p2pfl.errors import AggregationAborted, JournalError
+from p2pfl.group.agreement.held_sums import FinishableSum
 from p2pfl.group.agreement.replica import Replica
 from p2pfl.group.calls.call import CallVector
-from p2pfl.group.calls.caller import StepsMissed
 from p2pfl.group.calls.commits import Commits
-from p2pfl.group.held_sums import FinishableSum
+from p2pfl.group.notices import RunJoined, StepsMissed
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
-from tests.group.members import Hosts
+from tests.group.members import Hosts, once, until
 from tests.sweeps import mostly_slow, slow
 
 
@@ -40,12 +40,6 @@ def counting(steps, seen=None):
     return program
 
 
-async def until(condition):
-    async with asyncio.timeout(300):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-
-
 @pytest.mark.parametrize("keeps_folder", [True, slow(False)])
 @pytest.mark.parametrize("victim", ["leader", slow("follower")])
 async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tmp_path):
@@ -63,7 +57,7 @@ async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tm
     sizes = {step: size for _, step, size in seen}
     assert (sizes[2], sizes[8], sizes[25]) == (5, 4, 5)
     assert (hosts.nodes[dead].id == before) == keeps_folder
-    assert hosts.troubles == []
+    assert [type(event) for event in hosts.troubles] == ([] if keeps_folder else [RunJoined])
 
 
 async def test_a_member_that_skips_the_start_does_not_add_its_random_model():
@@ -162,8 +156,8 @@ async def test_a_node_that_keeps_its_identity_but_loses_its_folder_gets_a_new_se
     dead = (hosts.leader + 1) % 3
     await hosts.kill(dead)
     hosts.start(dead, counting(10, seen), folder=None)
+    await until(lambda: hosts.nodes[dead].seat == 3)
     assert await hosts.outcomes() == [[10.0] * 3] * 3
-    assert hosts.nodes[dead].seat == 3
 
 
 async def test_a_folder_belongs_to_one_identity(tmp_path):
@@ -172,17 +166,6 @@ async def test_a_folder_belongs_to_one_identity(tmp_path):
     hosts.identities.clear()
     (refused,) = await hosts.run(counting(1))
     assert isinstance(refused, ConfigError) and str(refused).startswith("folder belongs to")
-
-
-def once(monkeypatch, owner, name, fault):
-    """Await `fault` in place of the next call of a method."""
-    real = getattr(owner, name)
-
-    async def replaced(*args):
-        monkeypatch.setattr(owner, name, real)
-        return await fault(lambda: real(*args))
-
-    monkeypatch.setattr(owner, name, replaced)
 
 
 async def adding(group, number):
@@ -290,7 +273,7 @@ async def test_a_member_that_spoils_each_sum_is_left_out_of_the_next_attempt(mon
 
 async def test_a_leader_that_can_save_its_vote_but_no_result_gives_way(monkeypatch, tmp_path):
     async def nearly_full(replica, *given):
-        if replica is hosts.groups[sick[0]]._commits.replica:
+        if replica is hosts.groups[sick[0]]._member.commits.replica:
             raise JournalError("the disk is full")
         await save(replica, *given)
 

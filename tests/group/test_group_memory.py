@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2pfl.crypto import drg
-from p2pfl.group import group as group_module
+from p2pfl.group import program as program_module
 from p2pfl.group.agreement import replica
 from p2pfl.sums.sliced import parts, slicing
 from p2pfl.sums.sliced.slicer import Slicer
@@ -122,7 +122,7 @@ async def test_idle_buffers_are_released_unless_another_call_follows_at_once(mon
         await asyncio.sleep(10)
 
     releases = []
-    monkeypatch.setattr(group_module, "release_idle", lambda: releases.append(None))
+    monkeypatch.setattr(program_module, "release_idle", lambda: releases.append(None))
     await Hosts(1, masked=False).run(program)
     assert len(releases) == 1
 
@@ -140,7 +140,7 @@ async def test_a_call_that_is_cancelled_while_its_result_is_copied_has_not_got_i
             assert group.step == 0
         return await group.sum(100 if number == 0 else 1), group.step
 
-    monkeypatch.setattr(group_module, "offload", slowly)
+    monkeypatch.setattr(program_module, "offload", slowly)
     assert await Hosts(3).run(program) == [(3, 1)] * 3
 
 

@@ -9,8 +9,7 @@ import pytest
 from p2pfl import MemoryNetwork, Node, PeerLost, PeerRefused, PeerUnreached, Waiting
 from p2pfl.group.quiet_log import QuietLog
 from p2pfl.node.events import UpdateMissing
-from tests.group.members import Hosts
-from tests.group.test_group_faults import until
+from tests.group.members import Hosts, until
 
 
 def log_of(*, is_member):

@@ -2,8 +2,8 @@
 
 from collections import Counter
 
+from p2pfl.group.agreement.spread_sums import SpreadMask, SpreadReveal, SpreadShare
 from p2pfl.group.agreement.spread_votes import SpreadFollow
-from p2pfl.group.spread_sums import SpreadMask, SpreadReveal, SpreadShare
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.spread import spreader
 from p2pfl.node.spread.pieces import FetchPieces

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import RemoteProtocolError
+from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.step_messages import FirstTree, PlainTree, RefuseTree, bytes_spec
 from p2pfl.node.node import Node
 from p2pfl.wire.codec import decode, encode, pack
@@ -11,7 +12,7 @@ from p2pfl.wire.codec import decode, encode, pack
 
 @pytest.mark.parametrize("array", [np.zeros(4, np.float32), np.zeros((2, 2), np.uint8), np.zeros((), np.uint8)])
 def test_other_arrays_are_refused(array) -> None:
-    for message in (FirstTree(array), PlainTree(array, 1.0), RefuseTree("call", "sum", array)):
+    for message in (FirstTree(array), PlainTree(array, 1.0), RefuseTree("ticket", CallId("sum"), array)):
         with pytest.raises(RemoteProtocolError, match=r"\$\.(content|layout)"):
             decode(type(message), encode(message).content)
 

@@ -66,7 +66,7 @@ __all__ = ["Consensus"]
 
 _PROMISE_SECONDS = 2.0  # for the answers to a candidate
 _QUORUM_SECONDS = 1.0  # for a leader's lost quorum to link again
-_RETRY_SECONDS = 1.0  # before a voter that did not endorse is asked again
+_RETRY_SECONDS = 1.0  # before a request is repeated that has failed, or that a voter did not endorse
 _MAX_DOUBLINGS = 10  # of the time for a leader's own work
 _CHAIN_SOURCES = 3  # members that are asked for their chains of voters, since one may have lost its own
 
@@ -200,12 +200,17 @@ class Consensus:
         """The time at which the driver must call `tick` and `actions`, if nothing else happens. May be infinite."""
         if self._tenure is not None:
             retries = () if self._proposal is None else self._proposal.next_ask.values()
-            return min((self._tenure.deadline, *(time for time in retries if time > self._now)))
+            due = (time for time in retries if time > self._now)
+            return min((self._tenure.deadline, *self._tenure.tell_at.values(), *due))
         if self._search is None:
             return math.inf
-        if self._search.campaign is not None:
-            return self._search.campaign.deadline
-        return math.inf if self._writing or self._steps else self._search.turn(self._rank())
+        return min((self._campaign_time(self._search), *self._search.consult_at.values()))
+
+    def _campaign_time(self, search: LeaderSearch) -> float:
+        """The time at which this member's campaign ends, or else its next one begins."""
+        if search.campaign is not None:
+            return search.campaign.deadline
+        return math.inf if self._writing or self._steps else search.turn(self._rank())
 
     def awaits(self, member: Claim, request: VoteRequest) -> bool:
         """Whether the answer to a request is still of use."""
@@ -275,6 +280,10 @@ class Consensus:
             self._count_signature(member, reply)
         elif isinstance(reply, VoterState):
             self._note(member, reply)
+        elif isinstance(request, Follow) and self._tenure is not None:
+            self._tenure.tell_at.setdefault(member, self._now + _RETRY_SECONDS)
+        elif isinstance(request, Consult) and self._search is not None:
+            self._search.consult_at.setdefault(member, self._now + _RETRY_SECONDS)
 
     def learn(self, ticket: Ticket, source: Claim, certificate: Certificate) -> None:
         """Take a round that a member reports as committed. It is ignored unless a quorum has signed it."""
@@ -323,6 +332,12 @@ class Consensus:
             raise CourseError(f"seat {seat} is taken; leave --seat out to get a free one")
         seating.give(peer_id, seat)
         return seat
+
+    def release(self, leaving: Collection[str], fewest_voters: int | None) -> None:
+        """Name the members that are about to leave, so that this leader votes them out; see Seating."""
+        if self._tenure is not None:
+            self._tenure.seating.leaving = leaving
+            self._tenure.seating.fewest_voters = fewest_voters
 
     def readmit(self, ticket: Ticket, term: int, accepted: Certificate | None) -> None:
         """End this member's abstention; see group/agreement/readmission.py. Fails with the error of a write."""
@@ -545,13 +560,14 @@ class Consensus:
         """Ask each linked member for its state, and campaign when it is our turn."""
         search = self._search = self._search or LeaderSearch(self._draw)
         consult = Consult(self.voter.term, self.voter.rounds)
+        search.consulted -= self._take_due(search.consult_at)
         self._actions += [SendRequest(member, consult) for member in self._linked if member not in search.consulted]
         search.consulted = frozenset(self._linked)
         if self.lacking_voters or self.voter.abstains or not self.votes(self.own):
             search.since = math.inf
         else:
             search.since = min(search.since, self._now)
-        if search.campaign is None and self._now >= self.timer:
+        if search.campaign is None and self._now >= self._campaign_time(search):
             request = Stand(self.voter.next_term(self._highest_term), self.voter.rounds)
             search.campaign = Campaign(request, self._now + _PROMISE_SECONDS, set(self.linked_voters))
             search.campaign.wrong.update(self._refused)
@@ -564,6 +580,13 @@ class Consensus:
             if lacks_only_own:
                 self._steps.append((None, self._take_office(campaign)))
             search.end_campaign(self._now)
+
+    def _take_due(self, times: dict[Claim, float]) -> set[Claim]:
+        """Remove the members whose time has come, and return them."""
+        due = {member for member, time in times.items() if time <= self._now}
+        for member in due:
+            del times[member]
+        return due
 
     def _rank(self) -> int:
         """The number of linked voters that campaign before us: with more rounds, or as many and a lower seat."""
@@ -618,11 +641,12 @@ class Consensus:
         if not shuts_out_lower_terms or not self.votes(self.own) or self._now >= tenure.deadline:
             self._forget_leader()
             return
+        tenure.told -= self._take_due(tenure.tell_at)
         self._announce(member for member in self._linked if member not in tenure.told)
         tenure.told = frozenset(self._linked)
 
     def _announce(self, members: Iterable[Claim]) -> None:
-        """If this member leads, say so, with the last committed round. Members that it does not reach will ask."""
+        """If this member leads, say so, with the last committed round. That is repeated until it is answered."""
         if self._tenure is not None:
             follow = Follow(self._tenure.term, self.voter.committed)
             self._actions += [SendRequest(member, follow) for member in members]

@@ -289,6 +289,10 @@ class ConsensusDriver:
         self._look()
         return self._machine.give_seat(peer_id, choose)
 
+    def release(self, leaving: Collection[str], fewest_voters: int | None) -> None:
+        """See Consensus.release."""
+        self._machine.release(leaving, fewest_voters)
+
     @property
     def voter(self) -> Voter:
         """This node's saved votes."""

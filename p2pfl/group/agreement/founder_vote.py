@@ -43,8 +43,12 @@ class VoterStance:
 class FounderVote:
     """One host's part in the vote. Its caller must store `promise` before it shows `stance` to another host."""
 
-    def __init__(self, own_id: str, process: str, promise: Bid | None = None) -> None:
-        """`promise`: the one that this host had stored before its restart."""
+    def __init__(self, own_id: str, process: str, promise: Bid | None = None, *, is_unanimous: bool = False) -> None:
+        """`promise`: the one that this host had stored before its restart.
+
+        `is_unanimous`: whether a bid needs all hosts. Only the one with the best rank makes a bid then.
+        """
+        self._is_unanimous = is_unanimous
         self.id = own_id
         self.stance = VoterStance(process, backs=promise)
         self.heard: dict[str, VoterStance] = {}
@@ -87,8 +91,9 @@ class FounderVote:
     def _choice(self, voters: dict[str, VoterStance], majority: int) -> Bid | None:
         """The best bid. This host has one too if it reaches a majority."""
         bids = {(each.rank, peer): each.backs for peer, each in voters.items() if _bids(peer, each)}
-        if 1 + len(voters) >= majority:
-            own = self.stance
+        own = self.stance
+        is_best = all((own.rank, self.id) < (each.rank, peer) for peer, each in voters.items())
+        if 1 + len(voters) >= majority and (is_best or not self._is_unanimous):
             bids[own.rank, self.id] = own.backs if _bids(self.id, own) else Bid(self.id, own.process, own.version)
         return bids[min(bids)] if bids else None
 

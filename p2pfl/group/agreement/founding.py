@@ -34,6 +34,7 @@ class OwnStance(Message, tag="founding/stance", reveals=Reveals.COURSE):
 
     stance: VoterStance
     settings: dict[str, str]
+    run: str = ""
 
 
 class SwapStances(Request[OwnStance], tag="founding/swap", reveals=Reveals.COURSE):
@@ -42,6 +43,7 @@ class SwapStances(Request[OwnStance], tag="founding/swap", reveals=Reveals.COURS
     stance: VoterStance
     settings: dict[str, str]
     address: str
+    run: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +71,14 @@ class Founding:
         disk: Disk,
         priority: int = 0,
         remedy: str = "start with --fresh",
+        *,
+        run: str = "",
+        is_unanimous: bool = False,
     ) -> None:
         """`settings`: only hosts with the same ones found a run together. `disk`: keeps this host's vote. `priority`:
         the lowest is preferred as the founder, and then the first in the list. `remedy`: the way in which a user
-        makes this host forget its vote.
+        makes this host forget its vote. `run`: hosts that found another one are not heard, and may come later.
+        `is_unanimous`: see FounderVote.
 
         Raises ConfigError if the stored vote is damaged.
         """
@@ -82,8 +88,11 @@ class Founding:
         self._disk = disk
         self._priority = priority
         self._remedy = remedy
+        self._run = run
+        self._is_unanimous = is_unanimous
+        self._elsewhere: set[str] = set()  # the ids of the hosts that have last named another run
         self._stored = _stored_promise(disk, self.file_name(hosts), remedy)
-        self._vote = FounderVote(self._node.id, secrets.token_hex(8), self._stored)
+        self._vote = FounderVote(self._node.id, secrets.token_hex(8), self._stored, is_unanimous=is_unanimous)
         self._shown = self._vote.stance  # the last stance whose promise is on the disk
         self._told: dict[str, VoterStance] = {}  # by the id of a linked host
         self._settings_of: dict[str, dict[str, str]] = {}  # the same
@@ -104,6 +113,10 @@ class Founding:
     def has_retired(self) -> bool:
         """Whether this node has left the vote."""
         return self._shown.phase == "retired"
+
+    @property
+    def _needed(self) -> int:
+        return self.hosts.size if self._is_unanimous else self.hosts.majority
 
     async def win(self, unlisted: str = "") -> None:
         """Vote until this node is the founder. That never happens if another host is, or if this one is not listed.
@@ -147,11 +160,16 @@ class Founding:
             self._node.dialler.hurry()  # it counts only after it has answered at a listed address
         self.hosts.found_at(request.address)
         self._hear(peer, request)
-        return OwnStance(self._shown, self._settings)
+        return OwnStance(self._shown, self._settings, self._run)
 
     def _hear(self, peer: Peer, told: SwapStances | OwnStance) -> None:
-        self._settings_of[peer.id] = told.settings
-        self._vote.hear(peer.id, told.stance)
+        if told.run == self._run:
+            self._elsewhere.discard(peer.id)
+            self._settings_of[peer.id] = told.settings
+            self._vote.hear(peer.id, told.stance)
+        else:
+            self._elsewhere.add(peer.id)
+            self._settings_of.pop(peer.id, None)
         self._node.notify_change()
 
     def _tell_hosts(self) -> None:
@@ -164,7 +182,7 @@ class Founding:
         for peer, address in self.hosts.linked.items():
             if self._told.get(peer.id) != self._shown:
                 self._told[peer.id] = self._shown
-                self._node.spawn(self._tell(peer, SwapStances(self._shown, self._settings, address)))
+                self._node.spawn(self._tell(peer, SwapStances(self._shown, self._settings, address, self._run)))
 
     async def _tell(self, peer: Peer, request: SwapStances) -> None:
         try:
@@ -189,7 +207,7 @@ class Founding:
 
     async def _step(self) -> None:
         vote = self._vote
-        vote.step((self._priority, self.hosts.position or 0), self._agreeing(), self.hosts.majority)
+        vote.step((self._priority, self.hosts.position or 0), self._agreeing(), self._needed)
         if vote.promise != self._stored:
             await self._disk.write(self.file_name(self.hosts), msgspec.json.encode(vote.promise))
             self._stored = vote.promise
@@ -202,7 +220,7 @@ class Founding:
             for peer, address in self.hosts.linked.items()
             if (theirs := self._settings_of.get(peer.id, self._settings)) != self._settings
         ]
-        if self.hosts.size - len(differing) < self.hosts.majority:
+        if self.hosts.size - len(differing) < self._needed:
             first = differing[0]
             raise ConfigError(
                 f"the host at {first.address} has other settings: {first.settings}; give all hosts the same ones"
@@ -226,7 +244,9 @@ class Founding:
             return f"the host at {where}, which may have begun the run; if it is gone for good, {self._remedy}"
         voting = {self._node.id, *(peer for peer, stance in heard.items() if stance.phase == "voting")}
         missing = ", ".join(address for address in hosts.addresses if hosts.id_at(address) not in voting)
-        needed = f"{hosts.majority} of the {hosts.size} listed hosts to agree on a new run"
+        needed = f"{self._needed} of the {hosts.size} listed hosts to agree on a new run"
+        if elsewhere := [address for peer, address in hosts.linked.items() if peer.id in self._elsewhere]:
+            return f"{needed}; missing: {missing}; with another value of run or gone: {', '.join(elsewhere)}"
         return f"{needed}; down, or with other settings or an unfinished run: {missing}" if missing else needed
 
 

@@ -52,6 +52,8 @@ class LeaderSearch:
 
     def __init__(self, draw: Callable[[], float]) -> None:
         self.consulted: frozenset[Claim] = frozenset()
+        self.consult_at: dict[Claim, float] = {}
+        """The times at which to ask those again whose answers were lost."""
         self.campaign: Campaign | None = None
         self.since = math.inf
         """When the turns began. They do not run while this member could not win."""
@@ -82,6 +84,7 @@ class Tenure:
     holders: frozenset[Claim]  # the members that have the state of `pending`
     seating: Seating
     told: frozenset[Claim] = frozenset()  # the linked members to which it has announced itself
+    tell_at: dict[Claim, float] = field(default_factory=dict)  # when to tell those again whose answers were lost
     objections: dict[Claim, int] = field(default_factory=dict)  # the last round that each voter has found wrong
     has_had_quorum: bool = False
     deadline: float = math.inf  # for a lost quorum to link again

@@ -37,6 +37,10 @@ class Seating:
         """The ids that get a seat once it is committed."""
         self.early: dict[str, int] = {}
         """The seats that this leader has given, and no committed certificate names yet."""
+        self.leaving: Collection[str] = ()
+        """The ids of the members that are about to leave. They get no vote."""
+        self.fewest_voters: int | None = None
+        """They give up the votes that they have while there are more voters than this; None: they keep them."""
         self._own = own
         self._term = term
         self._is_early = is_early
@@ -72,9 +76,20 @@ class Seating:
             voters = {peer: seat for peer, seat in voters.items() if peer != forgetful[0]}
         else:
             ready = {claim.id: claim.seat for claim in present if claim in answered}
-            voters = changed_voters(voters, ready | own, self._term)
+            voters = self._changed_voters(voters, ready | own)
         needed = {*voters, *self.waiting, *moves, *(claim.id for claim in present)}
         return Lineup(voters, _pruned(seats, needed))
+
+    def _changed_voters(self, voters: dict[str, int], ready: Mapping[str, int]) -> dict[str, int]:
+        """A member that leaves still votes, so it goes after the dead ones. This leader goes last."""
+        eligible = {peer: seat for peer, seat in ready.items() if peer in voters or peer not in self.leaving}
+        changed = changed_voters(voters, eligible, self._term)
+        leavers = [peer for peer in voters if peer in self.leaving]
+        if changed != voters or not leavers or self.fewest_voters is None or len(voters) <= self.fewest_voters:
+            return changed
+        dead = [peer for peer in voters if peer not in ready]
+        first = min([*dead, *leavers], key=lambda peer: peer == self._own.id)
+        return {peer: seat for peer, seat in voters.items() if peer != first}
 
     def _unrecorded(self, seats: Mapping[str, int], linked: Iterable[Claim]) -> dict[str, int]:
         """The seats that members have and `seats` lacks: they were given early, or pruned while they were away.

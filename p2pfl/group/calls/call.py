@@ -1,4 +1,4 @@
-"""One call of `start_from`, `average` or `sum`, and its value as the vector of a masked sum."""
+"""One call of a member, and its value as the vector of a masked sum."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from p2pfl.errors import AggregationAborted, P2pflError, PolicyError
 from p2pfl.group.calls.commits import TreeSum
-from p2pfl.group.calls.results import GroupState, StepResult
-from p2pfl.group.calls.step_messages import Operation, kind_of
+from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.results import LoopEnd, LoopTerms, StepResult
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
@@ -38,22 +38,37 @@ class WeightDominates(Trouble):
 class GroupCall:
     """A call that waits for its result."""
 
-    operation: Operation
-    layout: TreeLayout
-    _addend: TreeAddend | None
-    name: str = field(default_factory=lambda: secrets.token_hex(8))
+    id: CallId
+    layout: TreeLayout = field(default_factory=lambda: TreeLayout(()))
+    _addend: TreeAddend | None = None
+    ticket: str = field(default_factory=lambda: secrets.token_hex(8))
+    basis: str = ""
+    """Names the value for sums/masked/pledges.py; by default the ticket."""
+    is_watching: bool = False
+    """Whether it has no value to add."""
+    is_ambiguous: bool = False
+    has_ended: bool = False
+    """For both, see `CallStatus`."""
+    terms: LoopTerms | None = None
+    finish: LoopEnd | None = None
+    made_at: int = 0
+    """The version of the newest result when the call began."""
+    given_at: int | None = None
+    """The version of the state when the value last went into a step."""
     sessions: list[str] = field(default_factory=list)
     """The sessions that its value has entered."""
     outcome: StepResult | P2pflError | None = None
-    ended_in: GroupState = field(default_factory=lambda: GroupState(0, {}))
-    """The state of the group when the call ended."""
+    next_round: int | None = None
+    """The answer to `join`; see RunRound."""
     dominates: bool = False
     """Whether it has nearly all the weight of its mean."""
 
-    @property
-    def kind(self) -> str:
-        """See `kind_of`."""
-        return kind_of(self.operation, self.layout.digest)
+    def __post_init__(self) -> None:
+        self.basis = self.basis or self.ticket
+
+    def is_in(self, result: StepResult, seat: int | None) -> bool:
+        """Whether a result has this call's value, and not one that its member has given before."""
+        return self.given_at == result.version - 1 and seat in result.seats
 
     @property
     def addend(self) -> TreeAddend:

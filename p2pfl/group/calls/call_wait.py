@@ -36,12 +36,12 @@ class CallWait:
     def awaited(self, members: Sequence[Peer], reports: Mapping[Peer, ReportStatus], version: int) -> list[Peer]:
         """The members whose calls the step waits for. `reports`: those for this version of the state."""
         for peer, report in reports.items():
-            if report.status.call or self._left_out.get(peer, version) < version:
+            if report.status.ticket or self._left_out.get(peer, version) < version:
                 self._left_out.pop(peer, None)
         self._left_out = {peer: since for peer, since in self._left_out.items() if peer in members}
         idle = [peer for peer in members if peer not in reports or reports[peer].status.phase == "working"]
         working = [peer for peer in idle if peer not in self._left_out]
-        calls = {peer: report for peer, report in reports.items() if report.status.call}
+        calls = {peer: report for peer, report in reports.items() if report.status.ticket}
         watch = self._watch_of(version)
         for peer in calls:
             if peer not in self._called:

@@ -1,15 +1,11 @@
-"""A member's side of the steps. It tells the leader of its call, adds the value, and ends the call with a result.
-
-A value is added only if its member has been given the latest result of the same kind. Otherwise it is stale, and the
-call ends with a result that it is not part of. So the random model of a restarted member never enters a trained mean.
-"""
+"""A member's side of the steps. It tells the leader of its call, adds the value, and ends the call with a result."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 
@@ -18,34 +14,36 @@ from p2pfl.errors import (
     InvalidTree,
     JournalError,
     LinkError,
-    P2pflError,
     PolicyError,
     RemoteError,
     RequestOutdated,
     SessionsExceeded,
     SumLost,
 )
+from p2pfl.group.agreement.held_sums import HoldingMember
 from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
-from p2pfl.group.calls.results import StepResult
+from p2pfl.group.calls.departures import Departures
+from p2pfl.group.calls.history import CallHistory, Outcome, ambiguous
+from p2pfl.group.calls.identity import Position
+from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.calls.step_messages import (
     BeginSum,
     CallStatus,
+    EndCall,
     FetchTree,
     FirstTree,
     GiveUpSums,
     MemberKeys,
+    Phase,
     PlainTree,
     RefuseTree,
     ReportStatus,
+    RunRound,
     StateVersion,
-    TakeLatest,
 )
 from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.held_sums import HoldingMember
-from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
-from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.sums.masked.member import SessionPledge, signer_of
@@ -57,40 +55,30 @@ from p2pfl.sums.sliced import slicing
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.text import plain
 
-__all__ = ["GroupCaller", "StepsMissed"]
+__all__ = ["GroupCaller"]
 
 _MEETING_SECONDS = 5.0  # to learn the round that has admitted a member of a list
 _RETRY_SECONDS = 0.5
 _MAX_SESSIONS = 16  # that a call remembers
-_MISSES_TO_TELL = (4, 40, 400)  # fewer are usual for a member that returns
 _MAX_QUOTED = 300  # characters of the leader's
-
-
-@dataclass(frozen=True, slots=True)
-class StepsMissed(Trouble):
-    """The values of this member's last calls have not been added."""
-
-    calls: int
-
-    def __str__(self) -> str:
-        return (
-            f"WARNING: the group has made its steps without the last {self.calls} values of this member; check this "
-            "host's link, its policy, and that nothing blocks its event loop"
-        )
 
 
 class GroupCaller(HoldingMember):
     """The role that has a member's one open call."""
 
     def __init__(
-        self, node: Node, commits: Commits, journal: Journal | None, minimums: SiteMinimums, *, is_masked: bool
+        self, node: Node, commits: Commits, pledges: Pledges, minimums: SiteMinimums, run: str, *, is_masked: bool
     ) -> None:
-        super().__init__(Pledges(journal, minimums, is_endless=True, reads_given=False))
-        self.steps = StepLeader(node, commits, self, is_masked=is_masked)
-        self.step = 0
-        """The number of sums that were committed when the last call ended."""
+        """`run`: see CallHistory."""
+        super().__init__(pledges)
+        self.departures = Departures(node, commits.consensus, FEWEST_MASKED if is_masked else 1)
+        self.steps = StepLeader(node, commits, self.departures, self, is_masked=is_masked)
+        self.history = CallHistory(run)
+        self.position = Position()
+        """That of the open call, or else of the next one. Call `notify_change` after a change."""
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
+        self.is_leaving = False
         self._node = node
         self._commits = commits
         commits.held_total = self.held_total
@@ -98,11 +86,8 @@ class GroupCaller(HoldingMember):
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
         self._is_masked = is_masked
         self._call: GroupCall | None = None
-        self._called_at = 0  # the version of the state when the last call began
-        self._seen = 0  # the version of the state when the last call ended
-        self._given: dict[str, int] = {}  # by kind, the version of the last result that a call has ended with
+        self._seen = 0  # the version of the newest result when the last call ended
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
-        self._missed = 0  # calls in a row whose values were not added
         self._has_dominated = False
         self._answered = ""  # the last session for which this member has given out its shares
         self._is_noted = False  # by another node that led, and knew no later result
@@ -121,9 +106,11 @@ class GroupCaller(HoldingMember):
     def calling(self, call: GroupCall) -> Iterator[None]:
         """Keep a call open. If it is cancelled, a value that is in a sum already stays there."""
         self._call = call
-        self._called_at = self._commits.state.version
+        call.made_at = self._commits.state.newest_version
         self.is_absent = False
         self.settle()
+        if call.outcome is None and not call.is_watching and self._pledges.is_used(call.basis):
+            self._end(call, SumLost("this member's change was in a sum that was lost before its restart"))
         self._node.notify_change()
         try:
             yield
@@ -133,59 +120,63 @@ class GroupCaller(HoldingMember):
             self._has_dominated |= call.dominates
             self._node.notify_change()
 
-    def hand_over(self, call: GroupCall, result: StepResult) -> None:
-        """Note that the program has got the result of its call.
-
-        The first tree does not move `step`. The means may be of another kind, which the program has yet to ask for.
-        """
-        self._given[call.kind] = result.version
-        self._seen = call.ended_in.version
-        if not result.is_start:
-            self.step = call.ended_in.step
-        if call.operation != "start_from":
-            self._missed = 0 if self._node.seat in result.seats else self._missed + 1
-            if self._missed in _MISSES_TO_TELL:
-                self._node.emit(StepsMissed(self._missed))
-
     def settle(self) -> None:
-        """End the open call, if there is a result for it that the program has not been given.
-
-        An older one may be from before the program's place in its loop. The call then passes, in the hope that the
-        next result is of its kind; that brings a program with several kinds of calls back into step.
-        """
+        """End the open call, if the state has its outcome."""
         state = self._commits.state
         pledge = self._pledge
         if pledge is not None and pledge.client.session.nonce == self._answered and pledge.round < state.step:
             self._leave()  # frees the masked sum, which no leader needs any more
         call = self._open_call
-        if call is None or (result := state.results.get(call.kind)) is None:
+        if call is not None and (outcome := self.history.outcome(call, state)) is not None:
+            self._end(call, outcome)
+
+    def give_up_call(self) -> None:
+        """End the open call, because too few members are there for it."""
+        if (call := self._open_call) is None:
             return
-        is_missed = self._given.get(call.kind) != result.version
-        is_recent = result.version > self._seen or result.version == state.version
-        has_passed = state.version > self._called_at
-        if call.operation == "start_from" or (is_missed and (is_recent or has_passed)):
-            self._end(call, result)
+        common = self._commits.state.common(call.id.position.stage)
+        if call.has_ended and common is not None:
+            self._end(call, common)
+        else:
+            self._end(call, self.history.too_few(call, self._commits.state))
 
     @property
     def _open_call(self) -> GroupCall | None:
         return self._call if self._call is not None and self._call.outcome is None else None
 
-    def _end(self, call: GroupCall, outcome: StepResult | P2pflError) -> None:
+    def _end(self, call: GroupCall, outcome: Outcome) -> None:
         call.outcome = outcome
-        call.ended_in = self._commits.state
+        self._seen = self._commits.state.newest_version
         self._node.notify_change()
+
+    @property
+    def _phase(self) -> Phase:
+        state = self._commits.state
+        if (call := self._open_call) is not None:
+            return self.history.phase(call, state)
+        if self.is_leaving:
+            return "leaving"
+        is_waited_for = self._call is not None or (self._seen == state.newest_version and not self.is_absent)
+        return "working" if is_waited_for else "away"
 
     @property
     def _status(self) -> CallStatus:
         state = self._commits.state
-        if (call := self._open_call) is not None:
-            latest = state.results.get(call.kind)
-            is_fresh = latest is None or self._given.get(call.kind) == latest.version
-            return CallStatus(
-                "ready" if is_fresh else "passing", state.version, call.name, call.operation, call.layout.digest
-            )
-        is_waited_for = self._call is not None or (self._seen == state.version and not self.is_absent)
-        return CallStatus("working" if is_waited_for else "away", state.version)
+        history = self.history
+        has_newest = self._call is not None and self._call.outcome is state.newest  # its program is about to get it
+        follows = history.follows(state) or (has_newest and state.newest_version > history.entered)
+        status = CallStatus(self._phase, state.version, self.position, follows)
+        if (call := self._open_call) is None:
+            return status
+        return replace(
+            status,
+            call=call.id,
+            ticket=call.ticket,
+            is_unseen=history.is_unseen(call.id, state),
+            is_ambiguous=call.is_ambiguous,
+            has_jumped=history.has_jumped(call.id),
+            has_ended=call.has_ended,
+        )
 
     # -- reports -----------------------------------------------------------------------------------------------------
 
@@ -195,6 +186,7 @@ class GroupCaller(HoldingMember):
             while True:
                 looked = self._node.changes
                 await self._commits.catch_up(self._node)
+                self.departures.look()
                 self.settle()
                 await self._report_news()
                 await self._node.change(looked)
@@ -216,12 +208,13 @@ class GroupCaller(HoldingMember):
         return self.steps.maker.own if seat == self._node.seat else self._node.at(seat)
 
     def _report_of(self, status: CallStatus, term: int) -> ReportStatus:
-        call = self._open_call
-        is_new = call is not None and call.kind not in self._commits.state.results
-        layout = call.layout.encoded if call is not None and is_new else np.empty(0, np.uint8)
         fewest = self._minimums.min_cohort + (not self._minimums.counts_server)
-        sessions = [] if call is None else call.sessions
-        return ReportStatus(term, status, layout, fewest, sessions, self._pledges.revealed_session)
+        report = ReportStatus(term, status, np.empty(0, np.uint8), fewest, [], self._pledges.revealed_session)
+        if (call := self._open_call) is None:
+            return report
+        if call.id.key not in self._commits.state.results:
+            report = replace(report, layout=call.layout.encoded)
+        return replace(report, sessions=call.sessions, terms=call.terms, finish=call.finish)
 
     async def _tell(self, leader: Peer, report: ReportStatus) -> None:
         try:
@@ -250,75 +243,103 @@ class GroupCaller(HoldingMember):
         self._pass_to(peer)
         return super()._asked(peer, session)
 
-    async def _ready_call(self, peer: Peer, name: str) -> GroupCall | None:
-        """The open call, if it has this name and its value is not stale. Raises a P2pflError unless the peer leads."""
+    async def _ready_call(self, peer: Peer, ticket: str) -> GroupCall | None:
+        """The open call, if it has this ticket and its value can be added. Raises unless the peer leads."""
         await self._consensus.obey(peer)
+        self.settle()
         call = self._open_call
-        return call if call is not None and call.name == name and self._status.phase == "ready" else None
+        if call is None or call.ticket != ticket or not call.id.has_tree or self._phase not in ("ready", "unsure"):
+            return None
+        return call
 
     @BeginSum.handler
     async def begin(self, request: BeginSum, peer: Peer) -> MemberKeys:
-        call = await self._ready_call(peer, request.call)
-        if call is None or call.operation == "start_from" or request.version != self._commits.state.version:
+        call = await self._ready_call(peer, request.ticket)
+        if call is None or call.id.is_start or request.version != self._commits.state.version:
             return MemberKeys(b"", "")
-        if self._pledges.is_used(call.name):  # the leader finishes that sum once it hears of it
+        if self._pledges.is_used(call.basis):  # the leader finishes that sum once it hears of it
             self._report_again()
             return MemberKeys(b"", "")
         try:
-            self._renew(call.name)
+            self._renew(call.basis)
         except SessionsExceeded as error:
             self._end(call, PolicyError(str(error)))
             return MemberKeys(b"", "")
-        tree_sum = self._commits.begin_sum(request.session, call.kind, call.layout, is_mean=call.operation == "average")
+        tree_sum = self._commits.begin_sum(request.session, call.id, call.layout)
         self.slicer = self._commits.slicer if tree_sum.encoding.words >= slicing.SLICED_FROM else None
         client = Client(tree_sum.session, signer_of(self._node), self._minimums)
         vector = CallVector(self._node, call, tree_sum, self._minimums, warns=not self._has_dominated)
-        self._pledge = SessionPledge(client, vector, call.name, call.name, peer.id)
+        self._pledge = SessionPledge(client, vector, call.ticket, call.basis, peer.id)
+        call.given_at = request.version
         call.sessions = [*call.sessions, request.session][-_MAX_SESSIONS:]
         return MemberKeys(client.advert.keys, client.advert.signature)
 
     @FetchTree.handler
     async def give(self, request: FetchTree, peer: Peer) -> PlainTree | FirstTree:
-        call = await self._ready_call(peer, request.call)
+        call = await self._ready_call(peer, request.ticket)
         if call is None:
-            raise AggregationAborted("that call has ended")
-        if call.operation == "start_from":
+            raise RequestOutdated("that call has ended")
+        call.given_at = self._commits.state.version
+        if call.id.is_start:
             return FirstTree(call.addend.content)
         if self._is_masked:
             raise AggregationAborted("the leader asked for this member's value without a mask")
         return PlainTree(call.addend.content, call.addend.weight)
 
-    @TakeLatest.handler
-    async def take_latest(self, request: TakeLatest, peer: Peer) -> StateVersion:
-        call = await self._named_call(peer, request.call)
-        if call is not None and (latest := self._commits.state.results.get(call.kind)) is not None:
-            self._end(call, latest)
+    @EndCall.handler
+    async def end_call(self, request: EndCall, peer: Peer) -> StateVersion:
+        if (call := await self._named_call(peer, request.ticket)) is not None:
+            match request.reason:
+                case "passed":
+                    self._end(call, self.history.stored(call, self._commits.state))
+                case "too few":
+                    self.give_up_call()
+                case "ambiguous":
+                    self._end(call, ambiguous(call.id))
         return StateVersion(self._commits.state.version)
+
+    @RunRound.handler
+    async def run_round(self, request: RunRound, peer: Peer) -> StateVersion:
+        call = await self._named_call(peer, request.ticket)
+        state = self._commits.state
+        common = None if call is None or call.id.operation != "join" else state.common(call.id.position.stage)
+        if (
+            call is not None
+            and common is not None
+            and request.round in (None, max(0, common.rounds - 1), common.rounds)
+        ):
+            call.next_round = request.round
+            if request.round is not None:
+                self.history.note_join(state)
+            self._end(call, common)
+        return StateVersion(state.version)
 
     @RefuseTree.handler
     async def refuse(self, request: RefuseTree, peer: Peer) -> StateVersion:
-        if (call := await self._named_call(peer, request.call)) is not None:
-            difference = call.layout.difference(TreeLayout.parse(request.layout))
-            cause = difference or f"this member calls {call.operation}, and the others call {request.operation}"
+        if (call := await self._named_call(peer, request.ticket)) is not None:
+            cause = f"this member calls {call.id}, and the others call {plain(str(request.call))}"
+            if (call.id.operation, call.id.name) == (request.call.operation, request.call.name):
+                cause = call.layout.difference(TreeLayout.parse(request.layout)) or "this member has skipped a call"
             self._end(call, InvalidTree(f"{cause}; run the same program with the same model on each host"))
         return StateVersion(self._commits.state.version)
 
     @GiveUpSums.handler
     async def give_up(self, request: GiveUpSums, peer: Peer) -> StateVersion:
         await self._consensus.obey(peer)
-        if (call := self._open_call) is not None and not {call.name, *call.sessions}.isdisjoint(request.sessions):
+        if (call := self._open_call) is not None and not {call.ticket, *call.sessions}.isdisjoint(request.sessions):
             self._leave()
-            cause = f"step {self.step + 1} is lost ({plain(request.reason[:_MAX_QUOTED])})"
+            cause = f"step {self._commits.state.step + 1} is lost ({plain(request.reason[:_MAX_QUOTED])})"
             self._end(call, SumLost(f"{cause}; go on with new values, since the same ones could be subtracted"))
         self._report_again()
         return StateVersion(self._commits.state.version)
 
-    async def _named_call(self, peer: Peer, name: str) -> GroupCall | None:
-        """The open call, if it has this name. The leader has dropped its report, so it gets another."""
+    async def _named_call(self, peer: Peer, ticket: str) -> GroupCall | None:
+        """The open call, if it has this ticket. The leader has dropped its report, so it gets another."""
         await self._consensus.obey(peer)
         self._report_again()
+        self.settle()
         call = self._open_call
-        return call if call is not None and call.name == name else None
+        return call if call is not None and call.ticket == ticket else None
 
     # -- within a session --------------------------------------------------------------------------------------------
 
@@ -326,7 +347,7 @@ class GroupCaller(HoldingMember):
     async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
         seeds = await super().reveal(request, peer)
         self._answered = request.session
-        if self._call is not None and self._pledges.is_used(self._call.name):
+        if self._call is not None and self._pledges.is_used(self._call.basis):
             self._call.spend()
         return seeds
 

@@ -9,15 +9,16 @@ from dataclasses import dataclass, replace
 
 from p2pfl.errors import JournalError, P2pflError
 from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.ending import Conclude, Concluded
-from p2pfl.group.agreement.replica import HeldState, Replica, RoundStep, Snapshot
-from p2pfl.group.agreement.voter import VOTE
-from p2pfl.group.calls.results import ByteArrays, GroupState
+from p2pfl.group.agreement.replica import HeldState, Replica, RoundStep, Snapshot, saved_snapshot
+from p2pfl.group.agreement.voter import VOTE, Voter
+from p2pfl.group.calls.byte_arrays import ByteArrays
+from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.results import GroupState, StepResult, velocity_name
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.offload import on_thread_if
+from p2pfl.offload import offload, on_thread_if
 from p2pfl.sums.encoding import Words, WordSource
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
 from p2pfl.sums.sliced.recipe import Recipe
@@ -28,11 +29,10 @@ from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["FOUNDER", "Commits", "TreeSum"]
+__all__ = ["FOUNDER", "Commits", "TreeSum", "outer_step", "stored_state"]
 
 FOUNDER = 0
 """The seat of the founder, who is the only voter of the first round."""
-_LEFT = "left"  # in the journal
 _RESILIENCE = Resilience(adversaries=0.05, dropouts=0.1, active=False)  # the defaults of a course
 _LONG = 1 << 18  # words of a sum that is worked on in a thread
 
@@ -41,6 +41,7 @@ _LONG = 1 << 18  # words of a sum that is worked on in a thread
 class TreeSum:
     """One masked sum of trees, as all of its members know it."""
 
+    call: CallId
     session: AggregationSession
     encoding: TreeEncoding
     base: Vector | None
@@ -60,23 +61,23 @@ class Commits:
 
     most_bytes = math.inf  # a newcomer does not know the trees yet; the node refuses what does not fit into memory
 
-    def __init__(self, run: str, seat: int, journal: Journal | None) -> None:
-        """Raises JournalError if the saved vote is damaged."""
+    def __init__(self, run: str, seat: int, journal: Journal | None, first: GroupState) -> None:
+        """`first`: the state before the run's first round. Raises JournalError if the saved vote is damaged."""
         self.run_name = run
-        self.state = GroupState(0, {})
+        self.state = first
         self.held_total: Callable[[str, int], Words | None] = lambda session, size: None
         """See HoldingMember.held_total."""
         self._journal = journal
         self._sum: TreeSum | None = None
-        first = Snapshot.of(ByteArrays(), self.state.held())
-        self._hash = first.manifest.hash
+        snapshot = Snapshot.of(ByteArrays(), first.held())
+        self._hash = snapshot.manifest.hash
         self.replica = Replica(journal, ByteArrays(), self)
         self.consensus = ConsensusDriver(
             run, seat, [FOUNDER], self._keep_vote, self.replica.hold, self._vote(), is_open=True, journal=journal
         )
         self.slicer = Slicer(self.consensus, 0, "u32", deadline_seconds=0)
         if self.consensus.committed is None:
-            self.replica.add(first)
+            self.replica.add(snapshot)
 
     def _vote(self) -> HeldState | None:
         try:
@@ -95,17 +96,6 @@ class Commits:
         """Whether `state` is that of the last round that is known to be committed."""
         committed = self.consensus.committed
         return committed is None or committed.state == self._hash
-
-    @property
-    def has_finished(self) -> bool:
-        """Whether this member's program came to its end in the present state, before a restart."""
-        left = None if self._journal is None else self._journal.kept(_LEFT)
-        return left is not None and self.is_current and int(left["version"]) == self.state.version
-
-    async def note_finish(self) -> None:
-        """See `has_finished`. Raises JournalError."""
-        if self._journal is not None and self.state.version:
-            await self._journal.keep(_LEFT, {"version": self.state.version})
 
     async def catch_up(self, node: Node) -> None:
         """Adopt the last committed round. If its saved state is damaged, any member gives it again."""
@@ -127,16 +117,16 @@ class Commits:
     @property
     def _have_all_added(self) -> bool:
         """Whether each member is in the newest result, and so has had the state before it."""
-        newest = next(reversed(self.state.results.values()), None)
+        newest = self.state.newest
         return newest is not None and set(self.consensus.seats.values()) <= set(newest.seats)
 
-    def begin_sum(self, nonce: str, kind: str, layout: TreeLayout, *, is_mean: bool) -> TreeSum:
+    def begin_sum(self, nonce: str, call: CallId, layout: TreeLayout) -> TreeSum:
         """Prepare a session for the next step. Its masks depend on the present state, so all must have the same."""
-        latest = self.state.results.get(kind) if is_mean else None
-        encoding = TreeEncoding(layout, is_mean, has_base=latest is not None)
-        terms = SessionTerms(encoding, _RESILIENCE, MOST_MEMBERS, most_examples=0, schema=kind)
+        latest = self.state.results.get(call.key) if call.is_mean else None
+        encoding = TreeEncoding(layout, call.is_mean, has_base=latest is not None)
+        terms = SessionTerms(encoding, _RESILIENCE, MOST_MEMBERS, most_examples=0, schema=call.key)
         session = AggregationSession(self.run_name, self.state.step, nonce, self._hash, terms)
-        self._sum = TreeSum(session, encoding, None if latest is None else latest.content)
+        self._sum = TreeSum(call, session, encoding, None if latest is None else latest.content)
         self.slicer.size = encoding.words
         return self._sum
 
@@ -147,20 +137,13 @@ class Commits:
         """
         held = state.held()
         snapshot = await self.replica.snapshot(held, held["params"])
-        if recipe is not None and snapshot.mean is not None:
-            count = len(next(reversed(state.results.values())).seats)
+        if recipe is not None and snapshot.mean is not None and state.newest is not None:
+            count = len(state.newest.seats)
             step = RoundStep(self._hash, self.state.step, snapshot.mean, count, 0, count, recipe=recipe)
             snapshot = replace(snapshot, step=step)
         self.replica.offer(node, snapshot)
         await self.consensus.propose(node, snapshot.manifest.tensors["params"].hash, snapshot.manifest.hash)
         await self.catch_up(node)
-
-    @Conclude.handler
-    async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
-        """Learn the last round that a member knows, before it leaves."""
-        await self.consensus.asker(peer)
-        await self.consensus.learn(request.certificate, peer)
-        return Concluded()
 
     # -- for the replica; see Keeper ---------------------------------------------------------------------------------
 
@@ -183,4 +166,27 @@ class Commits:
         if total is None or isinstance(total, list):
             return {}, None
         content = await last.result(recipe.unmasked(total, last.session.terms.schema), recipe.ranges)
-        return {"params": content}, content
+        velocity = await outer_step(GroupState.of(base).results.get(last.call.key), content)
+        if velocity is None:
+            return {"params": content}, content
+        return {"params": content, velocity_name(last.call.key): velocity}, content
+
+
+async def outer_step(before: StepResult | None, mean: Vector) -> Vector | None:
+    """Give a round's mean the momentum of its loop, in place. Returns the next velocity; None without a momentum."""
+    momentum = None if before is None else before.momentum
+    if before is None or momentum is None:
+        return None
+    return await offload(len(mean), momentum.step, mean, before.content, before.velocity)
+
+
+def stored_state(journal: Journal) -> GroupState | None:
+    """The last committed state in the journal of a run; None if there is none. Raises JournalError."""
+    vote = journal.intact(VOTE)
+    committed = None if vote is None else Voter.restored(journal.run, vote).committed
+    if committed is None:
+        return None
+    snapshot = saved_snapshot(journal, ByteArrays(), committed.state)
+    if snapshot is None:
+        raise JournalError("folder has lost the last state of its run; delete it, so that another host gives that")
+    return GroupState.of(snapshot.state)

@@ -1,134 +1,226 @@
-"""The state that a group commits: the latest result for each kind of tree."""
+"""The state that a group commits: the latest result of each call, and the common state of each loop of rounds."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, field, fields, replace
 
+import msgspec
 import numpy as np
 
-from p2pfl.errors import RemoteProtocolError
+from p2pfl.errors import ImpossibleValue, RemoteProtocolError
 from p2pfl.group.agreement.replica import HeldState
-from p2pfl.sums.trees.layout import FLOATS, TreeLayout, values_of
+from p2pfl.group.calls.identity import CallId, loop_key
+from p2pfl.group.calls.momentum import OuterMomentum
+from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
-from p2pfl.wire.tensor import DType
 
-__all__ = ["ByteArrays", "GroupState", "StepResult"]
+__all__ = ["KEPT_RESULTS", "GroupState", "Loop", "LoopEnd", "LoopTerms", "StepResult", "velocity_name"]
 
-_MAX_KINDS = 16  # the result of the kind that was used longest ago is forgotten
-_STEPS = {"f16": 2.0**-10, "bf16": 2.0**-7, "f32": 2.0**-23}  # between two numbers of a type, relative to them
-_TINY = {"f16": 2.0**-24, "bf16": 2.0**-133, "f32": 2.0**-149}  # the same, near zero
-_WIDE_ROUNDING = 2.0**-40  # of a leaf's largest entry; a result is made in long doubles, which differ between CPUs
+KEPT_RESULTS = 64
+"""Of so many different calls. A name with a counter in it would make the state grow for ever."""
+_KEPT_STARTS = 16  # besides those; each of them is a model
+_FORMAT = 6
 
 
-class StepResult(NamedTuple):
-    """The result of a sum, or the tree that a group starts from."""
+@dataclass(frozen=True, slots=True)
+class LoopTerms:
+    """All that the members of a loop of rounds must share, besides the layout of their model."""
 
-    version: int
-    """The number of results up to this one."""
+    momentum: float
+    statistics: tuple[int, ...]
+    """The numbers of the leaves that get no momentum."""
+    frozen: str
+    """A digest of the parameters that stay at home."""
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.momentum < 1:
+            raise ImpossibleValue("a momentum lies between 0 and 1")
+
+
+@dataclass(frozen=True, slots=True)
+class LoopEnd:
+    """A loop that was begun for `count` rounds ends after `rounds`."""
+
+    rounds: int
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class Loop:
+    """The facts of a loop of rounds."""
+
+    terms: LoopTerms
+    origin: str
+    """The id of the run in which it began."""
+    first: str
+    """The hash of the weights with which it began."""
+    finish: LoopEnd | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Facts:
+    """A result without its arrays."""
+
+    call: CallId
+    seats: tuple[int, ...]
+    """The members whose values are in it."""
+    version: int = 0
+    """That of the first state that had it."""
+    step: int = 0
+    """The number of sums up to this result."""
+    start: int | None = None
+    """The `repeat` of the start from which it descends, if any."""
+    is_ambiguous: bool = False
+    """Whether the program makes this unnamed call for several trees in turn."""
+    loop: Loop | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepResult(_Facts):
+    """The result of a sum, the tree that a group starts from, or the common state of a loop."""
+
     layout: Vector
     """See `TreeLayout.encoded`."""
     content: Vector
-    seats: tuple[int, ...]
-    """The members whose values are in it."""
-    is_start: bool
+    velocity: Vector | None = None
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds that have led to a common state."""
+        return self.call.position.round + 1
+
+    @property
+    def momentum(self) -> OuterMomentum | None:
+        """That of a common state, if it has one."""
+        if self.loop is None or not self.loop.terms.momentum:
+            return None
+        return OuterMomentum(TreeLayout.parse(self.layout), self.loop.terms.momentum, set(self.loop.terms.statistics))
 
 
 @dataclass(frozen=True, slots=True)
 class GroupState:
     """A program may average a model and add up metrics in turn. A member that returns needs the latest of each."""
 
-    step: int
+    step: int = 0
     """The number of sums."""
-    results: dict[str, StepResult]
-    """By kind, the newest last."""
+    version: int = 0
+    """The number of changes: sums, starts and calls of `finish`."""
+    results: dict[str, StepResult] = field(default_factory=dict)
+    """By the keys of their calls, the newest last."""
+    forgotten: int = 0
+    """The number of results that have made room for those of other calls."""
 
     @property
-    def version(self) -> int:
-        """The number of results, which counts starts too."""
-        return max((result.version for result in self.results.values()), default=0)
+    def newest(self) -> StepResult | None:
+        return next(reversed(self.results.values()), None)
 
-    def after(
-        self, kind: str, layout: TreeLayout, content: Vector, seats: tuple[int, ...], *, is_start: bool
-    ) -> GroupState:
-        """The state with one more result. A start is no step."""
-        encoded = self.results[kind].layout if kind in self.results else layout.encoded
-        others = [(other, result) for other, result in self.results.items() if other != kind]
-        newest = kind, StepResult(self.version + 1, encoded, content, seats, is_start)
-        return GroupState(self.step if is_start else self.step + 1, dict([*others, newest][-_MAX_KINDS:]))
+    @property
+    def newest_version(self) -> int:
+        """The version of the newest result; 0 without one."""
+        return 0 if self.newest is None else self.newest.version
+
+    @property
+    def has_loops(self) -> bool:
+        """Whether the program uses `rounds`."""
+        return any(result.loop is not None for result in self.results.values())
+
+    def common(self, stage: int) -> StepResult | None:
+        """The common state of the loop in this stage."""
+        return self.results.get(loop_key(stage))
+
+    def after(self, result: StepResult) -> GroupState:
+        """The state with one more result. That gets its numbers here, and inherits from the one that it replaces."""
+        call = result.call
+        step = self.step if call.is_start else self.step + 1
+        result = replace(result, version=self.version + 1, step=step)
+        before = self.results.get(call.key)
+        if before is not None:
+            result = replace(result, layout=before.layout, start=before.start, loop=before.loop)
+            result = replace(result, is_ambiguous=result.is_ambiguous or before.is_ambiguous)
+        if call.is_start and not call.is_in_round:
+            result = replace(result, start=call.repeat)
+        results = {key: each for key, each in self.results.items() if key != call.key}
+        results[call.key] = result
+        starts = [key for key, each in results.items() if each.start is not None]
+        others = [key for key, each in results.items() if each.start is None]
+        oldest = [*starts[:-_KEPT_STARTS], *others[:-KEPT_RESULTS]]
+        kept = {key: each for key, each in results.items() if key not in oldest}
+        return GroupState(step, result.version, kept, self.forgotten + len(oldest))
+
+    def finished(self, stage: int, finish: LoopEnd) -> GroupState:
+        """The state in which a loop ends. It cannot end before a round that is committed."""
+        common = self.results[loop_key(stage)]
+        assert common.loop is not None, "a common state has a loop"
+        loop = replace(common.loop, finish=replace(finish, rounds=max(finish.rounds, common.rounds)))
+        results = {**self.results, loop_key(stage): replace(common, loop=loop)}
+        return replace(self, version=self.version + 1, results=results)
+
+    def without_seats(self) -> GroupState:
+        """The state for a new run, in which the seats belong to other members."""
+        return replace(self, results={key: replace(each, seats=()) for key, each in self.results.items()})
 
     def held(self) -> HeldState:
         """The state as a replica holds it. The newest result is `params`."""
-        state: dict[str, object] = {"step": self.step, "kinds": " ".join(self.results), "params": np.empty(0, np.uint8)}
-        for kind, result in self.results.items():
-            state[f"version/{kind}"] = result.version
-            state[f"start/{kind}"] = int(result.is_start)
-            state[f"layout/{kind}"] = result.layout
-            state[f"seats/{kind}"] = " ".join(map(str, result.seats))
-            state["params" if result.version == self.version else f"content/{kind}"] = result.content
+        state: dict[str, object] = {
+            "format": _FORMAT,
+            "step": self.step,
+            "version": self.version,
+            "forgotten": self.forgotten,
+            "kinds": " ".join(self.results),
+            "params": np.empty(0, np.uint8),
+        }
+        for key, result in self.results.items():
+            facts = {each.name: getattr(result, each.name) for each in fields(_Facts)}
+            state[f"facts/{key}"] = msgspec.json.encode(facts).decode()
+            state[f"layout/{key}"] = result.layout
+            state["params" if result is self.newest else f"content/{key}"] = result.content
+            if result.velocity is not None:
+                state[velocity_name(key)] = result.velocity
         return state
 
     @classmethod
     def of(cls, state: HeldState) -> GroupState:
-        """The inverse of `held`. Raises RemoteProtocolError for any other state."""
+        """The inverse of `held`, also for format 5. Raises RemoteProtocolError for any other state."""
         try:
-            return cls(int(state["step"]), {kind: _result(state, kind) for kind in state["kinds"].split()})
-        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            results = {key: _result(state, key) for key in state["kinds"].split()}
+            version = max((result.version for result in results.values()), default=0)
+            return cls(int(state["step"]), int(state.get("version", version)), results, int(state.get("forgotten", 0)))
+        except (AttributeError, KeyError, TypeError, ValueError, msgspec.DecodeError) as error:
             raise RemoteProtocolError("received a state that no group can have") from error
 
 
-def _result(state: HeldState, kind: str) -> StepResult:
-    layout = state[f"layout/{kind}"]
-    content = state.get(f"content/{kind}", state["params"])
-    if content.shape != (TreeLayout.parse(layout).nbytes,):
+def velocity_name(key: str) -> str:
+    """The name of a loop's velocity in a held state."""
+    return f"velocity/{key}"
+
+
+def _result(state: HeldState, key: str) -> StepResult:
+    facts = msgspec.json.decode(state[f"facts/{key}"], type=_Facts) if "format" in state else _format_5(state, key)
+    result = StepResult(
+        **{each.name: getattr(facts, each.name) for each in fields(_Facts)},
+        layout=state[f"layout/{key}"],
+        content=state.get(f"content/{key}", state["params"]),
+        velocity=state.get(velocity_name(key)),
+    )
+    if result.call.key != key or (result.loop is not None) != (key == loop_key(result.call.position.stage)):
+        raise ValueError("a result does not fit its key")
+    if result.content.shape != (TreeLayout.parse(result.layout).nbytes,):
         raise ValueError("a result does not fit its layout")
-    seats = tuple(map(int, state[f"seats/{kind}"].split()))
-    return StepResult(int(state[f"version/{kind}"]), layout, content, seats, bool(state[f"start/{kind}"]))
+    if result.velocity is not None:
+        momentum = result.momentum
+        if momentum is None or result.velocity.shape != (momentum.velocity_layout.nbytes,):
+            raise ValueError("a velocity does not fit its result")
+    return result
 
 
-class ByteArrays:
-    """The arrays of a group's state are flat bytes; see StateArrays."""
-
-    def dtype(self, array: Vector) -> DType:
-        return "u8"
-
-    def raw(self, array: Vector) -> Vector:
-        return array
-
-    def made(self, raw: Vector, dtype: DType, shape: tuple[int, ...]) -> Vector:
-        if dtype != "u8" or len(shape) != 1:
-            raise RemoteProtocolError("the state of a group has only flat bytes")
-        return raw
-
-    def wrong_in(self, state: HeldState, own: HeldState) -> list[str]:
-        """Only the newest result is made from a sum. The tree that a group starts from may have any numbers."""
-        results = GroupState.of(state).results
-        if not results or own.get("params") is state["params"]:
-            return []
-        kind, result = max(results.items(), key=lambda each: each[1].version)
-        if result.is_start and not own:
-            return []
-        expected = own.get("params", result.content)
-        if expected.shape != result.content.shape:
-            return ["the shapes of the tree"]
-        layout = TreeLayout.parse(result.layout)
-        pairs = zip(layout.views(expected), layout.views(result.content), strict=True)
-        is_mean = kind.startswith("mean")
-        return [leaf.name for (leaf, ours), (_, theirs) in pairs if not _are_close(ours, theirs, leaf.dtype, is_mean)]
-
-
-def _are_close(ours: Vector, theirs: Vector, dtype: DType, is_mean: bool) -> bool:
-    """Whether a leaf of a result is finite, and differs from ours only as another CPU may round it."""
-    ours = values_of(ours, dtype)
-    theirs = values_of(theirs, dtype)
-    if dtype in FLOATS and not np.isfinite(theirs).all():
-        return False
-    if np.array_equal(ours, theirs):
-        return True
-    if dtype not in FLOATS and not is_mean:
-        return False
-    wide = ours.astype(np.float64)
-    sizes = np.abs(wide)
-    step = _STEPS.get(dtype, 0.0) * sizes + _TINY.get(dtype, 0.0) if dtype in FLOATS else 1.0
-    with np.errstate(over="ignore"):
-        return bool((np.abs(wide - theirs) <= step + _WIDE_ROUNDING * sizes.max()).all())
+def _format_5(state: HeldState, key: str) -> _Facts:
+    """That format has only the step of the whole state. Each later result was one step, unless it is a start."""
+    versions = {each: int(state[f"version/{each}"]) for each in state["kinds"].split()}
+    later_starts = sum(bool(state[f"start/{each}"]) for each in versions if versions[each] > versions[key])
+    later_steps = max(versions.values()) - versions[key] - later_starts
+    kind, _, digest = key.partition("-")
+    call = CallId("sum" if kind == "sum" else "average", digest)
+    if state[f"start/{key}"]:
+        call = replace(call, operation="start_from")
+    seats = tuple(map(int, state[f"seats/{key}"].split()))
+    return _Facts(call=call, seats=seats, version=versions[key], step=max(0, int(state["step"]) - later_steps))

@@ -14,10 +14,13 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
-from p2pfl.group.calls.commits import Commits, TreeSum
+from p2pfl.group.agreement.held_sums import FinishableSum
+from p2pfl.group.agreement.spread_sums import spread_stage
+from p2pfl.group.calls.commits import Commits, TreeSum, outer_step
+from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.results import Loop, LoopTerms, StepResult
 from p2pfl.group.calls.step_messages import (
     BeginSum,
-    CallStatus,
     FetchTree,
     FirstTree,
     GiveUpSums,
@@ -27,8 +30,6 @@ from p2pfl.group.calls.step_messages import (
     StateVersion,
     bytes_spec,
 )
-from p2pfl.group.held_sums import FinishableSum
-from p2pfl.group.spread_sums import spread_stage
 from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
@@ -46,7 +47,7 @@ from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.trees.encoding import TreeAddend, TreeEncoding
 from p2pfl.sums.trees.layout import TreeLayout
-from p2pfl.sums.vectors import Vector
+from p2pfl.sums.vectors import Vector, hash_of
 from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
 
@@ -84,15 +85,18 @@ class StepFailed(Trouble):
 class GroupStep:
     """The calls that go into one step."""
 
-    status: CallStatus  # of one of them
+    call: CallId
     layout: TreeLayout
-    calls: dict[Peer, str]  # their names, in the order of the seats
+    calls: dict[Peer, str]  # their tickets, in the order of the seats
+    terms: LoopTerms | None = None  # of the loop that they begin
+    is_ambiguous: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class _Outcome:
     content: Vector
     seats: tuple[int, ...]
+    velocity: Vector | None = None
     recipe: Recipe | None = None
 
 
@@ -126,7 +130,7 @@ class StepMaker:
 
     async def make(self, step: GroupStep) -> None:
         """Commit a step. If it fails, return after a pause that grows. Raises Deposed and JournalError."""
-        is_masked = self._is_masked and step.status.operation != "start_from"
+        is_masked = self._is_masked and not step.call.is_start
         await self._commit(step, self._masked(step) if is_masked else self._plain(step))
 
     async def finish(self, step: GroupStep, session: str, holders: Sequence[Peer]) -> None:
@@ -146,12 +150,11 @@ class StepMaker:
 
     async def _commit(self, step: GroupStep, adding: Awaitable[_Outcome]) -> None:
         state = self._commits.state
-        is_start = step.status.operation == "start_from"
         self.is_busy = True
         self._failures = {}
         try:
             outcome = await adding
-            after = state.after(step.status.kind, step.layout, outcome.content, outcome.seats, is_start=is_start)
+            after = state.after(await self._result(step, outcome))
             await self._commits.propose(self._node, after, outcome.recipe)
         except (AggregationAborted, RemoteProtocolError) as error:
             await self._retry(step, state.step + 1, error)
@@ -160,6 +163,20 @@ class StepMaker:
         finally:
             self.is_busy = False
             self._node.notify_change()
+
+    async def _result(self, step: GroupStep, outcome: _Outcome) -> StepResult:
+        loop = None
+        if step.terms is not None:
+            loop = Loop(step.terms, self._commits.run_name, await hash_of(outcome.content))
+        return StepResult(
+            call=step.call,
+            seats=outcome.seats,
+            is_ambiguous=step.is_ambiguous,
+            loop=loop,
+            layout=step.layout.encoded,
+            content=outcome.content,
+            velocity=outcome.velocity,
+        )
 
     async def _retry(self, step: GroupStep, number: int, error: P2pflError) -> None:
         available = self.retries.left_out.union(peer.id for peer in step.calls)
@@ -179,7 +196,8 @@ class StepMaker:
                 raise AggregationAborted("its call has ended")
             session.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 
-        await self._ask({peer: BeginSum(nonce, call, step.status.version) for peer, call in step.calls.items()}, take)
+        version = self._commits.state.version
+        await self._ask({peer: BeginSum(nonce, ticket, version) for peer, ticket in step.calls.items()}, take)
         async with self._given_up_on_failure(step, session):
             return await self._outcome(tree_sum, session, await session.total())
 
@@ -191,15 +209,15 @@ class StepMaker:
             return await self._outcome(tree_sum, session, await session.unmasked())
 
     def _session(self, step: GroupStep, nonce: str, members: Iterable[Peer]) -> tuple[TreeSum, FinishableSum]:
-        is_mean = step.status.operation == "average"
-        tree_sum = self._commits.begin_sum(nonce, step.status.kind, step.layout, is_mean=is_mean)
+        tree_sum = self._commits.begin_sum(nonce, step.call, step.layout)
         aggregator = Aggregator(tree_sum.session, tree_sum.encoding.words, signer_of(self._node).verifies)
         return tree_sum, FinishableSum(self._node, aggregator, members, self._ask_stage)
 
     async def _outcome(self, tree_sum: TreeSum, session: FinishableSum, total: WordSource) -> _Outcome:
         content = await tree_sum.result(total, session.aggregator.roster.ranges)
         seats = sorted(map(self.seat_of, session.of(session.aggregator.survivors)))
-        return _Outcome(content, tuple(seats), session.recipe)
+        velocity = await outer_step(self._commits.state.results.get(tree_sum.call.key), content)
+        return _Outcome(content, tuple(seats), velocity, session.recipe)
 
     @asynccontextmanager
     async def _given_up_on_failure(self, step: GroupStep, session: FinishableSum) -> AsyncIterator[None]:
@@ -221,19 +239,20 @@ class StepMaker:
             addends[self.seat_of(peer)] = addend
 
         self._node.expect(bytes_spec(step.layout.nbytes))
-        await self._ask({peer: FetchTree(call) for peer, call in step.calls.items()}, take)
+        await self._ask({peer: FetchTree(ticket) for peer, ticket in step.calls.items()}, take)
         seats = tuple(sorted(addends))
         if not seats:
             raise AggregationAborted("no member has sent its value")
-        if step.status.operation == "start_from":
+        if step.call.is_start:
             return _Outcome(await offload(step.layout.numel, addends[seats[0]].content.copy), seats)
-        encoding = TreeEncoding(step.layout, step.status.operation == "average", has_base=False)
+        encoding = TreeEncoding(step.layout, step.call.is_mean, has_base=False)
         try:
             content = await offload(step.layout.nbytes, encoding.plain_result, [addends[seat] for seat in seats])
+            velocity = await outer_step(self._commits.state.results.get(step.call.key), content)
         except AggregationAborted as error:  # it would fail again
-            await self.dismiss({peer: GiveUpSums([call], str(error)) for peer, call in step.calls.items()})
+            await self.dismiss({peer: GiveUpSums([ticket], str(error)) for peer, ticket in step.calls.items()})
             raise
-        return _Outcome(content, seats)
+        return _Outcome(content, seats, velocity)
 
     async def _ask_stage(
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]

@@ -7,59 +7,54 @@ from typing import Literal
 
 import numpy as np
 
+from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.results import LoopEnd, LoopTerms
 from p2pfl.wire.arrays import UNNAMED
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = [
-    "BeginSum",
-    "CallStatus",
-    "FetchTree",
-    "FirstTree",
-    "GiveUpSums",
-    "MemberKeys",
-    "Operation",
-    "PlainTree",
-    "RefuseTree",
-    "ReportStatus",
-    "StateVersion",
-    "TakeLatest",
-    "bytes_spec",
-    "kind_of",
+    "BeginSum", "CallStatus", "EndCall", "FetchTree", "FirstTree", "GiveUpSums", "MemberKeys", "Phase", "PlainTree",
+    "RefuseTree", "ReportStatus", "RunRound", "StateVersion", "bytes_spec",
 ]  # fmt: skip
 
-Operation = Literal["start_from", "average", "sum"]
 FlatBytes = np.ndarray[tuple[int], np.dtype[np.uint8]]  # the wire refuses other dtypes and dimensions
 
+Phase = Literal["working", "away", "leaving", "ready", "unsure", "stale", "watching"]
+"""The state of a member's call.
 
-def kind_of(operation: Operation, layout: str) -> str:
-    """The name under which a group keeps the latest result of such a call. `layout`: the digest of its tree's."""
-    return f"{'sum' if operation == 'sum' else 'mean'}-{layout}"
+Without a call, the member is `working` and is waited for, or it is `away` or `leaving`. A `ready` value can be added.
+An `unsure` one is added only if the ready ones are too few, since its member has never had a result of this call. A
+`stale` value builds on an outdated result, and a member that is `watching` has none to add.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CallStatus:
-    """The state of a member's call.
+    """The point that a member has reached, and its open call."""
 
-    `working`: it has none yet, and is waited for. `away`: it has none that the step could use. `ready`: its value can
-    be added. `passing`: its value is stale, so it only waits for the result.
-    """
-
-    phase: Literal["working", "away", "ready", "passing"]
-    version: int  # the number of results that the member knows
-    call: str = ""  # a random name
-    operation: Operation = "average"
-    layout: str = ""  # the digest
-
-    @property
-    def kind(self) -> str:
-        """See `kind_of`."""
-        return kind_of(self.operation, self.layout)
+    phase: Phase
+    version: int
+    """That of the state that the member knows."""
+    position: Position
+    follows: bool
+    """Whether the member has got the newest result while it was there. Those that follow set the group's course."""
+    call: CallId | None = None
+    ticket: str = ""
+    """A random name of this one call."""
+    is_unseen: bool = False
+    """Whether the group has a result of the call that the member has not been given."""
+    is_ambiguous: bool = False
+    """Whether the member makes this unnamed call from several lines in turn."""
+    has_jumped: bool = False
+    """Whether the member has once got a result of this call that was not the next one for it."""
+    has_ended: bool = False
+    """Whether the member has left this loop in order before its restart, in the present round."""
 
 
 class StateVersion(Message, tag="group/noted", reveals=Reveals.NOTHING):
-    """The answer to requests that need no other. `version`: the number of results that the sender knows."""
+    """The answer to requests that need no other. `version`: that of the sender's state."""
 
     version: int
 
@@ -71,13 +66,17 @@ class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.CA
     """That of the leader. Each new one gets a new report."""
     status: CallStatus
     layout: FlatBytes
-    """That of the call's tree; empty if the group has a result of this kind."""
+    """That of the call's tree; empty if the group has a result with this layout and key."""
     fewest: int
     """The fewest members of a sum that the sender accepts."""
     sessions: list[str]
     """The sessions that the call's value has entered."""
     revealed: str
     """The last session that the sender has helped to reveal."""
+    terms: LoopTerms | None = None
+    """For a call of `rounds`."""
+    finish: LoopEnd | None = None
+    """For a call of `finish`."""
 
 
 class MemberKeys(Message, tag="group/keys", reveals=Reveals.NOTHING):
@@ -91,7 +90,7 @@ class BeginSum(Request[MemberKeys], tag="group/begin", reveals=Reveals.NOTHING, 
     """Put the value of this call into a new session; sums/masked/messages.py has the further stages."""
 
     session: str
-    call: str
+    ticket: str
     version: int
 
 
@@ -111,27 +110,39 @@ class FirstTree(Message, tag="group/first", reveals=Reveals.FIRST_MODEL):
 class FetchTree(Request[PlainTree | FirstTree], tag="group/fetch", reveals=Reveals.NOTHING, task="send its values"):
     """Asks for the value of this call, without a mask."""
 
-    call: str
+    ticket: str
 
 
-class TakeLatest(Request[StateVersion], tag="group/latest", reveals=Reveals.NOTHING):
-    """No step can be made while this call passes. End it with the latest result."""
+class EndCall(Request[StateVersion], tag="group/end", reveals=Reveals.NOTHING):
+    """This call enters no step.
 
-    call: str
+    `passed`: the others are elsewhere; take the stored result. `too few`: too few members can still make this call.
+    `ambiguous`: it stands for several trees, and the receiver cannot know which one is next.
+    """
+
+    ticket: str
+    reason: Literal["passed", "too few", "ambiguous"]
+
+
+class RunRound(Request[StateVersion], tag="group/round", reveals=Reveals.NOTHING):
+    """The answer to a call of `join`: the round with which to go on; None if the loop is over."""
+
+    ticket: str
+    round: int | None
 
 
 class RefuseTree(Request[StateVersion], tag="group/refuse", reveals=Reveals.CALL):
-    """This call differs from those of the others, which have this operation and layout."""
+    """This call differs from that of the others, which has this identity and layout."""
 
-    call: str
-    operation: Operation
+    ticket: str
+    call: CallId
     layout: FlatBytes
 
 
 class GiveUpSums(Request[StateVersion], tag="group/lost", reveals=Reveals.NOTHING):
     """These sessions have failed while they were being revealed. End a call whose value is in one of them.
 
-    Without masks, a call is named in place of a session.
+    Without masks, a call's ticket stands for a session.
     """
 
     sessions: list[str]

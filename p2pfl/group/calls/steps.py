@@ -1,40 +1,41 @@
-"""The leader's side of the steps. It waits for the members' calls, and chooses those that make the next step."""
+"""The leader's side of the steps. It waits for the members' calls, and has each answered; choice.py has the rules."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Mapping
+import asyncio
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import Literal
 
 from p2pfl.errors import JournalError, RemoteProtocolError
 from p2pfl.group.agreement.progress import ProgressWatch
 from p2pfl.group.calls.call_wait import CallWait
+from p2pfl.group.calls.choice import CallChoice, LoopEntry, overtaken
 from p2pfl.group.calls.commits import Commits
-from p2pfl.group.calls.step_maker import FEWEST_MASKED, GroupStep, StepFailed, StepMaker
-from p2pfl.group.calls.step_messages import (
-    CallStatus,
-    GiveUpSums,
-    RefuseTree,
-    ReportStatus,
-    StateVersion,
-    TakeLatest,
-)
+from p2pfl.group.calls.departures import Departures, Grace
+from p2pfl.group.calls.step_maker import GroupStep, StepFailed, StepMaker
+from p2pfl.group.calls.step_messages import EndCall, GiveUpSums, RefuseTree, ReportStatus, RunRound, StateVersion
 from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.sums.masked.member import MaskingMember
-from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.layout import TreeLayout
 
 __all__ = ["StepLeader"]
+
+Reports = Mapping[Peer, ReportStatus]
+_NUDGE_SECONDS = 0.25  # between two stored results for the same state, since a program may never reach the others' call
 
 
 class StepLeader:
     """The role that makes the steps while its node leads."""
 
-    def __init__(self, node: Node, commits: Commits, member: MaskingMember, *, is_masked: bool) -> None:
+    def __init__(
+        self, node: Node, commits: Commits, departures: Departures, member: MaskingMember, *, is_masked: bool
+    ) -> None:
         self._pace = Pace()
         self.maker = StepMaker(node, commits, member, self._pace, is_masked=is_masked)
         self._calls = CallWait(node, self._pace, self.maker.fewest)
@@ -43,7 +44,9 @@ class StepLeader:
         self._node = node
         self._commits = commits
         self._consensus = commits.consensus
-        self._is_masked = is_masked
+        self._departures = departures
+        self._grace = Grace()
+        self._nudged_at = -1  # the version of the state
 
     @property
     def is_followed(self) -> bool:
@@ -52,12 +55,16 @@ class StepLeader:
         if lead is None or not self._consensus.leads:
             return False
         others = self._consensus.seats.keys() - {self._node.id}
-        return not others or any(peer in others and each.term == lead.term for peer, each in self.maker.reports.items())
+        if not others or (lead.term > 1 and not self._consensus.members()):  # the only voter has elected itself
+            return True
+        return any(peer in others and each.term == lead.term for peer, each in self.maker.reports.items())
 
     @ReportStatus.handler
     async def note(self, report: ReportStatus, peer: Peer) -> StateVersion:
         await self._consensus.asker(peer)
         self.maker.reports[peer.id] = report
+        if report.status.phase != "leaving":
+            self._departures.note_return(peer.id)
         self._node.notify_change()
         return StateVersion(self._commits.state.version)
 
@@ -76,6 +83,7 @@ class StepLeader:
     async def _lead_term(self, term: int) -> None:
         node = self._node
         self._calls.restart()
+        self._grace = Grace()
         if (pending := self._consensus.pending) is not None:
             await self._consensus.certify(node, replace(pending, term=term, signatures={}))
         while True:
@@ -83,98 +91,175 @@ class StepLeader:
             await self._commits.catch_up(node)
             if not self._commits.is_current:
                 raise JournalError("no linked node has the state of the last step")
+            self.maker.reports = {peer: report for peer, report in self.maker.reports.items() if report.term >= term}
+            leaving = self._leaving()
+            has_stayers = any(member.id not in leaving for member in self._members())
+            self._consensus.release(leaving, self.maker.fewest if has_stayers else None)
             if self._consensus.has_changes:
                 await self._commits.propose(node, self._commits.state)
             elif awaited := await self._go_on(term):
                 with node.waiting(awaited):
-                    await change_by(node, looked, self._calls.next_look)
+                    await change_by(node, looked, min(self._calls.next_look, self._grace.end))
+
+    def _members(self) -> list[Peer]:
+        """This node and the linked members, by seat."""
+        linked = (self.maker.own, *self._consensus.members())
+        return sorted((peer for peer in linked if peer.id in self._consensus.seats), key=self.maker.seat_of)
+
+    def _leaving(self) -> set[str]:
+        linked = {member.id for member in self._members()}
+        reports = self.maker.reports.items()
+        return self._departures.left | {peer for peer, each in reports if each.status.phase == "leaving"} & linked
 
     async def _go_on(self, term: int) -> str:
         """Do the next thing. If there is none, say what is waited for."""
-        linked = (self.maker.own, *self._consensus.members())
-        members = sorted((peer for peer in linked if peer.id in self._consensus.seats), key=self.maker.seat_of)
-        self.maker.reports = {peer: report for peer, report in self.maker.reports.items() if report.term >= term}
+        members = self._members()
         version = self._commits.state.version
         known = {peer: self.maker.reports[peer.id] for peer in members if peer.id in self.maker.reports}
         reports = {peer: each for peer, each in known.items() if (each.term, each.status.version) == (term, version)}
-        working = self._calls.awaited(members, reports, version)
+        if await self._finish_loop(reports) or await self._end(reports, overtaken(reports), "passed"):
+            return ""
+        stage = min((each.status.position.stage for each in reports.values() if each.status.ticket), default=math.inf)
+        beyond = {peer: each for peer, each in reports.items() if each.status.position.stage > stage}
+        here = {peer: report for peer, report in reports.items() if peer not in beyond}
+        working = self._calls.awaited([peer for peer in members if peer not in beyond], here, version)
         have_all_reported = all(peer in reports or self._calls.is_left_out(peer) for peer in members)
         if have_all_reported and await self._settle_revealed(reports):
             return ""
+        calls = {peer: report for peer, report in here.items() if report.status.ticket}
+        if have_all_reported and await self._end_loop(reports, calls):
+            return ""
+        if awaited := await self._give_up_if_too_few(calls, beyond):
+            return awaited
+        if any(peer.id not in self.maker.reports for peer in calls):  # their calls have just been ended
+            return ""
+        if have_all_reported and await self._let_join(reports, calls, is_needed=False):
+            return ""
         if working:
             return f"{', '.join(peer.name for peer in working)} to call the group"
-        calls = {peer: report for peer, report in reports.items() if report.status.call}
         if not calls:
             return "a member to call the group"
         if self.holds_back is not None and (awaited := self.holds_back()):
             return awaited
-        return await self._serve(calls)
+        return await self._serve(reports, calls)
 
-    async def _settle_revealed(self, reports: Mapping[Peer, ReportStatus]) -> bool:
-        """Finish or give up a sum whose masks had begun to come off. Returns whether there was one."""
+    async def _end(
+        self, reports: Reports, members: Iterable[Peer], reason: Literal["passed", "too few", "ambiguous"]
+    ) -> bool:
+        return await self.maker.dismiss({peer: EndCall(reports[peer].status.ticket, reason) for peer in members})
+
+    async def _finish_loop(self, reports: Reports) -> bool:
+        """Commit a call of `finish`, which waits for nobody. Returns whether there was one."""
+        state = self._commits.state
+        for report in reports.values():
+            call = report.status.call
+            if report.finish is not None and call is not None and state.common(call.position.stage) is not None:
+                await self._commits.propose(self._node, state.finished(call.position.stage, report.finish))
+                return True
+        return False
+
+    async def _settle_revealed(self, reports: Reports) -> bool:
+        """LoopEnd or give up a sum whose masks had begun to come off. Returns whether there was one."""
         lost = self.maker.lost
         spent = {peer: sessions for peer, each in reports.items() if (sessions := [*lost.keys() & each.sessions])}
         if await self.maker.dismiss({peer: GiveUpSums(each, lost[each[0]]) for peer, each in spent.items()}):
             return True
         for session in sorted({report.revealed for report in reports.values()}):
-            if calls := {peer: each.status.call for peer, each in reports.items() if session in each.sessions}:
+            callers = {peer: each for peer, each in reports.items() if session in each.sessions and each.status.call}
+            if callers:
                 holders = [peer for peer, each in reports.items() if each.revealed == session]
-                caller = next(iter(calls))
-                if (layout := self._layout_of(caller, reports[caller])) is not None:
-                    await self.maker.finish(GroupStep(reports[caller].status, layout, calls), session, holders)
+                if (step := self._step_of(callers, list(callers))) is not None:
+                    await self.maker.finish(step, session, holders)
                 return True
         return False
 
-    async def _serve(self, calls: Mapping[Peer, ReportStatus]) -> str:
-        """Make a step of the most common call. A call of another kind waits for its own step, if the group has any."""
-        results = self._commits.state.results
-        counts = Counter((report.status.operation, report.status.layout) for report in calls.values())
+    async def _give_up_if_too_few(self, calls: Reports, beyond: Reports) -> str:
+        """End calls that too few members can still make. Says what they wait for, during the grace period.
 
-        def support(report: ReportStatus) -> tuple[int, bool]:
-            return counts[report.status.operation, report.status.layout], report.status.kind in results
+        `beyond`: the members in a later stage. If these wait in a call, they will not come back, and there is no grace.
+        """
+        summing = [peer for peer, each in calls.items() if each.status.call and not each.status.call.is_start]
+        absent = {peer.id for peer in beyond} | self._leaving()
+        waiting = {peer.id for peer, report in beyond.items() if report.status.ticket}
+        watching = {peer.id for peer, report in calls.items() if report.status.phase == "watching"}
+        lack_weight = bool(watching) and len(self._consensus.seats.keys() - absent - watching) < self.maker.fewest
+        are_too_few = bool(summing) and (lack_weight or self._departures.leaves_too_few(absent))
+        is_over = self._grace.is_over(are_too_few)
+        if not are_too_few:
+            return ""
+        if not (is_over or self._departures.leaves_too_few(waiting)):
+            summing = [peer for peer in summing if calls[peer].status.is_unseen]
+        if await self._end(calls, summing, "too few"):
+            return ""
+        return f"more members, since a step needs {self.maker.fewest} with a weight, and some have left or have none"
 
-        first = max(calls, key=lambda peer: support(calls[peer]))
-        status = calls[first].status
-        if (layout := self._layout_of(first, calls[first])) is None:
-            return ""
-        others = {peer: each.status for peer, each in calls.items() if each.status.kind != status.kind}
-        encoded = layout.encoded
-        unknown = (peer for peer in others if others[peer].kind not in results)
-        if await self.maker.dismiss(
-            {peer: RefuseTree(others[peer].call, status.operation, encoded) for peer in unknown}
-        ):
-            return ""
-        wanted = status.operation, status.layout
-        alike = {peer: each for peer, each in calls.items() if (each.status.operation, each.status.layout) == wanted}
-        ready = {peer: each for peer, each in alike.items() if each.status.phase == "ready"}
-        sound = {peer: each for peer, each in ready.items() if peer.id not in self.maker.retries.left_out}
-        if chosen := self._willing(status, sound) or self._willing(status, ready):
-            await self.maker.make(GroupStep(status, layout, {peer: ready[peer].status.call for peer in chosen}))
-            return ""
-        passing = (peer for peer in calls if calls[peer].status.phase == "passing")
-        if await self.maker.dismiss({peer: TakeLatest(calls[peer].status.call) for peer in passing}):
-            return ""
-        fewest = max(each.fewest for each in alike.values())
-        return f"more members: {len(alike)} call {status.operation}, and a masked sum needs {fewest}"
+    def _joining(self, reports: Reports, calls: Reports) -> tuple[LoopEntry | None, list[Peer]]:
+        """The members that ask for a round, with the rules of their loop."""
+        joiners = [peer for peer, each in calls.items() if each.status.call and each.status.call.operation == "join"]
+        if not joiners:
+            return None, []
+        stage = calls[joiners[0]].status.position.stage
+        if (common := self._commits.state.common(stage)) is None:
+            return None, []
+        statuses = [report.status for peer, report in reports.items() if not self._calls.is_left_out(peer)]
+        return LoopEntry(statuses, stage, common.rounds), joiners
 
-    def _layout_of(self, member: Peer, report: ReportStatus) -> TreeLayout | None:
-        """The layout of a member's call. If that is invalid, the report is dropped."""
-        known = self._commits.state.results.get(report.status.kind)
+    async def _end_loop(self, reports: Reports, calls: Reports) -> bool:
+        """Tell members that join a loop that it is over. Returns whether there were any."""
+        joining, joiners = self._joining(reports, calls)
+        if joining is None or not joining.is_over:
+            return False
+        return await self.maker.dismiss({peer: RunRound(calls[peer].status.ticket, None) for peer in joiners})
+
+    async def _let_join(self, reports: Reports, calls: Reports, *, is_needed: bool) -> bool:
+        """Give members their round. `is_needed`: whether the others are too few for their call."""
+        joining, joiners = self._joining(reports, calls)
+        if joining is None or (joining.is_last_round_open and not is_needed):
+            return False
+        round = joining.rounds - 1 if joining.is_last_round_open else joining.rounds
+        return await self.maker.dismiss({peer: RunRound(calls[peer].status.ticket, round) for peer in joiners})
+
+    async def _serve(self, reports: Reports, calls: Reports) -> str:
+        """Make a step of the next call. If its members are too few, bring others to it."""
+        state = self._commits.state
+        trees = {peer: each for peer, each in calls.items() if each.status.call and each.status.call.has_tree}
+        if not trees:
+            return "the others to end their round"
+        choice = CallChoice(trees, state, self.maker.fewest)
+        if (step := self._step_of(choice.callers, choice.contributors(self.maker.retries.left_out))) is None:
+            return ""
+        encoded = step.layout.encoded
+        refusals = {peer: RefuseTree(trees[peer].status.ticket, step.call, encoded) for peer in choice.mistaken}
+        if await self.maker.dismiss(refusals) or await self._end(trees, choice.confused, "ambiguous"):
+            return ""
+        if step.calls:
+            await self.maker.make(step)
+            return ""
+        if await self._let_join(reports, calls, is_needed=True):
+            return ""
+        if await self._end(trees, choice.out_of_step, "passed"):
+            if self._nudged_at == state.version:
+                await asyncio.sleep(_NUDGE_SECONDS)
+            self._nudged_at = state.version
+            return ""
+        fewest = max(self.maker.fewest, *(report.fewest for report in choice.callers.values()))
+        return f"more members: {len(choice.callers)} call {step.call}, and a masked sum needs {fewest}"
+
+    def _step_of(self, callers: Reports, contributors: Sequence[Peer]) -> GroupStep | None:
+        """The step for members that make the same call. If the first one's report is invalid, it is dropped."""
+        member, report = next(iter(callers.items()))
+        call = report.status.call
+        assert call is not None, "the member has a call"
+        known = self._commits.state.results.get(call.key)
+        terms = report.terms if call.operation == "rounds" else None
+        is_valid = call.operation != "rounds" or (terms is not None and known is None)
+        is_valid &= call.operation != "round.average" or known is not None
         with suppress(RemoteProtocolError):
             layout = TreeLayout.parse(report.layout if known is None else known.layout)
-            if layout.digest == report.status.layout:
-                return layout
-        member.strike("the layout of its tree is not the one that it names")
+            if is_valid and layout.digest == call.layout:
+                tickets = {peer: callers[peer].status.ticket for peer in contributors}
+                is_ambiguous = any(each.status.is_ambiguous for each in callers.values())
+                return GroupStep(call, layout, tickets, terms, is_ambiguous)
+        member.strike("its call does not fit the layout that it names, or the state of the group")
         del self.maker.reports[member.id]
         return None
-
-    def _willing(self, status: CallStatus, ready: Mapping[Peer, ReportStatus]) -> list[Peer]:
-        """The members of the step, by seat: as many as accept a sum of that size. A start takes the lowest seat."""
-        if status.operation == "start_from":
-            return list(ready)[:1]
-        if not self._is_masked:
-            return list(ready)
-        willing = sorted(ready, key=lambda peer: ready[peer].fewest)[:MOST_MEMBERS]
-        while willing and max(ready[willing[-1]].fewest, FEWEST_MASKED) > len(willing):
-            willing.pop()
-        return sorted(willing, key=self.maker.seat_of)

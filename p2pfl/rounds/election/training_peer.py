@@ -25,11 +25,11 @@ from p2pfl.errors import (
 )
 from p2pfl.group.agreement.driver import Deposed
 from p2pfl.group.agreement.ending import Conclude, Concluded, tell_end
+from p2pfl.group.agreement.held_sums import HoldingMember
 from p2pfl.group.agreement.objections import StateDiffers, StateRefused
 from p2pfl.group.agreement.progress import ProgressWatch
 from p2pfl.group.agreement.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, TensorHash
-from p2pfl.group.held_sums import HoldingMember
-from p2pfl.group.spread_sums import SpreadSumMember
+from p2pfl.group.agreement.spread_sums import SpreadSumMember
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import RoundEnded

@@ -81,7 +81,7 @@ class TreeLayout:
             yield leaf, content[start : start + leaf.nbytes].view(_STORAGE[leaf.dtype])
             start += leaf.nbytes + -leaf.nbytes % _ALIGNED
 
-    def difference(self, theirs: TreeLayout) -> str:
+    def difference(self, theirs: TreeLayout, where: str = "at the others") -> str:
         """Name the first leaf in which another layout differs; empty if there is none.
 
         >>> TreeLayout((TensorSpec("w", "f32", (2,)),)).difference(TreeLayout((TensorSpec("w", "f32", (3,)),)))
@@ -92,7 +92,7 @@ class TreeLayout:
         for name in (*here, *there):
             if here.get(name) != there.get(name):
                 quoted = plain(name[:_MAX_QUOTED])
-                return f"{quoted} is {_described(here.get(name))} here, and {_described(there.get(name))} at the others"
+                return f"{quoted} is {_described(here.get(name))} here, and {_described(there.get(name))} {where}"
         return ""
 
 

@@ -44,9 +44,9 @@ from p2pfl.group.admission import Admitter
 from p2pfl.group.agreement.founding import Founding
 from p2pfl.group.agreement.readmission import Readmission
 from p2pfl.group.calls.caller import GroupCaller
-from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.spread_sums import SpreadShare, SpreadSumMember
+from p2pfl.group.agreement.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.guard import AccessGuard
@@ -111,7 +111,7 @@ OF_EVERY_HOST = (
 )
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies
-OF_A_GROUP = (Admitter, Commits, GroupCaller, StepLeader)  # no course has them; see group/test_site.py
+OF_A_GROUP = (Admitter, Departures, GroupCaller, StepLeader)  # no course has them; see group/test_site.py
 OF_A_VOTER = (Readmission, RunArchive)
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from p2pfl.group.held_sums import HoldAndReveal, HoldingMember
+from p2pfl.group.agreement.held_sums import HoldAndReveal, HoldingMember
 from p2pfl.node.peer import Peer
 from p2pfl.node.spread.grid import Runs, check_runs, numbers_in, runs_of
 from p2pfl.node.spread.pieces import SpreadNotice

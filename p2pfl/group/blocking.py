@@ -1,0 +1,133 @@
+"""The parts of `BlockingGroup`, for a program without asyncio: the thread of its node, and its rounds."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future
+from typing import Any, Generic, TypeVar
+
+from p2pfl.errors import UserError
+from p2pfl.group.rounds import GroupRound, GroupRounds
+
+__all__ = ["BlockingRound", "BlockingRounds", "LoopThread", "calling_line"]
+
+ResultT = TypeVar("ResultT")
+TreeT = TypeVar("TreeT")
+_LOOK_SECONDS = 0.5  # on Windows, only a wait with a time-out lets Ctrl-C through
+
+
+def calling_line() -> tuple[str, int, int]:
+    """Stands for the place in the source that has called the caller of this function."""
+    frame = sys._getframe(2)
+    return frame.f_code.co_filename, frame.f_code.co_firstlineno, frame.f_lasti
+
+
+class LoopThread:
+    """An event loop in a thread of its own."""
+
+    def __init__(self) -> None:
+        self._began = Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]()
+        self._thread = threading.Thread(target=self._serve, name="p2pfl group", daemon=True)
+        self._thread.start()
+        self._loop, self._stopping = self._began.result()
+
+    def _serve(self) -> None:
+        async def serve() -> None:
+            stopping = asyncio.Event()
+            self._began.set_result((asyncio.get_running_loop(), stopping))
+            await stopping.wait()
+
+        asyncio.run(serve())
+
+    def run(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+        """Wait for a coroutine. Ctrl-C cancels it, and is raised once it has ended."""
+        if not self._thread.is_alive():
+            work.close()
+            raise UserError("the group has been left; call it within `with Group(...) as group:`")
+        if threading.current_thread() is self._thread:
+            work.close()
+            raise UserError("a handler cannot wait for a call of this group; make the call in your own loop")
+        started = Future[asyncio.Task[ResultT]]()
+        ended = threading.Event()
+
+        def start() -> None:
+            task = self._loop.create_task(work)
+            task.add_done_callback(lambda _: ended.set())
+            started.set_result(task)
+
+        self._loop.call_soon_threadsafe(start)
+        try:
+            while not ended.wait(_LOOK_SECONDS):
+                pass
+        except BaseException:
+            self._loop.call_soon_threadsafe(started.result().cancel)
+            ended.wait()
+            raise
+        return started.result().result()
+
+    def call(self, function: Callable[[], ResultT]) -> ResultT:
+        """Call a function in the loop, or here once that has ended."""
+        if not self._thread.is_alive() or threading.current_thread() is self._thread:
+            return function()
+
+        async def work() -> ResultT:
+            return function()
+
+        return self.run(work())
+
+    def stop(self) -> None:
+        """End the loop, and wait for its thread."""
+        self._loop.call_soon_threadsafe(self._stopping.set)
+        self._thread.join()
+
+
+class BlockingRound(Generic[TreeT]):
+    """See `GroupRound`."""
+
+    def __init__(self, round: GroupRound[TreeT], thread: LoopThread) -> None:
+        self.number = round.number
+        self._round = round
+        self._thread = thread
+
+    @property
+    def counted(self) -> bool:
+        return self._round.counted
+
+    @property
+    def state(self) -> TreeT:
+        return self._round.state
+
+    @state.setter
+    def state(self, tree: TreeT) -> None:
+        self._round.state = tree
+
+    def average(self, weight: float = 1) -> None:
+        self._thread.run(self._round.average(weight))
+
+    def __repr__(self) -> str:
+        return repr(self._round)
+
+
+class BlockingRounds(Generic[TreeT]):
+    """See `GroupRounds`."""
+
+    def __init__(self, rounds: GroupRounds[TreeT], thread: LoopThread) -> None:
+        self._rounds = rounds
+        self._thread = thread
+
+    @property
+    def state(self) -> TreeT:
+        return self._rounds.state
+
+    def __len__(self) -> int:
+        return len(self._rounds)
+
+    def __iter__(self) -> Iterator[BlockingRound[TreeT]]:
+        try:
+            while (round := self._thread.run(self._rounds.advance())) is not None:
+                yield BlockingRound(round, self._thread)
+        finally:
+            self._thread.call(self._rounds.close)

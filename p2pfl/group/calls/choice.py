@@ -1,0 +1,154 @@
+"""The leader's rules for members that make different calls. There is no I/O here.
+
+Members that *follow* have had the newest result, so their call is the group's next one. The others have started late or
+fallen behind. They get stored results until their program reaches that call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+from p2pfl.group.calls.identity import NO_ROUND, CallId
+from p2pfl.group.calls.results import GroupState
+from p2pfl.group.calls.step_messages import CallStatus, Phase, ReportStatus
+from p2pfl.node.peer import Peer
+from p2pfl.sums.trees.digits import MOST_MEMBERS
+
+__all__ = ["CallChoice", "LoopEntry", "overtaken"]
+
+Reports = Mapping[Peer, ReportStatus]
+"""Those for the present state, in the order of the seats."""
+
+
+def overtaken(reports: Reports) -> list[Peer]:
+    """The members whose calls have a stored result, and lie behind a member that follows."""
+    statuses = {peer: report.status for peer, report in reports.items()}
+    front = max((status.position for status in statuses.values() if status.follows), default=None)
+    return [peer for peer, each in statuses.items() if each.is_unseen and front is not None and each.position < front]
+
+
+@dataclass(frozen=True)
+class CallChoice:
+    """Chooses the next step among the open calls of one stage."""
+
+    calls: Reports
+    state: GroupState
+    fewest: int
+    """The members that any step needs; 1 without masks."""
+
+    @cached_property
+    def _callers(self) -> dict[CallId, dict[Peer, ReportStatus]]:
+        callers: dict[CallId, dict[Peer, ReportStatus]] = {}
+        for peer, report in self.calls.items():
+            if report.status.call is not None:
+                callers.setdefault(report.status.call, {})[peer] = report
+        return callers
+
+    @cached_property
+    def call(self) -> CallId:
+        """The group's next call."""
+        return max(self._callers, key=self._support)
+
+    def _support(self, call: CallId) -> tuple[int, ...]:
+        statuses = [report.status for report in self._callers[call].values()]
+        followers = sum(status.follows for status in statuses)
+        is_possible = not call.is_start and bool(self._willing(call, ("ready", "unsure")))
+        is_ready = any(status.phase == "ready" for status in statuses)
+        return followers, is_possible, is_ready, len(statuses), call.key in self.state.results
+
+    @property
+    def callers(self) -> Reports:
+        """The members that make the next call."""
+        return self._callers[self.call]
+
+    @property
+    def is_ambiguous(self) -> bool:
+        """See StepResult."""
+        return any(report.status.is_ambiguous for report in self.callers.values())
+
+    @property
+    def confused(self) -> list[Peer]:
+        """The members that cannot know for which of several trees the next call stands."""
+        return [peer for peer, report in self.callers.items() if self.is_ambiguous and report.status.has_jumped]
+
+    @property
+    def mistaken(self) -> list[Peer]:
+        """The members that make another call in place of the next one, and not one of their program's other calls."""
+        others = [call for call in self._callers if call != self.call and call.position == self.call.position]
+        return [peer for call in others if self._is_mistaken(call) for peer in self._callers[call]]
+
+    def _is_mistaken(self, call: CallId) -> bool:
+        if call.is_start and self.call.is_start and (call.operation == "rounds" or call.scope == self.call.scope):
+            return False  # the committed start tells its member what differs
+        return call.is_in_round or call.is_start or call.key not in self.state.results
+
+    def contributors(self, avoided: frozenset[str] | set[str]) -> list[Peer]:
+        """The members of the next step; none if they are too few. `avoided`: the ids of those to do without."""
+        for phases in (("ready",), ("ready", "unsure")):
+            if chosen := self._willing(self.call, phases, avoided) or self._willing(self.call, phases):
+                return chosen
+        return []
+
+    def _willing(
+        self, call: CallId, phases: tuple[Phase, ...], avoided: frozenset[str] | set[str] = frozenset()
+    ) -> list[Peer]:
+        """As many members as accept a sum of that size, by seat. A start takes the lowest seat."""
+        reports = self._callers[call]
+        able = [peer for peer, report in reports.items() if report.status.phase in phases and peer.id not in avoided]
+        if call.is_start:
+            return able[:1]
+        if self.fewest == 1:
+            return able
+        willing = sorted(able, key=lambda peer: reports[peer].fewest)[:MOST_MEMBERS]
+        while willing and max(reports[willing[-1]].fewest, self.fewest) > len(willing):
+            willing.pop()
+        return [peer for peer in able if peer in willing]
+
+    @property
+    def out_of_step(self) -> list[Peer]:
+        """The members that must go on in their program before a step can be made."""
+        statuses = {peer: report.status for peer, report in self.calls.items()}
+        front = max(status.position for status in statuses.values())
+        return [peer for peer, each in statuses.items() if each.position < front or self._must_go_on(each)]
+
+    def _must_go_on(self, status: CallStatus) -> bool:
+        if status.phase == "stale":
+            return True
+        if status.call is None or status.call.is_in_round or status.call.is_start or status.call == self.call:
+            return False
+        are_split = len(self.calls) >= self.fewest  # as after a cancelled call; otherwise somebody is missing
+        return status.is_unseen or not status.follows or are_split
+
+
+@dataclass(frozen=True)
+class LoopEntry:
+    """Finds the round for members that enter a loop, or have fallen behind in it."""
+
+    statuses: list[CallStatus]
+    """Those of all members that are waited for."""
+    stage: int
+    rounds: int
+    """The number of the loop's rounds whose means are committed."""
+
+    @cached_property
+    def _inside(self) -> list[CallStatus]:
+        inside = (each for each in self.statuses if each.position.stage == self.stage)
+        return [each for each in inside if each.position.round != NO_ROUND and each.phase != "leaving"]
+
+    @property
+    def is_last_round_open(self) -> bool:
+        """Whether the others are still in the round whose mean is committed. They may need the newcomer in it."""
+        rounds = {status.position.round for status in self._inside}
+        return self.rounds - 1 in rounds and self.rounds not in rounds
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the loop has ended. After a restart of all, it has if most members had left it in order before."""
+        if any(each.follows for each in self._inside):
+            return False
+        beyond = [each for each in self.statuses if each.position.stage > self.stage]
+        here = [each for each in self.statuses if each.position.stage == self.stage]
+        ended = len(beyond) + sum(each.has_ended for each in here)
+        return any(each.follows for each in beyond) or 2 * ended > len(beyond) + len(here)

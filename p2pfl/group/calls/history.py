@@ -1,0 +1,248 @@
+"""The results that one process has been given, and what follows from them for its next call. There is no I/O here.
+
+A call ends with a result that the group has committed since the member's last one. An older result is *stored*. The
+member gets it only if its value cannot be added, or if the leader says that the others have passed this call.
+"""
+
+from __future__ import annotations
+
+from p2pfl.errors import InvalidTree, P2pflError, SumLost, TooFewMembers, UserError
+from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.results import GroupState, LoopEnd, LoopTerms, StepResult
+from p2pfl.group.calls.step_messages import Phase
+from p2pfl.sums.trees.layout import TreeLayout
+
+__all__ = ["CallHistory", "Outcome", "ambiguous"]
+
+Outcome = StepResult | P2pflError
+
+
+class CallHistory:
+    """Decides which result a call gets, and whether its value may be added."""
+
+    def __init__(self, run: str) -> None:
+        """`run`: the words for the run in an error, with its folder."""
+        self.step = 0
+        """That of the last result."""
+        self.entered = 0
+        """The version of the newest result when the process entered the group."""
+        self.rounds = 0
+        """The number of rounds that have led to the common state in this member's model."""
+        self.outdated_finish: LoopEnd | None = None
+        """An earlier end of the present loop, beyond which this program goes on."""
+        self.is_loop_abandoned = False
+        """Whether too few members are left in the present loop."""
+        self._run = run
+        self._last = 0  # the version of the last result
+        self._given: dict[str, int] = {}  # the same, by key; 0 once the program has gone back before it
+        self._jumped: set[str] = set()  # keys; see CallStatus.has_jumped
+        self._has_had_mean = False
+        self._has_state = False  # whether the program has got the group's model by a start, or has added a value
+
+    # -- the status --------------------------------------------------------------------------------------------------
+
+    def follows(self, state: GroupState) -> bool:
+        """See CallStatus."""
+        return self.entered < self._last == state.newest_version
+
+    def has_jumped(self, call: CallId) -> bool:
+        """See CallStatus."""
+        return call.key in self._jumped
+
+    def is_unseen(self, call: CallId, state: GroupState) -> bool:
+        """See CallStatus."""
+        result = state.results.get(call.key)
+        if result is None or call.operation not in ("average", "sum"):
+            return False
+        is_of_its_round = result.call.position.round == call.position.round
+        return is_of_its_round and self._given.get(call.key) != result.version
+
+    def phase(self, call: GroupCall, state: GroupState) -> Phase:
+        """The phase of an open call."""
+        if call.is_watching:
+            return "watching"
+        if call.id.is_in_round:
+            common = state.common(call.id.position.stage)
+            return "ready" if common is not None and common.rounds == self.rounds else "stale"
+        if not self.is_unseen(call.id, state) or (call.id.operation == "sum" and self.follows(state)):
+            return "ready"
+        return "stale" if self._may_be_outdated(call.id, state) else "unsure"
+
+    def _may_be_outdated(self, call: CallId, state: GroupState) -> bool:
+        """Whether an unseen mean may be the program's state, such as a model, whose value here is old or random."""
+        if not call.is_mean:
+            return False
+        return call.key in self._given or not (self._has_state or state.has_loops)
+
+    def finish_of(self, common: StepResult) -> LoopEnd | None:
+        """The end of a loop that holds for this program."""
+        finish = None if common.loop is None else common.loop.finish
+        return None if finish == self.outdated_finish else finish
+
+    # -- the end of a call -------------------------------------------------------------------------------------------
+
+    def outcome(self, call: GroupCall, state: GroupState) -> Outcome | None:
+        """The end of a call, if this member can tell it from the state."""
+        common = state.common(call.id.position.stage)
+        if call.id.operation == "rounds":
+            return self._common_state(call, state)
+        if call.id.operation == "finish":
+            return common if common is not None and self.finish_of(common) is not None else None
+        if call.id.operation == "join":
+            return common if common is not None and self._is_over(common, common.rounds) else None
+        if call.id.is_in_round:
+            return None if common is None else self._in_round(call, common, state)
+        if call.id.operation == "start_from":
+            return self._start(call, state)
+        return self._outside_rounds(call, state)
+
+    def stored(self, call: GroupCall, state: GroupState) -> Outcome:
+        """The end of a call that the others have passed."""
+        result = state.results.get(call.id.key)
+        if result is None or result.call.position.round < call.id.position.round:
+            return SumLost(f"the group has gone on without a result of this call of {call.id}; go on with new values")
+        return self._unless_ambiguous(call, result)
+
+    def too_few(self, call: GroupCall, state: GroupState) -> Outcome:
+        """The end of a call that too few members can still make."""
+        if self.is_unseen(call.id, state):
+            return self.stored(call, state)
+        return TooFewMembers(
+            f"too few members are left for {call.id}: the others have left the group or this part of the program, or "
+            "have the weight 0; start them again with their folders to go on"
+        )
+
+    def _is_over(self, common: StepResult, round: int) -> bool:
+        finish = self.finish_of(common)
+        return self.is_loop_abandoned or (finish is not None and round >= finish.rounds)
+
+    def _in_round(self, call: GroupCall, common: StepResult, state: GroupState) -> Outcome | None:
+        position = call.id.position
+        is_averaged = common.rounds > position.round
+        is_over = self._is_over(common, position.round)
+        if call.id.operation == "round.average":
+            return common if is_averaged or is_over else None
+        latest = [result for result in state.results.values() if result.call.position.stage == position.stage][-1]
+        if latest.call.position >= position and (is_averaged or latest.version > self._last):
+            return self.stored(call, state)
+        if is_over:  # the model has the weights of the last round again, so the results of that round hold for it
+            return state.results.get(call.id.key) or self.too_few(call, state)
+        return None
+
+    def _outside_rounds(self, call: GroupCall, state: GroupState) -> Outcome | None:
+        result = state.results.get(call.id.key)
+        if result is None:
+            return self._other_first_mean(call, state)
+        if not self.is_unseen(call.id, state):
+            return None
+        is_new = result.version > self.entered or self._may_be_outdated(call.id, state)
+        newest = state.newest or result
+        is_passed = newest.version > call.made_at and newest.call.position.stage >= call.id.position.stage
+        if is_passed or (is_new and result.version > self._last):
+            return self._unless_ambiguous(call, result)
+        return None
+
+    def _start(self, call: GroupCall, state: GroupState) -> Outcome | None:
+        starts = {each.start: each for each in state.results.values() if each.call.scope == call.id.scope}
+        if (result := starts.get(call.id.repeat)) is not None:
+            return self._other_model(call, result) or self._unless_ambiguous(call, result)
+        result = state.results.get(call.id.key)
+        if result is not None and result.start is None and call.id.key not in self._given:  # the others made no start
+            return self._unless_ambiguous(call, result)
+        if any(number is not None and number > call.id.repeat for number in starts):
+            return UserError(
+                f"{self._run} has replaced the tree of this call of start_from by that of a later one; give each tree "
+                "a name of its own, as in name='critic', or each experiment a run of its own, as in run='fold-2'"
+            )
+        return self._other_first_mean(call, state)
+
+    def _common_state(self, call: GroupCall, state: GroupState) -> Outcome | None:
+        stage = call.id.position.stage
+        if (common := state.common(stage)) is not None:
+            return self._other_model(call, common) or common
+        if any(each.loop is not None and each.call.position.stage > stage for each in state.results.values()):
+            return UserError(f"{self._run} no longer has this loop of rounds; give each loop its own name in run=")
+        return None
+
+    def _other_first_mean(self, call: GroupCall, state: GroupState) -> InvalidTree | None:
+        """The first mean of a program must be known to a run that had means before the program started."""
+        if self._has_had_mean or call.id.operation == "sum" or state.forgotten or state.has_loops:
+            return None
+        earlier = [
+            result
+            for result in state.results.values()
+            if result.call.scope == call.id.scope and result.call.operation != "sum" and result.version <= self.entered
+        ]
+        if not earlier:
+            return None
+        return self._other_model(call, max(earlier, key=lambda result: len(result.content)))
+
+    def _other_model(self, call: GroupCall, result: StepResult) -> InvalidTree | None:
+        difference = ""
+        if result.call.layout != call.id.layout:
+            difference = call.layout.difference(TreeLayout.parse(result.layout), "there") or "its tensors differ"
+        elif call.terms is not None and result.loop is not None:
+            difference = _other_terms(call.terms, result.loop.terms)
+        if not difference:
+            return None
+        return InvalidTree(
+            f"{self._run} has another model: {difference}; use the same one on each host, or begin a new run with "
+            "another name in run="
+        )
+
+    def _unless_ambiguous(self, call: GroupCall, result: StepResult) -> Outcome:
+        if result.is_ambiguous and not call.id.is_in_round and self._is_jump(call, result):
+            return ambiguous(call.id)
+        return result
+
+    def _is_jump(self, call: GroupCall, result: StepResult) -> bool:
+        if call.given_at == result.version - 1:
+            return False
+        return result.step != self.step + (not result.call.is_start) or result.version <= self._last
+
+    # -- the program has got a result --------------------------------------------------------------------------------
+
+    def note(self, call: GroupCall, result: StepResult, state: GroupState) -> None:
+        """Record that the program has got the result of its call."""
+        if call.id.position.stage % 2:
+            self._last = max(self._last, result.version)
+        else:
+            self._note_outside_rounds(call, result, state)
+        self.step = result.step
+        self._given = {key: version for key, version in self._given.items() if key in state.results}
+        self._given[call.id.key] = result.version
+
+    def note_join(self, state: GroupState) -> None:
+        """Record that the member goes on with a round. All earlier results are stored ones for it."""
+        self._last = state.newest_version
+
+    def _note_outside_rounds(self, call: GroupCall, result: StepResult, state: GroupState) -> None:
+        if self._is_jump(call, result):
+            self._jumped = self._jumped & state.results.keys() | {call.id.key}
+        if call.id.is_start:  # a first tree says nothing of the means of other keys that have followed it
+            self._has_state |= not result.call.is_start or result is state.newest
+        else:
+            self._has_state |= call.given_at is not None
+            # `step` goes back with an older result, and so the program repeats the later calls.
+            self._given = {key: 0 if version > result.version else version for key, version in self._given.items()}
+        self._has_had_mean |= call.id.operation != "sum"
+        self._last = result.version
+
+
+def ambiguous(call: CallId) -> InvalidTree:
+    """The error for a member that has lost its place among unnamed calls of one shape."""
+    return InvalidTree(
+        f"the program calls {call.operation} for several trees of the same shapes, and this member has missed some of "
+        "those calls, so it cannot tell which is next; give each call a name, as in name='critic', or use group.rounds"
+    )
+
+
+def _other_terms(here: LoopTerms, there: LoopTerms) -> str:
+    if here.frozen != there.frozen:
+        return "its frozen parameters differ"
+    if here.momentum != there.momentum:
+        return f"momentum is {here.momentum:g} here, and {there.momentum:g} there"
+    if here.statistics != there.statistics:
+        return "other tensors are buffers there"
+    return ""

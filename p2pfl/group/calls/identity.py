@@ -1,0 +1,89 @@
+"""The identity of a call. Members whose calls have the same one take part in the same step."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+from typing import Literal
+
+import msgspec
+
+from p2pfl.errors import ImpossibleValue
+
+__all__ = ["MAX_NAME", "NO_ROUND", "CallId", "Operation", "Position", "loop_key"]
+
+Operation = Literal["start_from", "average", "sum", "rounds", "round.average", "join", "finish"]
+"""`rounds` gets the common state of a loop, and `join` the round with which a member goes on."""
+MAX_NAME = 100
+NO_ROUND = -1
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Position:
+    """A point in the members' program. A later one is greater."""
+
+    stage: int = 0
+    """0 before the first loop of `rounds`, 1 within it, 2 after it, 3 within the second, and so on."""
+    round: int = NO_ROUND
+    place: int = 0
+    """The number of earlier calls in the round."""
+
+
+@dataclass(frozen=True, slots=True)
+class CallId:
+    """Within a round, a call is known by its position. Outside, it is known by its name and its tree's layout."""
+
+    operation: Operation
+    layout: str = ""
+    """The digest of its tree's layout."""
+    name: str = ""
+    position: Position = field(default_factory=Position)
+    repeat: int = 0
+    """The number of earlier calls with this name in the round. Outside of rounds, only starts are counted."""
+
+    def __post_init__(self) -> None:
+        if len(self.name) > MAX_NAME or not (self.layout == "" or self.layout.isalnum()):
+            raise ImpossibleValue("a call has an overlong name, or a layout that is no digest")
+
+    @property
+    def is_in_round(self) -> bool:
+        return self.position.round != NO_ROUND
+
+    @property
+    def is_start(self) -> bool:
+        """Whether its result is one member's tree, which is no step."""
+        return self.operation in ("start_from", "rounds")
+
+    @property
+    def is_mean(self) -> bool:
+        return self.operation in ("average", "round.average")
+
+    @property
+    def has_tree(self) -> bool:
+        return self.operation not in ("join", "finish")
+
+    @property
+    def scope(self) -> tuple[int, str]:
+        """All that tells the call apart outside of rounds, besides its tree."""
+        return self.position.stage, self.name
+
+    @property
+    def key(self) -> str:
+        """The name under which the group keeps the latest result of such calls. A start shares it with its means."""
+        if self.operation not in ("start_from", "average", "sum"):
+            return loop_key(self.position.stage)
+        key = f"{'sum' if self.operation == 'sum' else 'mean'}-{self.layout}"
+        if self.scope == (0, ""):
+            return key  # as in format 5
+        scope = msgspec.json.encode([self.scope, self.repeat if self.is_in_round else None])
+        return f"{key}-{hashlib.blake2b(scope, digest_size=8).hexdigest()}"
+
+    def __str__(self) -> str:
+        return (
+            f"{self.operation} with name={self.name!r}" if self.name and self.operation != "rounds" else self.operation
+        )
+
+
+def loop_key(stage: int) -> str:
+    """The key of the common state of the loop in this stage."""
+    return f"rounds-{stage}"

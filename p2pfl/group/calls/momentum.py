@@ -1,0 +1,53 @@
+"""Nesterov's momentum on the mean change of a round, with an outer learning rate of 1.
+
+A. Douillard and others: "DiLoCo: Distributed Low-Communication Training of Language Models", 2023,
+https://arxiv.org/abs/2311.08105.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import numpy as np
+
+from p2pfl.errors import AggregationAborted
+from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, stored, values_of
+from p2pfl.sums.vectors import Vector
+from p2pfl.wire.tensor import TensorSpec
+
+__all__ = ["OuterMomentum"]
+
+
+class OuterMomentum:
+    """Works on flat trees. The velocity has float32 or float64 for each leaf that moves."""
+
+    def __init__(self, layout: TreeLayout, momentum: float, statistics: Collection[int]) -> None:
+        """`statistics`: the numbers of the leaves that are only averaged, like all that are no floats."""
+        self._layout = layout
+        self._momentum = momentum
+        self._moves = [leaf.dtype in FLOATS and number not in statistics for number, leaf in enumerate(layout.leaves)]
+        moving = (leaf for leaf, moves in zip(layout.leaves, self._moves, strict=True) if moves)
+        self.velocity_layout = TreeLayout(
+            tuple(leaf if leaf.dtype == "f64" else TensorSpec(leaf.name, "f32", leaf.shape) for leaf in moving)
+        )
+
+    def step(self, mean: Vector, base: Vector, velocity: Vector | None) -> Vector:
+        """Move `mean` on in place, and return the next velocity. Raises AggregationAborted if a leaf overflows."""
+        if velocity is None:
+            velocity = np.zeros(self.velocity_layout.nbytes, np.uint8)
+        following = self.velocity_layout.blank()
+        speeds = zip(self.velocity_layout.views(velocity), self.velocity_layout.views(following), strict=True)
+        leaves = zip(self._layout.views(mean), self._layout.views(base), self._moves, strict=True)
+        for (leaf, entries), (_, before), moves in leaves:
+            if not moves:
+                continue
+            (_, old), (_, new) = next(speeds)
+            for chunk in chunks_of(len(entries)):
+                values = values_of(entries[chunk], leaf.dtype).astype(np.float64)
+                change = values - values_of(before[chunk], leaf.dtype)
+                speed = self._momentum * old[chunk].astype(np.float64) + change
+                new[chunk] = speed
+                entries[chunk] = stored(values + self._momentum * speed, leaf.dtype)
+                if not np.isfinite(values_of(entries[chunk], leaf.dtype)).all():
+                    raise AggregationAborted(f"{leaf.name} grows too large for its type; lower the momentum")
+        return following

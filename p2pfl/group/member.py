@@ -1,0 +1,232 @@
+"""A node as a member of one run: its roles and tasks, from its admission until it has left."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any
+
+from p2pfl.errors import ConfigError, JournalError, UserError
+from p2pfl.group.admission import Admitter
+from p2pfl.group.agreement.ending import tell_end
+from p2pfl.group.agreement.founding import SETTLE_SECONDS
+from p2pfl.group.agreement.host_list import HostList
+from p2pfl.group.agreement.spread_sums import SpreadSumMember
+from p2pfl.group.calls.caller import GroupCaller
+from p2pfl.group.calls.commits import FOUNDER, Commits
+from p2pfl.group.calls.results import GroupState, LoopEnd
+from p2pfl.group.calls.step_maker import FEWEST_MASKED
+from p2pfl.group.runs import GroupSeat, ProgramEnd
+from p2pfl.group.site import GroupSite
+from p2pfl.node.deadlines import change_by, wait_while
+from p2pfl.sums.masked.pledges import Pledges
+
+__all__ = ["GroupMember", "become_member"]
+
+log = logging.getLogger(__name__)
+
+_GATHERING_SECONDS = 30.0  # for the listed hosts that have not started yet, before the first result
+_LINGERING_SECONDS = 300.0  # the same for one that is still in another run, such as the fold before
+_LEAVING_SECONDS = 5.0  # for each goodbye to be answered
+_HANDOVER_SECONDS = 300.0  # for the leader to take this member's vote; it may have to end a long step first
+
+
+@asynccontextmanager
+async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[GroupMember]:
+    """Wait until a site's node is a member. Afterwards, the node has no role and no seat of the run any more."""
+    if is_masked and len(site.hosts) == FEWEST_MASKED - 1:
+        raise ConfigError(
+            "peers has two hosts, and each could subtract its own value from a masked sum; list a third one, or "
+            "pass masked=False. A later member can list one host"
+        )
+    node = site.node
+    hosts = HostList(node, (address for address in site.hosts if address not in site.run.gone))
+    admitter = Admitter(hosts, site.run, is_masked=is_masked)
+    node.add(admitter)
+    watching = node.spawn(admitter.report_older_releases())
+    watching.add_done_callback(lambda task: task.cancelled() or task.exception())  # it fails when the node stops
+    try:
+        member = GroupMember(site, hosts, admitter, await admitter.take_seat(), is_masked=is_masked)
+        async with member.running():
+            yield member
+    finally:
+        watching.cancel()
+        node.remove(admitter, admitter.founding)
+        if site.network is None:  # the user's node stays linked
+            node.members.leave_run()
+
+
+class GroupMember:
+    """Has a seat, and does all that the group needs of it, whether or not its program makes a call."""
+
+    def __init__(
+        self, site: GroupSite, hosts: HostList, admitter: Admitter, seat: GroupSeat, *, is_masked: bool
+    ) -> None:
+        """Raises JournalError."""
+        run = site.run
+        self.site = site
+        self.node = site.node
+        self.hosts = hosts
+        self.is_new = admitter.is_new
+        """Whether this is the member's first start in the run."""
+        self.program_end = run.program_end()
+        """The point at which its program has ended before."""
+        self.began = asyncio.get_running_loop().time()
+        first = run.inherited_state() if seat.seat == FOUNDER else GroupState()
+        self.commits = Commits(seat.run, seat.seat, run.journal(seat.run), first)
+        pledges = Pledges(run.journal_of_pledges(seat.run), site.minimums, is_endless=True, reads_given=False)
+        self.caller = GroupCaller(self.node, self.commits, pledges, site.minimums, str(run), is_masked=is_masked)
+        self._admitter = admitter
+        self._seat = seat
+        self._tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def state(self) -> GroupState:
+        """The last committed state that this member has."""
+        return self.commits.state
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether this member's program came to its end in the present state, before a restart."""
+        end = self.program_end
+        return end is not None and self.commits.is_current and end.version == self.state.version
+
+    @property
+    def ids(self) -> tuple[str, ...]:
+        """The ids of this member and of those that are linked with it, by seat."""
+        consensus = self.commits.consensus
+        linked = {self.node.id, *(peer.id for peer in consensus.members())}
+        return tuple(sorted(linked.intersection(consensus.seats), key=consensus.seats.__getitem__))
+
+    # -- entering ----------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Take part while the block lasts. It begins once this member has heard the group."""
+        node = self.node
+        commits = self.commits
+        caller = self.caller
+        spreader = commits.consensus.spreader
+        roles = [commits.consensus, commits.replica, commits.slicer, caller, caller.steps, caller.departures]
+        roles += [spreader, SpreadSumMember(spreader, caller)]
+        self.site.step = lambda: commits.state.step + 1
+        node.add(*roles)
+        try:
+            await node.members.announce(seat=self._seat.seat, run=self._admitter.label(self._seat))
+            for work in (commits.consensus.run(node), caller.steps.lead(), caller.report(), self._gather()):
+                self._start(work)
+            self._admitter.consensus = commits.consensus
+            with node.waiting("a majority of the group, and its leader"):
+                await self._hear_group()
+            caller.history.entered = self.state.newest_version
+            yield
+        finally:
+            await self._stop()
+            node.remove(*roles)
+
+    async def _hear_group(self) -> None:
+        """Wait for a leader. A member does without one if it has finished, or if the others have left meanwhile."""
+        node = self.node
+        commits = self.commits
+        consensus = commits.consensus
+
+        def is_member() -> bool:
+            is_heard = self.caller.is_heard or (self.caller.departures.is_deserted and commits.is_current)
+            return is_heard and node.id in consensus.seats
+
+        await wait_while(node, lambda: not commits.is_current, SETTLE_SECONDS)  # until its saved state is read
+        if self.has_finished:
+            await wait_while(node, lambda: not is_member(), SETTLE_SECONDS)
+        await self.until(lambda: is_member() or (self.has_finished and consensus.lacks_quorum))
+
+    async def _gather(self) -> None:
+        """Hold back the first result for a while, until all listed hosts are members."""
+        steps = self.caller.steps
+        hosts = self.hosts
+        there: set[str] = set()  # also those that have left again, as with a tree that was refused
+
+        def missing() -> str:
+            if self.state.version:
+                return ""
+            there.update(self.ids)
+            there.update(each for each in self.commits.consensus.seats.keys() - there if self._is_unlinked(each))
+            addresses = [address for address in hosts.addresses if hosts.id_at(address) not in there]
+            return f"the listed hosts that have not joined: {', '.join(addresses)}" if addresses else ""
+
+        def is_any_elsewhere() -> bool:
+            return not self.state.version and any(self._admitter.is_elsewhere(peer.id) for peer in hosts.linked)
+
+        steps.holds_back = missing
+        await wait_while(self.node, is_any_elsewhere, _LINGERING_SECONDS)
+        await asyncio.sleep(_GATHERING_SECONDS)
+        if steps.holds_back is missing:
+            steps.holds_back = None
+
+    def _is_unlinked(self, peer_id: str) -> bool:
+        return not self.node.peer(peer_id).connected
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        task.add_done_callback(lambda _: self.node.notify_change())
+        self._tasks.append(task)
+
+    async def until(self, condition: Callable[[], bool], deadline: Callable[[], float] = lambda: math.inf) -> None:
+        """Wait for a condition, which is checked after each change at the node, and at the deadline.
+
+        Raises the error of a task without which it would never hold.
+        """
+        while not condition():
+            for task in self._tasks:
+                if task.cancelled():
+                    raise UserError("the group was left during this call; await the call within `async with`")
+                if task.done():
+                    task.result()
+            await change_by(self.node, self.node.changes, deadline())
+
+    # -- leaving -----------------------------------------------------------------------------------------------------
+
+    async def take_leave(self, loops: dict[int, LoopEnd]) -> None:
+        """Finish a step that this member leads, hand on the last result, and give up the vote.
+
+        `loops`: see ProgramEnd.
+        """
+        node = self.node
+        steps = self.caller.steps
+        departures = self.caller.departures
+        steps.holds_back = lambda: "the next leader"
+        self._admitter.consensus = None
+        self.caller.is_leaving = True
+        node.notify_change()
+        await wait_while(node, lambda: steps.maker.is_busy, _LEAVING_SECONDS)
+        await self._keep_program_end(loops)
+        consensus = self.commits.consensus
+        nbytes = sum(len(result.content) for result in self.state.results.values())
+        await tell_end(node, consensus, _LEAVING_SECONDS, nbytes, self.began)
+        if departures.can_give_up_vote:
+            with node.waiting("the leader to take this member's vote"):
+                await wait_while(node, lambda: departures.can_give_up_vote, _HANDOVER_SECONDS)
+            await tell_end(node, consensus, _LEAVING_SECONDS, nbytes, None)  # they may have only endorsed the change
+        await self._keep_program_end(loops)
+
+    async def _keep_program_end(self, loops: dict[int, LoopEnd]) -> None:
+        program_end = ProgramEnd(self.state.version, loops)
+        if not program_end.version or program_end == self.program_end:
+            return
+        self.program_end = program_end
+        try:
+            await self.site.run.keep_program_end(program_end)
+        except JournalError as error:
+            log.warning("the next start needs a majority of the group to give the last result: %s", error)
+
+    async def _stop(self) -> None:
+        self.commits.consensus.adjourn()
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        for task in self._tasks:
+            if not task.cancelled():
+                task.exception()  # a call has raised it, or the node has stopped

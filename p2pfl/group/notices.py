@@ -1,0 +1,127 @@
+"""The events with which a member tells its user about the run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pfl.group.calls.results import KEPT_RESULTS
+from p2pfl.node.events import Trouble
+
+__all__ = [
+    "MeanLost",
+    "OlderRelease",
+    "ResultsForgotten",
+    "RoundsAbandoned",
+    "RunFinished",
+    "RunJoined",
+    "StartReplaced",
+    "StepsMissed", "WeightsDiscarded",
+]  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class StepsMissed(Trouble):
+    """The values of this member's last calls have not been added."""
+
+    calls: int
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the group has made its steps without the last {self.calls} values of this member; check this "
+            "host's link, its policy, and that nothing blocks its event loop"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RunJoined(Trouble):
+    """A new member, or one that had left in order, gets a result from before it entered."""
+
+    run: str
+    step: int
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: {self.run} was at step {self.step} already, and this member gets its results; to begin a new "
+            "run, pass another name in run="
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RunFinished(Trouble):
+    """A loop of rounds was over before this member had run any."""
+
+    run: str
+    rounds: int
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: {self.run} has finished after {self.rounds} rounds, so its model is loaded and no round "
+            "follows; pass a larger count to go on, or another name in run= to begin anew"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RoundsAbandoned(Trouble):
+    """A loop ends early, because too few members are left in it."""
+
+    rounds: int
+    count: int
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the rounds end after {self.rounds} of {self.count}, because too few members are left for a "
+            "mean; the model has the last common weights"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class MeanLost(Trouble):
+    """The mean of a round is lost. Rounds count from 0."""
+
+    round: int
+
+    def __str__(self) -> str:
+        return f"WARNING: the mean of round {self.round} is lost; this member trains on, and the round is repeated"
+
+
+@dataclass(frozen=True, slots=True)
+class WeightsDiscarded(Trouble):
+    """This member has begun with other weights than the run."""
+
+    def __str__(self) -> str:
+        return (
+            "WARNING: this member's first weights differ from the run's, and are replaced; to start from a checkpoint "
+            "or a seed, use it on every host"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class StartReplaced(Trouble):
+    """The first mean after `start_from` is far smaller than that tree, as changes of weights are."""
+
+    def __str__(self) -> str:
+        return (
+            "WARNING: this mean is far smaller than the tree of start_from, and a member that restarts gets it in "
+            "place of that tree; to average changes of weights, use group.rounds"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ResultsForgotten(Trouble):
+    """The group has begun to drop the results that were used longest ago."""
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the group keeps the results of {KEPT_RESULTS} different calls, and now forgets the oldest, "
+            "which a member that returns cannot get; use fewer names and shapes, or a run for each experiment"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class OlderRelease(Trouble):
+    """A linked host speaks the protocol of an earlier release."""
+
+    peer: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.peer} cannot take part; if it runs this group, upgrade p2pfl there, and start it again"

@@ -1,0 +1,248 @@
+"""A member's program, as the group sees it: one call after the other, each with its identity."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+
+from p2pfl.errors import InvalidTree, P2pflError, UserError, require
+from p2pfl.group.agreement.founding import SETTLE_SECONDS
+from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.departures import Grace
+from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position
+from p2pfl.group.calls.results import LoopEnd, StepResult
+from p2pfl.group.member import GroupMember
+from p2pfl.group.notices import ResultsForgotten, RunJoined, StartReplaced, StepsMissed
+from p2pfl.offload import offload
+from p2pfl.sums.trees.encoding import TreeAddend, check_values
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, values_of
+from p2pfl.sums.vectors import Vector
+from p2pfl.wire.memory import release_idle
+
+__all__ = ["Program", "checked_name", "checked_weight"]
+
+TreeT = TypeVar("TreeT")
+_LEAST_WEIGHT = 1e-12
+_IDLE_SECONDS = 1.0  # a call that follows sooner reuses the last one's buffers; otherwise the training needs the room
+_SHARE_OF_A_CHANGE = 0.25  # of the norm of the weights; no training shrinks a model so much in one step
+_MISSES_TO_TELL = (4, 40, 400)  # fewer are usual for a member that returns
+
+
+class LastResult(NamedTuple):
+    """The result of a program's last call."""
+
+    form: FlatTree[Any]
+    """Has the containers and types of the call's tree."""
+    result: StepResult
+    contributors: tuple[str, ...]
+    is_counted: bool
+
+
+class Program:
+    """Makes the calls of one process."""
+
+    def __init__(self, member: GroupMember) -> None:
+        self.member = member
+        self.history = member.caller.history
+        self.last: LastResult | None = None
+        self.ended_loops: dict[int, LoopEnd] = {}
+        """See `ProgramEnd.loops`."""
+        self._node = member.node
+        self._caller = member.caller
+        self._is_calling = False
+        self._releasing: asyncio.TimerHandle | None = None
+        self._repeats: Counter[str] = Counter()  # see CallId.repeat; by name
+        self._lines: dict[str, list[Hashable]] = {}  # that have made an unnamed call, by its key; the latest last
+        self._ambiguous: set[str] = set()  # keys
+        self._start_norms: dict[str, float] = {}  # by key, until the first mean
+        self._missed = 0  # calls in a row whose values were not added
+        self._is_expected = not member.is_new and not member.has_finished  # to get results from before its start
+        self._forgotten = member.state.forgotten
+        self._has_told_of_forgetting = False
+
+    @property
+    def position(self) -> Position:
+        """That of the next call."""
+        return self._caller.position
+
+    def move_to(self, stage: int, round: int = NO_ROUND) -> None:
+        """Begin a stage of the program, or a round."""
+        self._caller.position = Position(stage, round)
+        self._repeats.clear()
+        self._node.notify_change()
+
+    async def call(self, operation: Operation, tree: TreeT, weight: float, name: str, line: Hashable) -> TreeT:
+        """A call of `start_from`, `average` or `sum`. `line`: stands for the place in the source that makes it."""
+        is_in_round = self.position.round != NO_ROUND
+        with self.turn(), self._counted(name) if is_in_round else self._counted_start(operation, name) as repeat:
+            form, addend = await self.copy(tree, weight)
+            identity = CallId(operation, form.layout.digest, name, self.position, repeat)
+            call = GroupCall(identity, form.layout, addend, is_watching=not weight)
+            del addend  # the call frees it as soon as it can
+            call.is_ambiguous = not name and not is_in_round and self._is_ambiguous(identity, line)
+            with self._caller.calling(call):
+                result = await self._outcome(call)
+                leaves = await offload(form.layout.numel, form.separated, result.content)
+                await self._compare_with_start(identity, form.layout, result)
+                self._hand_over(call, form, result)  # no wait follows, so a cancelled call has got nothing
+        return form.assembled(leaves)
+
+    async def ask(self, call: GroupCall, form: FlatTree[Any] | None = None) -> StepResult:
+        """Make a call whose result the caller reads by itself. Call it within `turn`."""
+        with self._caller.calling(call):
+            result = await self._outcome(call)
+            if form is not None:
+                self._hand_over(call, form, result)
+        return result
+
+    @contextmanager
+    def turn(self) -> Iterator[None]:
+        """A member makes one call at a time. If its tree is invalid, the others do not wait for it."""
+        if self._is_calling:
+            raise UserError("another call of this group is under way; await it first, or put both trees into one dict")
+        self._is_calling = True
+        if self._releasing is not None:
+            self._releasing.cancel()
+        try:
+            yield
+        except InvalidTree:
+            self._caller.is_absent = True
+            self._node.notify_change()
+            raise
+        finally:
+            self._is_calling = False
+            self._releasing = asyncio.get_running_loop().call_later(_IDLE_SECONDS, release_idle)
+
+    @contextmanager
+    def taking_place(self) -> Iterator[None]:
+        """A call takes its place in the round even if it fails, since the others have made theirs."""
+        position = self.position
+        try:
+            yield
+        finally:
+            if self.position == position:  # the loop may have been left meanwhile
+                self._caller.position = replace(position, place=position.place + 1)
+                self._node.notify_change()
+
+    @contextmanager
+    def _counted(self, name: str) -> Iterator[int]:
+        self._repeats[name] += 1
+        with self.taking_place():
+            yield self._repeats[name] - 1
+
+    @contextmanager
+    def _counted_start(self, operation: Operation, name: str) -> Iterator[int]:
+        if operation == "start_from":
+            yield self._repeats[name]
+            self._repeats[name] += 1
+        else:
+            yield 0
+
+    async def copy(self, tree: TreeT, weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
+        """The form of a tree, and a copy of its numbers. Raises InvalidTree."""
+        flat = FlatTree.of(tree)  # before the first wait, after which the program may change the tree
+        addend = TreeAddend(flat.content, weight)
+        if weight:
+            await offload(flat.layout.numel, check_values, flat.layout, addend)
+        return flat.without_content(), addend
+
+    async def _compare_with_start(self, call: CallId, layout: TreeLayout, result: StepResult) -> None:
+        if result.call.is_start and not call.is_in_round:
+            self._start_norms[call.key] = await offload(layout.numel, _norm, layout, result.content)
+        elif start_norm := self._start_norms.pop(call.key, 0.0):
+            norm = await offload(layout.numel, _norm, layout, result.content)
+            if norm < _SHARE_OF_A_CHANGE * start_norm:
+                self._node.emit(StartReplaced())
+
+    def _is_ambiguous(self, call: CallId, line: Hashable) -> bool:
+        """Whether the program has come back to a line, after it has made the same call from another one."""
+        if call.is_start:
+            return False
+        lines = self._lines.setdefault(call.key, [])
+        if line in lines[:-1]:
+            self._ambiguous.add(call.key)
+        self._lines[call.key] = [*(each for each in lines if each != line), line]
+        return call.key in self._ambiguous
+
+    async def _outcome(self, call: GroupCall) -> StepResult:
+        has_ended, deadline = self._watch(call)
+        with self._node.waiting(f"the group's result of {call.id}"):
+            await self.member.until(has_ended, deadline)
+        if isinstance(call.outcome, P2pflError):
+            raise call.outcome
+        assert call.outcome is not None, "the call has ended"
+        return call.outcome
+
+    def _watch(self, call: GroupCall) -> tuple[Callable[[], bool], Callable[[], float]]:
+        """The condition and the deadline for the wait of a call. Without enough members, no leader may end it."""
+        member = self.member
+        caller = self._caller
+        clock = asyncio.get_running_loop().time
+        grace = Grace()
+        settled = member.began + SETTLE_SECONDS
+
+        def is_alone() -> bool:
+            return member.commits.consensus.lacks_quorum or len(member.ids) < caller.steps.maker.fewest
+
+        def has_ended() -> bool:
+            if call.outcome is not None:
+                return True
+            is_deserted = caller.departures.is_deserted and member.commits.is_current
+            is_over = grace.is_over(is_deserted)
+            if call.has_ended or self.history.is_unseen(call.id, member.state):
+                is_over |= is_deserted or (member.has_finished and clock() >= settled and is_alone())
+            if is_over:
+                caller.settle()
+                caller.give_up_call()
+            return is_over
+
+        return has_ended, lambda: min(grace.end, settled if clock() < settled else math.inf)
+
+    def _hand_over(self, call: GroupCall, form: FlatTree[Any], result: StepResult) -> None:
+        state = self.member.state
+        holders = self._node.members.reserved
+        contributors = tuple(holders[seat] for seat in result.seats if seat in holders)
+        self.last = LastResult(form, result, contributors, call.is_in(result, self._node.seat))
+        self.history.note(call, result, state)
+        if result.step and result.version <= self.history.entered and not (self._is_expected or state.has_loops):
+            self._is_expected = True
+            self._node.emit(RunJoined(str(self.member.site.run), state.step))
+        if state.forgotten > self._forgotten and not self._has_told_of_forgetting:
+            self._has_told_of_forgetting = True
+            self._node.emit(ResultsForgotten())
+        if not call.id.is_start and not call.is_watching and result.version > self.history.entered:
+            self._missed = 0 if self.last.is_counted else self._missed + 1
+            if self._missed in _MISSES_TO_TELL:
+                self._node.emit(StepsMissed(self._missed))
+
+
+def _norm(layout: TreeLayout, content: Vector) -> float:
+    """The Euclidean norm of the floats in a flat tree."""
+    norms = [
+        np.linalg.norm(values_of(entries[chunk], leaf.dtype).astype(np.float64))
+        for leaf, entries in layout.views(content)
+        for chunk in chunks_of(len(entries))
+        if leaf.dtype in FLOATS
+    ]
+    return math.hypot(*norms)
+
+
+def checked_weight(weight: float) -> float:
+    """Raises ConfigError."""
+    require(weight == 0 or _LEAST_WEIGHT <= weight < math.inf, f"weight is {weight}; it must be 0 or a positive number")
+    return float(weight)
+
+
+def checked_name(field: str, name: object) -> str:
+    """The name of a call or of a run. Raises ConfigError."""
+    is_valid = isinstance(name, str) and len(name) <= MAX_NAME and name.isprintable()
+    require(is_valid, f"{field} is {name!r:.{MAX_NAME}}; it must be a text of at most {MAX_NAME} printable characters")
+    return str(name)

@@ -1,0 +1,309 @@
+"""`Group.rounds`: a loop in which each round begins with the common state of a model, and ends with the mean."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import weakref
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from typing import Any, Generic, TypeVar
+
+import msgspec
+import numpy as np
+
+from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError, require
+from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
+from p2pfl.group.models import shared_model
+from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, WeightsDiscarded
+from p2pfl.group.program import Program, checked_weight
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.vectors import hash_of
+
+__all__ = ["GroupRound", "GroupRounds"]
+
+ModelT = TypeVar("ModelT")
+
+
+class GroupRound(Generic[ModelT]):
+    """One round of a member. Train the model, and then call `average`."""
+
+    def __init__(self, rounds: GroupRounds[ModelT], number: int) -> None:
+        self.number = number
+        """Counts the group's rounds from 0. It jumps after missed rounds, and repeats if the mean of one is lost."""
+        self.counted = False
+        """Whether this member's change is in the mean that `average` has loaded."""
+        self._rounds = rounds
+
+    @property
+    def state(self) -> ModelT:
+        """The model. For a tree, assign the trained one before `average`, unless you have changed it in place."""
+        return self._rounds.state
+
+    @state.setter
+    def state(self, tree: ModelT) -> None:
+        self._rounds.state = tree
+
+    async def average(self, weight: float = 1) -> None:
+        """Average the members' changes since the round began, and load the new common state.
+
+        With `weight=0`, this member adds nothing. Raises InvalidTree for a number that is not finite.
+        """
+        self.counted = await self._rounds.average(self, checked_weight(weight))
+
+    def __repr__(self) -> str:
+        return f"<Round {self.number}>"
+
+
+class GroupRounds(Generic[ModelT]):
+    """The rounds of one model, for `async for`. When the loop ends, the model has the last common state."""
+
+    def __init__(
+        self, begin: Callable[[GroupRounds[Any]], Program], model: ModelT, count: int, momentum: float
+    ) -> None:
+        """`begin`: is called before the first round. Raises ConfigError."""
+        is_count = isinstance(count, int | np.integer) and count >= 0
+        require(is_count, f"count is {count!r}; it must be a whole number of rounds, as in rounds(model, 100)")
+        require(0 <= momentum < 1, f"momentum is {momentum}; it must be at least 0 and below 1")
+        self._begin = begin
+        self._model = shared_model(model)
+        self._count = int(count)
+        self._momentum = float(momentum)
+        self._program: Program
+        self._form: FlatTree[Any] | None = None  # once the loop has its common state
+        self._stage: int | None = None  # once it has begun
+        self._is_closed = False
+        self._round: GroupRound[ModelT] | None = None
+        self._has_averaged = False  # in this round
+        self._is_lost = False  # the mean of this round
+        self._trainings = 0  # that are in the model beyond its common state, and whose means were lost
+
+    @property
+    def state(self) -> ModelT:
+        """The model; after the loop, with the last common state."""
+        model: ModelT = self._model.state
+        return model
+
+    @state.setter
+    def state(self, tree: ModelT) -> None:
+        self._model.state = tree
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> None:
+        raise UserError("this group was entered by `async with`; write `async for round in group.rounds(...)`")
+
+    def __aiter__(self) -> AsyncIterator[GroupRound[ModelT]]:
+        iterator = _Iterator(self)
+        weakref.finalize(iterator, self.close)  # `break` drops it at once, and would finalise a generator only later
+        return iterator
+
+    # -- the loop ----------------------------------------------------------------------------------------------------
+
+    async def advance(self) -> GroupRound[ModelT] | None:
+        """Begin the next round; None if the loop has ended."""
+        if self._is_closed:
+            raise UserError("this loop of rounds has ended; call group.rounds again for another one")
+        if self._stage is None:
+            await self._open()
+        if self._round is not None and not self._has_averaged:
+            raise UserError(
+                f"round {self._round.number} has ended without round.average(); call it in each round, with weight=0 "
+                "to add nothing"
+            )
+        number = await self._next_number()
+        if number is None:
+            self._tell_end()
+            self.close()
+            return None
+        if self._is_lost and number == self._program.history.rounds == self._common.rounds:
+            self._trainings += 1  # the same change must not enter a second sum
+        else:
+            self._load(self._common)
+        self._program.move_to(self._position.stage, number)
+        self._round = GroupRound(self, number)
+        self._has_averaged = False
+        self._is_lost = False
+        return self._round
+
+    async def _open(self) -> None:
+        """Get the common state. In a new loop, that is the model of the member with the lowest seat."""
+        self._program = program = self._begin(self)
+        with program.turn():
+            self._stage = program.position.stage + 1
+            program.move_to(self._stage)
+            form, addend = await program.copy(self._model.tree(), 1.0)
+            frozen = await asyncio.to_thread(self._model.frozen_digest)
+            statistics = self._model.statistics(form.layout) if self._momentum else ()
+            terms = LoopTerms(self._momentum, statistics, frozen)
+            name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
+            identity = CallId("rounds", form.layout.digest, name, self._position)
+            own = await hash_of(addend.content)
+            common = await program.ask(GroupCall(identity, form.layout, addend, terms=terms), form)
+        self._form = form
+        finish = self._loop.finish
+        is_outdated = finish is not None and (self._count > finish.count or common.rounds > finish.rounds)
+        program.history.outdated_finish = finish if is_outdated else None
+        program.history.is_loop_abandoned = False
+        is_first_time = program.member.is_new or common.version > program.history.entered
+        if is_first_time and own != self._loop.first and not np.array_equal(addend.content, common.content):
+            program.member.node.emit(WeightsDiscarded())
+
+    async def _next_number(self) -> int | None:
+        """A member that has had the last round goes on by itself. Any other asks the leader."""
+        rounds = self._common.rounds
+        is_in_step = self._round is not None and rounds - self._round.number in (0, 1)
+        if self._is_over:
+            return None
+        if is_in_step:
+            return rounds
+        program = self._program
+        call = GroupCall(CallId("join", position=self._position), has_ended=self._has_ended_before)
+        try:
+            with program.turn():
+                program.move_to(self._position.stage)
+                await program.ask(call)
+        except TooFewMembers:
+            program.history.is_loop_abandoned = True
+        if call.next_round is None or call.next_round >= self._count:
+            return None
+        return call.next_round
+
+    @property
+    def _is_over(self) -> bool:
+        common = self._common
+        history = self._program.history
+        finish = history.finish_of(common)
+        end = self._count if finish is None else min(self._count, finish.rounds)
+        return history.is_loop_abandoned or common.rounds >= end
+
+    @property
+    def _has_ended_before(self) -> bool:
+        """Whether this member's program has left the loop in its present round, as by `break`, before a restart."""
+        program_end = self._program.member.program_end
+        ended = None if program_end is None else program_end.loops.get(self._position.stage)
+        return ended is not None and ended.rounds == self._common.rounds and self._count <= ended.count
+
+    def _tell_end(self) -> None:
+        member = self._program.member
+        if self._program.history.is_loop_abandoned:
+            member.node.emit(RoundsAbandoned(self._common.rounds, self._count))
+        elif self._round is None and self._common.rounds:
+            member.node.emit(RunFinished(str(member.site.run), self._common.rounds))
+
+    def close(self) -> None:
+        """End the loop, and load the last common state."""
+        if self._is_closed or self._stage is None:
+            return
+        self._is_closed = True
+        if self._form is None:  # it has failed to begin, and may be tried again
+            self._program.move_to(self._stage - 1)
+            return
+        self._program.move_to(self._stage + 1)
+        if not self._program.history.is_loop_abandoned:
+            self._program.ended_loops[self._stage] = LoopEnd(self._common.rounds, self._count)
+        self._load(self._common)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the loop has begun, and has not ended."""
+        return self._stage is not None and not self._is_closed
+
+    # -- the calls of a round ----------------------------------------------------------------------------------------
+
+    async def average(self, round: GroupRound[ModelT], weight: float) -> bool:
+        """See `GroupRound.average`. Returns whether this member's change is in the mean."""
+        if round is not self._round or self._is_closed or self._has_averaged:
+            raise UserError(f"round {round.number} is over; call round.average() once in each round")
+        program = self._program
+        with program.turn(), program.taking_place():
+            self._has_averaged = True
+            call, form = await self._mean_call(weight)
+            try:
+                common = await program.ask(call, form)
+            except SumLost:
+                self._is_lost = True
+                program.member.node.emit(MeanLost(round.number))
+                return False
+            except TooFewMembers:
+                program.history.is_loop_abandoned = True
+                common = self._common
+        if not self._is_closed:
+            self._load(common)
+        return call.is_in(common, program.member.node.seat)
+
+    async def _mean_call(self, weight: float) -> tuple[GroupCall, FlatTree[Any]]:
+        position = self._program.position
+        form, addend = await self._program.copy(self._model.tree(), weight)
+        assert self._form is not None, "the loop has its common state"
+        if form.layout.digest != self._form.layout.digest:
+            difference = form.layout.difference(self._form.layout, "in the first round")
+            raise InvalidTree(f"{difference}; keep the tensors of the model, or begin another loop for the new ones")
+        basis = f"{self._loop.origin} {position.stage} {position.round} {self._trainings}"
+        call = GroupCall(
+            CallId("round.average", form.layout.digest, position=position),
+            form.layout,
+            addend,
+            basis=hashlib.blake2b(basis.encode(), digest_size=8).hexdigest(),
+            is_watching=not weight,
+        )
+        return call, form
+
+    async def finish(self) -> None:
+        """See `Group.finish`."""
+        if self._form is None:
+            raise UserError("finish ends a loop of rounds, and none has begun; call it within group.rounds")
+        last = LoopEnd(self._common.rounds, self._count)
+        if self._round is not None and not self._is_closed:
+            last = replace(last, rounds=self._round.number + 1)
+        with self._program.turn():
+            await self._program.ask(GroupCall(CallId("finish", position=self._position), finish=last))
+
+    # -- the common state --------------------------------------------------------------------------------------------
+
+    @property
+    def _position(self) -> Position:
+        assert self._stage is not None, "the loop has begun"
+        return Position(self._stage)
+
+    @property
+    def _common(self) -> StepResult:
+        common = self._program.member.state.common(self._position.stage)
+        if common is None:
+            raise UserError("the group no longer has this loop of rounds; give each loop a run of its own with run=")
+        return common
+
+    @property
+    def _loop(self) -> Loop:
+        loop = self._common.loop
+        assert loop is not None, "a common state has a loop"
+        return loop
+
+    def _load(self, common: StepResult) -> None:
+        assert self._form is not None, "the loop has its common state"
+        self._model.load(self._form, common.content)
+        self._program.history.rounds = common.rounds
+        self._trainings = 0
+
+
+class _Iterator(Generic[ModelT]):
+    """Only the `async for` statement holds it."""
+
+    def __init__(self, rounds: GroupRounds[ModelT]) -> None:
+        self._rounds = rounds
+
+    def __aiter__(self) -> _Iterator[ModelT]:
+        return self
+
+    async def __anext__(self) -> GroupRound[ModelT]:
+        try:
+            round = await self._rounds.advance()
+        except BaseException:
+            self._rounds.close()  # the error's traceback holds this iterator
+            raise
+        if round is None:
+            raise StopAsyncIteration
+        return round

@@ -17,11 +17,12 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
-from p2pfl.errors import P2pflError, RemoteProtocolError, RequestOutdated
+from p2pfl.errors import LinkSilent, P2pflError, PeerUnreachable, RemoteProtocolError, RequestOutdated
+from p2pfl.node.deadlines import meet_within
 from p2pfl.node.flow.handling import patiently
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -44,11 +45,12 @@ from p2pfl.sums.sliced.packing import empty_vector, packed, schemas_of, unpacked
 from p2pfl.sums.sliced.parts import CheckedSum, SlicePart, is_intact, is_right, signed_part
 from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan
 from p2pfl.sums.vectors import Vector, by_hash, hash_of
-from p2pfl.wire.message import Request
+from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import DType, Tensors
 
 __all__ = ["AddSlice", "Addend", "SliceAdded", "Slicer", "SlicesAdded", "SlicingPeers"]
 
+ReplyT = TypeVar("ReplyT", bound=Message)
 _LINKING_SECONDS = 2.0
 _PLAN_SECONDS = 2.0  # for the leader's plan to come, once another peer has asked for a slice of it
 _TURN_SECONDS = 0.002  # between the answers to peers that ask at the same time
@@ -104,6 +106,8 @@ class Slicer:
         self.deadline_seconds = deadline_seconds
         self._dtype = dtype
         self.combine = combine
+        self.absent: set[int] = set()
+        """The seats that this sum has already waited for in vain."""
         self._update: KeptUpdate | None = None
         self._sums: deque[tuple[Slice, SlicePart]] = deque(maxlen=2)  # until a later sum is whole
         self._gathered = 0  # the number of whole sums
@@ -148,6 +152,7 @@ class Slicer:
         self._head_start = None
         self._update = None
         self._made.clear()
+        self.absent.clear()
         self._change.notify()
 
     def leave(self, session: str) -> None:
@@ -272,6 +277,7 @@ class Slicer:
         if failed:
             return failed
         self._gathered += 1
+        self.absent.clear()
         if any(added in slices for added, _ in self._sums):
             self._sums = deque((each for each in self._sums if each[0] in slices), self._sums.maxlen)
         return CheckedSum(parts)
@@ -314,9 +320,21 @@ class Slicer:
         return None if self._head_start is None else await self._head_start.take(wanted)
 
     async def _linked(self, node: Node, place: SlicePlace) -> Peer:
-        async with asyncio.timeout(_LINKING_SECONDS):
-            (peer,) = await node.meet([place.seat])
+        """The peer that has a slice. If it is away, a sum waits for it only once. Raises PeerUnreachable."""
+        if place.seat not in self.absent:
+            await meet_within(node, [place.seat], _LINKING_SECONDS)
+        if (peer := node.at(place.seat)) is None:
+            self.absent.add(place.seat)
+            raise PeerUnreachable(f"seat {place.seat} is not linked")
         return peer
+
+    async def ask(self, peer: Peer, request: Request[ReplyT]) -> ReplyT:
+        """`Peer.ask`. A peer whose link ends in silence has used up its time, and is `absent`."""
+        try:
+            return await peer.ask(request)
+        except LinkSilent:
+            self.absent.add(seat_of(peer))
+            raise
 
     async def _received(self, peer: Peer, request: Request[Any], place: SlicePlace) -> SlicePart | None:
         size = self._length(place)
@@ -324,7 +342,7 @@ class Slicer:
             peer.node.expect(*schema)
         clock = asyncio.get_running_loop().time
         began = clock()
-        reply: PlainSlice | MaskedSlice = await peer.ask(request)
+        reply: PlainSlice | MaskedSlice = await self.ask(peer, request)
         seconds = clock() - began
         if isinstance(reply, MaskedSlice):
             seconds -= min(seconds, max(0.0, reply.waited))

@@ -83,6 +83,7 @@ class Slicing:
                 if not isinstance(whole := await self._whole(node, asks, answers), list):
                     return whole, {each.seat for each in addends}
                 failed = set(whole)
+            lost |= self._vanished(node, addends)
             if not owners and not lost:  # the leader has failed alone
                 break
             for member in filter(None, map(node.members.at, sorted(lost))):
@@ -99,6 +100,10 @@ class Slicing:
         )
         await node.tell_all(self._slicer.peers.members(), SlicesAdded(self.slices))
         return await self._slicer.whole(node, self.slices)
+
+    def _vanished(self, node: Node, addends: Sequence[Addend]) -> set[int]:
+        """The senders that this node has given up. If they stayed in the sum, each adder would wait for them again."""
+        return {each.seat for each in addends if each.seat in self._slicer.absent and node.at(each.seat) is None}
 
     def _resting(self) -> set[int]:
         return {seat for seat, until in self._rests_until.items() if until > asyncio.get_running_loop().time()}
@@ -127,7 +132,7 @@ class Slicing:
                 seconds = 2 * self._slicer.deadline_seconds
                 with suppress(P2pflError, TimeoutError), waiting_for_others():
                     async with asyncio.timeout(seconds or None) as limit:
-                        answer = await peer.ask(request)
+                        answer = await self._slicer.ask(peer, request)
                     if len(answer.seconds) == len(request.addends):
                         answers[seat] = answer
                 if limit.expired():

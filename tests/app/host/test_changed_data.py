@@ -127,3 +127,15 @@ async def test_a_site_knows_its_rows_after_a_joint_preparation(tmp_path: Path) -
         found.append((parts_of(enrolled.setup, 1), told))
     first = found[0][0]
     assert found == [(first, []), (first, []), (first, ["a"])]
+
+
+async def test_a_party_of_a_vertical_course_is_warned_that_its_test_may_leak(tmp_path: Path) -> None:
+    tables = {"course": {"name": "vertical-logistic"}, "partition": {"scheme": "columns"}, "topology": {"n": 2}}
+    sites = Sites(tmp_path, course(str(tmp_path / "hub.csv"), **tables, data={"missing": "fill"}))
+    told = []
+    for numbers in (range(100), range(100), range(99, -1, -1)):
+        write(tmp_path / "hub.csv", numbers)
+        async with sites.node("hub") as hub:
+            await sites.enrol(hub)
+        told.append(sum("may now have rows that it has trained on" in line for line in sites.lines["hub"]))
+    assert told == [0, 0, 1]

@@ -22,6 +22,7 @@ nav:
       - Ask a study's questions: tutorials/studies.md
   - Run nodes:
       - Installing: how-to/install.md
+      - Train in rounds: how-to/rounds.md
       - Train among peers: how-to/peers.md
       - Average tensors among peers: how-to/group.md
       - A node in your own program: how-to/embedding.md

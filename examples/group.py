@@ -2,22 +2,21 @@
 
 import asyncio
 import sys
-from contextlib import suppress
 
 import numpy as np
 
 import p2pfl
 
 
-async def fit(group: p2pfl.Group, number: int, steps: int = 30) -> np.ndarray:
+async def fit(group: p2pfl.Group, number: int, count: int = 30) -> np.ndarray:
     rng = np.random.default_rng(number)
     x = rng.normal(size=(100 + 50 * number, 3))  # this peer's own rows
     y = x @ [1.0, -2.0, 3.0] + rng.normal(scale=0.1, size=len(x))
-    w = await group.start_from(rng.normal(size=3))  # after a restart, this is the latest mean
-    while group.step < steps:
-        with suppress(p2pfl.SumLost):  # the next try has a new batch, so it repeats no values
-            batch = rng.choice(len(x), 64)
-            w = await group.average(w - 0.2 * x[batch].T @ (x[batch] @ w - y[batch]) / 64, weight=len(x))
+    w = np.zeros(3)
+    async for round in group.rounds(w, count):  # after a restart, `w` has the latest mean
+        batch = rng.choice(len(x), 64)
+        w -= 0.2 * x[batch].T @ (x[batch] @ w - y[batch]) / 64
+        await round.average(weight=len(x))
     return w
 
 

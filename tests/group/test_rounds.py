@@ -166,6 +166,22 @@ async def test_a_tree_is_loaded_in_place_as_far_as_it_can_be():
     assert await Hosts(3).run(program) == [([1, 1], [1, 1], 1)] * 3
 
 
+@pytest.mark.slow
+async def test_a_tree_of_jax_is_replaced_and_never_changed():
+    jax = pytest.importorskip("jax")
+
+    async def program(group, number):
+        first = {"layer": {"w": jax.numpy.zeros(2)}}
+        rounds = group.rounds(first, 2)
+        async for each in rounds:
+            each.state = jax.tree.map(lambda leaf: leaf + number, each.state)
+            await each.average()
+        assert isinstance(rounds.state["layer"]["w"], jax.Array)
+        return first["layer"]["w"].tolist(), rounds.state["layer"]["w"].tolist()
+
+    assert await Hosts(3).run(program) == [([0, 0], [2, 2])] * 3
+
+
 async def test_a_wrong_velocity_is_refused(monkeypatch):
     async def faulty(self, *arguments):
         found = await outcome(self, *arguments)

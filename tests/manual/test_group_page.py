@@ -1,8 +1,9 @@
-"""The programs of docs/how-to/group.md run as they stand there."""
+"""The programs of the pages on groups and their rounds run as they stand there."""
 
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from typing import Any
 
@@ -21,7 +22,12 @@ from tests.manual.test_docs import blocks
 @cache
 def page() -> dict[str, Any]:
     names: dict[str, Any] = {}
-    exec(compile("\n".join(DEFINITIONS), "group.md", "exec", dont_inherit=True), names)
+    exec(
+        compile(
+            "\n".join([*DEFINITIONS, *blocks("docs/how-to/rounds.md", "python")]), "group.md", "exec", dont_inherit=True
+        ),
+        names,
+    )
     return names
 
 
@@ -36,27 +42,62 @@ def adding(amount: float) -> Any:
     return lambda model: model[0].weight.data.add_(amount)
 
 
-def test_the_first_page_has_the_same_loop() -> None:
-    (loop,) = blocks("docs/README.md", "python")
-    assert all(line.strip() in DEFINITIONS[0] for line in loop.splitlines())
-
-
-async def test_the_first_loop_is_federated_averaging(monkeypatch: pytest.MonkeyPatch) -> None:
-    hosts = Hosts(3)
-    models = [tied_model() for _ in range(3)]
-
-    async def host(number: int) -> None:
-        async with p2pfl.Node(transport=hosts.network.transport(), listen=hosts.addresses[number]) as node:
-            nodes[asyncio.current_task()] = node
-            await page()["main"](models[number], range(number + 1), adding(6.0 * number))
-
-    nodes: dict[object, p2pfl.Node] = {}
+def on_this_host(monkeypatch: pytest.MonkeyPatch, script: Any, count: int = 3) -> list[Any]:
+    """Run a script in several threads, whose groups meet on this host."""
+    hosts = [f"127.0.0.1:{free_port()}" for _ in range(count)]
+    free = list(hosts)
     group = p2pfl.Group
-    monkeypatch.setattr(p2pfl, "Group", lambda **_: group(nodes[asyncio.current_task()], peers=hosts.addresses))
-    await all_of(*map(host, range(3)))
-    for model in models:
-        assert model[2].weight is model[0].weight
-        assert model[0].weight.tolist() == [[100 * (2 * 6 + 3 * 12) / 6] * 2] * 2
+    monkeypatch.setattr(p2pfl, "Group", lambda **_: group(peers=hosts, listen=free.pop(), masked=count > 1))
+    with ThreadPoolExecutor(count) as pool:
+        return list(pool.map(script, range(count)))
+
+
+@pytest.mark.sockets
+def test_the_first_program_pools_an_accuracy(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert on_this_host(monkeypatch, lambda number: page()["pooled_accuracy"](number, 4)) == [0.25] * 3
+
+
+@pytest.mark.sockets
+def test_the_rounds_are_federated_averaging_and_stop_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    def script(number: int) -> Any:
+        def train(model: Any, first_step: int) -> None:
+            steps.append(first_step)
+            adding(-6.0 * number)(model)
+
+        steps: list[int] = []
+        model = tied_model()
+        page()["main"](model, range(number + 1), train, lambda model: 20 + model[0].weight[0, 0].item())
+        return model[2].weight is model[0].weight, model[0].weight[0, 0].item(), steps
+
+    assert on_this_host(monkeypatch, script) == [(True, -3 * (2 * 6 + 3 * 12) / 6, [0, 50, 100])] * 3
+
+
+@pytest.mark.sockets
+@pytest.mark.parametrize("path", ["README.md", "docs/README.md"])
+def test_the_loop_of_a_first_page(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = {"p2pfl": p2pfl, "HOSTS": [], "model": tied_model(), "train": adding(1.0), "data": [0]}
+    on_this_host(monkeypatch, lambda _: exec(blocks(path, "python")[0], names), count=1)
+    assert names["model"][0].weight[0, 0] == 100
+
+
+@pytest.mark.sockets
+def test_a_tree_is_trained_by_assignment(monkeypatch: pytest.MonkeyPatch) -> None:
+    def script(number: int) -> Any:
+        with p2pfl.Group() as group:
+            return page()["train_tree"](group, (0.0,), lambda params: (params[0] + 1,))
+
+    assert on_this_host(monkeypatch, script, count=1) == [(100.0,)]
+
+
+def test_the_group_without_two_hosts_can_be_made() -> None:
+    assert isinstance(page()["open_without_two"](page()["HOSTS"]), p2pfl.Group)
+
+
+async def test_two_trees_of_one_shape_stay_apart() -> None:
+    def program(group: Any, number: int) -> Any:
+        return page()["train_both"](group, 0.0, 0.0, lambda actor, critic: (actor + 1, critic - 2))
+
+    assert await Hosts(1, masked=False).run(program) == [(50.0, -100.0)]
 
 
 async def test_the_loop_goes_on_after_a_lost_sum() -> None:

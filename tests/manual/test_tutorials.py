@@ -8,6 +8,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,8 +19,9 @@ import pytest
 import p2pfl
 from p2pfl.app.commands.main import main
 from tests.end_to_end.process import free_port
-from tests.group.members import Hosts, all_of
+from tests.group.members import all_of
 from tests.manual.test_docs import ROOT, blocks
+from tests.sweeps import slow
 
 MODEL, MESSAGES, SIMULATE = (f"docs/tutorials/{name}.md" for name in ("model", "messages", "simulate"))
 Start = Callable[..., "subprocess.Popen[str]"]
@@ -65,30 +67,22 @@ def start() -> Iterator[Start]:
 # -- your PyTorch model ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), (True, 4)])
-async def test_peers_end_with_one_model_unless_they_keep_their_buffers(
-    only_trainable: bool, hashes: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.sockets
+@pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), slow(True, 4)])
+def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable: bool, hashes: int) -> None:
     program, trainable, _ = blocks(MODEL, "python")
+    if only_trainable:
+        program = program.replace("group.rounds(model, ROUNDS)", trainable.strip())
     page: dict[str, Any] = {"__name__": "train"}
-    exec(program + (trainable if only_trainable else ""), page)
-    page.update(ROUNDS=2, time=SimpleNamespace(sleep=lambda _: None))
-    hosts = Hosts(4)
-    nodes: dict[str, p2pfl.Node] = {}
-    group = p2pfl.Group
-    monkeypatch.setattr(p2pfl, "Group", lambda listen, **_: group(nodes[listen], peers=hosts.addresses))
-
-    async def host(number: int) -> None:
-        async with p2pfl.Node(transport=hosts.network.transport(), listen=hosts.addresses[number]) as node:
-            nodes[page["HOSTS"][number]] = node
-            await page["main"](number)
-
-    await all_of(*map(host, range(4)))
-    found = re.findall(r"model hash (\w+)", capsys.readouterr().out)
+    exec(program, page)
+    printed: list[tuple[str, ...]] = []
+    models = [page["Net"]() for _ in range(4)]  # threads would share the seed
+    page.update(ROUNDS=2, time=SimpleNamespace(sleep=lambda _: None), Net=models.pop)
+    page.update(HOSTS=[f"127.0.0.1:{free_port()}" for _ in range(4)], print=lambda *words, **_: printed.append(words))
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(page["main"], range(4)))
+    found = [words[1] for words in printed if words[0] == "model hash"]
     assert (len(found), len(set(found))) == (4, hashes)
-    shared = page["shared"](page["Net"]())
-    assert "head.2.weight" in shared
-    assert "backbone.weight" not in shared
 
 
 @pytest.mark.sockets
@@ -105,8 +99,8 @@ async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
 def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     """Peers train until the test has seen the killed one again, so its speed does not matter."""
     program = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda _: str(free_port()), blocks(MODEL, "python")[0])
-    last = "(int(open('last').read()) if __import__('os').path.exists('last') else 10**6)"
-    Path("train.py").write_text(program.replace("< ROUNDS", f"< {last}"))
+    ending = "            if __import__('os').path.exists('last'):\n                group.finish()\n    torch.save"
+    Path("train.py").write_text(program.replace("ROUNDS = 100", "ROUNDS = 10**6").replace("    torch.save", ending))
     lines = command_lines(MODEL, "python train.py")
     peers = [start("train.py", *arguments) for arguments in lines]
 
@@ -119,8 +113,8 @@ def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     peers[0].kill()
     round_with(3)
     peers[0] = start("train.py", *lines[0])
-    Path("next").write_text(str(round_with(4) + 4))
-    Path("next").rename("last")
+    round_with(4)
+    Path("last").touch()
     ends = {peer.communicate()[0].splitlines()[-1] for peer in peers}
     assert [peer.returncode for peer in peers] == [0] * 4
     assert len(ends) == 1

@@ -155,7 +155,7 @@ def program(home: Path) -> None:
         weights = {float(terminal.see(r"weight (\S+)\n")) for terminal in terminals}
         assert all(process.wait(SECONDS) == 0 for process in processes)
         for terminal in terminals:
-            terminal.see(r"has finished step 99")
+            terminal.see(r"has finished round 98")
     assert len(weights) == 1 and 100 <= min(weights) <= 200, weights
     print(f"{len(terminals)} programs have the weight {weights.pop()}")
 

@@ -21,6 +21,8 @@ WHOLE = ("p2pfl", "p2pfl.algorithms")
 TABLES = ("DataSpec", "FedAvgSettings", "FedProxSettings", "MixingSettings", "ModelSpec", "PartitionSpec", "TrainSpec")
 """Classes whose parameters are in docs/reference/course-files.md."""
 MEMBERS = {
+    "Group": "rounds finish average sum start_from step contributors counted latest members leader is_leader node "
+    "invitation",
     "Node": "start run stop begin_stop add name seat addresses peers linked meet ask_all tell_all agree events observe "
     "emit notify_change websocket asgi",
     "Peer": "name seat connected tell ask stream gone",

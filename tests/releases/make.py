@@ -177,6 +177,26 @@ if __name__ == "__main__":
             round.done(count, {"loss": loss})
 """
 
+MEMBER = """\
+import asyncio, json, sys
+import numpy as np
+import p2pfl
+
+async def main(name, last, own, *hosts):
+    number = hosts.index(own)
+    async with p2pfl.Group(peers=hosts, listen=own, folder=f"{name}/{number}") as group:
+        model = await group.start_from({"w": np.zeros(3, np.float32)})
+        while group.step < 11:
+            model = await group.average({"w": model["w"] + number})
+            if group.step == int(last):
+                print(json.dumps({"step": group.step}), flush=True)
+                await asyncio.Event().wait()
+            await group.sum({"examples": 10})
+    print(json.dumps({"step": group.step, "w": model["w"].tolist()}), flush=True)
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
 TINY = """
 import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
@@ -480,6 +500,17 @@ def rewind(folder: Path) -> None:
         (folder / name).unlink()
 
 
+def groups(release: Release) -> None:
+    """The folders of three members whose program has ended, and of three that were killed after step 7."""
+    (release.home / "member.py").write_text(MEMBER)
+    hosts = [f"{ADDRESS}:{7701 + number}" for number in range(3)]
+    for name, last in (("finished", "0"), ("unfinished", "7")):
+        with ExitStack() as stack:
+            members = [stack.enter_context(release.python("member.py", name, last, each, *hosts)) for each in hosts]
+            for member in members:
+                row(member, step=int(last) or 12)
+
+
 def examples(release: Release) -> None:
     """The programs and course files in the release's own folder `examples/`."""
     others = shutil.ignore_patterns("*.md", "*.png", "*.jsonl", "deploy")
@@ -494,7 +525,7 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 ARCHIVES = (
     server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
-    predictions, adapter, simulations, examples,
+    predictions, adapter, simulations, groups, examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

@@ -1,0 +1,51 @@
+"""The folders that groups of release 0.5.0 have left open with the present code, and its program goes on in them."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import numpy as np
+import pytest
+
+from p2pfl import Identity, InvalidTree
+from tests.end_to_end.process import free_port
+from tests.group.members import Hosts
+from tests.releases.kit import FIFTH, unpacked
+
+
+def hosts_of(name, home):
+    hosts = Hosts(3, unpacked("groups", home, FIFTH) / name)
+    hosts.identities = {number: Identity.load_or_create(hosts.folder / f"{number}/identity.key") for number in range(3)}
+    return hosts
+
+
+async def test_one_host_reads_all_results_of_a_finished_run(tmp_path):
+    async def program(group, number):
+        model = await group.start_from({"w": np.zeros(3, np.float32)})
+        first = model["w"].tolist(), group.step, len(group.contributors)
+        return first, await group.sum({"examples": 0}), group.step
+
+    assert await hosts_of("finished", tmp_path).start(1, program) == (([6] * 3, 11, 3), {"examples": 30}, 12)
+
+
+async def test_another_model_is_refused(tmp_path):
+    errors = await hosts_of("finished", tmp_path).run(lambda group, number: group.start_from({"w": np.zeros(4)}))
+    assert all(isinstance(error, InvalidTree) and "f32[3] there" in str(error) for error in errors)
+
+
+@pytest.mark.slow
+@pytest.mark.sockets(patient=True)
+def test_the_program_of_an_unfinished_run_goes_on(tmp_path):
+    unpacked("groups", tmp_path, FIFTH)
+    hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    with ExitStack() as stack:
+        members = []
+        for own in hosts:
+            command = [sys.executable, "member.py", "unfinished", "0", own, *hosts]
+            members.append(stack.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE)))
+            stack.callback(members[-1].kill)
+        ends = [json.loads(member.communicate()[0]) for member in members]
+    assert ends == [{"step": 11, "w": [6] * 3}] * 3  # four means before the kill, and two after it

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 _GATHERING_SECONDS = 30.0  # for the listed hosts that have not started yet, before the first result
 _LINGERING_SECONDS = 300.0  # the same for one that is still in another run, such as the fold before
 _LEAVING_SECONDS = 5.0  # for each goodbye to be answered
-_HANDOVER_SECONDS = 300.0  # for the leader to take this member's vote; it may have to end a long step first
+_HANDOVER_SECONDS = 120.0  # for the leader to take this member's vote; it may have to end a long step first
 
 
 @asynccontextmanager
@@ -148,22 +148,21 @@ class GroupMember:
         hosts = self.hosts
         there: set[str] = set()  # also those that have left again, as with a tree that was refused
 
-        def missing() -> str:
+        def missing() -> list[str]:
             if self.state.version:
-                return ""
+                return []
             there.update(self.ids)
             there.update(each for each in self.commits.consensus.seats.keys() - there if self._is_unlinked(each))
-            addresses = [address for address in hosts.addresses if hosts.id_at(address) not in there]
-            return f"the listed hosts that have not joined: {', '.join(addresses)}" if addresses else ""
+            return [address for address in hosts.addresses if hosts.id_at(address) not in there]
 
         def is_any_elsewhere() -> bool:
             return not self.state.version and any(self._admitter.is_elsewhere(peer.id) for peer in hosts.linked)
 
-        steps.holds_back = missing
+        steps.awaited_hosts = missing
         await wait_while(self.node, is_any_elsewhere, _LINGERING_SECONDS)
         await asyncio.sleep(_GATHERING_SECONDS)
-        if steps.holds_back is missing:
-            steps.holds_back = None
+        steps.awaited_hosts = tuple
+        self.node.notify_change()
 
     def _is_unlinked(self, peer_id: str) -> bool:
         return not self.node.peer(peer_id).connected
@@ -196,9 +195,8 @@ class GroupMember:
         node = self.node
         steps = self.caller.steps
         departures = self.caller.departures
-        steps.holds_back = lambda: "the next leader"
+        steps.is_leaving = True
         self._admitter.consensus = None
-        self.caller.is_leaving = True
         node.notify_change()
         await wait_while(node, lambda: steps.maker.is_busy, _LEAVING_SECONDS)
         await self._keep_program_end(loops)

@@ -37,11 +37,12 @@ class RunJoined(Trouble):
     """A new member, or one that had left in order, gets a result from before it entered."""
 
     run: str
-    step: int
+    point: str
+    """Such as "step 3"."""
 
     def __str__(self) -> str:
         return (
-            f"WARNING: {self.run} was at step {self.step} already, and this member gets its results; to begin a new "
+            f"WARNING: {self.run} was at {self.point} already, and this member gets its results; to begin a new "
             "run, pass another name in run="
         )
 

@@ -214,7 +214,7 @@ class Program:
         self.history.note(call, result, state)
         if result.step and result.version <= self.history.entered and not (self._is_expected or state.has_loops):
             self._is_expected = True
-            self._node.emit(RunJoined(str(self.member.site.run), state.step))
+            self._node.emit(RunJoined(str(self.member.site.run), f"step {state.step}"))
         if state.forgotten > self._forgotten and not self._has_told_of_forgetting:
             self._has_told_of_forgetting = True
             self._node.emit(ResultsForgotten())

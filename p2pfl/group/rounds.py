@@ -17,7 +17,7 @@ from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
 from p2pfl.group.models import shared_model
-from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, WeightsDiscarded
+from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
 from p2pfl.group.program import Program, checked_weight
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import hash_of
@@ -119,6 +119,8 @@ class GroupRounds(Generic[ModelT]):
             self._tell_end()
             self.close()
             return None
+        if self._round is None:
+            self._tell_late_start()
         if self._is_lost and number == self._program.history.rounds == self._common.rounds:
             self._trainings += 1  # the same change must not enter a second sum
         else:
@@ -181,11 +183,23 @@ class GroupRounds(Generic[ModelT]):
         return history.is_loop_abandoned or common.rounds >= end
 
     @property
+    def _former_end(self) -> LoopEnd | None:
+        program_end = self._program.member.program_end
+        return None if program_end is None else program_end.loops.get(self._position.stage)
+
+    @property
     def _has_ended_before(self) -> bool:
         """Whether this member's program has left the loop in its present round, as by `break`, before a restart."""
-        program_end = self._program.member.program_end
-        ended = None if program_end is None else program_end.loops.get(self._position.stage)
+        ended = self._former_end
         return ended is not None and ended.rounds == self._common.rounds and self._count <= ended.count
+
+    def _tell_late_start(self) -> None:
+        """A member that has crashed, or has a larger count, expects the rounds before. Any other may mean a new run."""
+        member = self._program.member
+        ended = self._former_end
+        is_expected = not member.is_new and (ended is None or self._count > ended.count)
+        if self._common.rounds and not is_expected:
+            member.node.emit(RunJoined(str(member.site.run), f"round {self._common.rounds}"))
 
     def _tell_end(self) -> None:
         member = self._program.member

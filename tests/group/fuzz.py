@@ -41,7 +41,7 @@ class Trial:
         self.has_rounds = rng.random() < 0.6
         self.momentum = rng.choice([0, 0, 0.5])
         self.before, self.after = rng.choice([(0, 0), (0, 1), (0, 2), (1, 0), (1, 1)])  # further calls around the mean
-        self.hosts = Hosts(self.count, folder, latency=rng.choice([0.0, 0.002, 0.03]), masked=rng.random() < 0.9)
+        self.hosts = Hosts(self.count, folder, latency=rng.choice([0.002, 0.03, 0.08]), masked=rng.random() < 0.9)
         self.story = []
         self.results = {}  # by step
         self.models = {}  # by the number of means that have led to them
@@ -59,7 +59,7 @@ class Trial:
         return np.eye(self.count, dtype=np.int64)[number] * value
 
     async def work(self):
-        await asyncio.sleep(self.rng.choice([0.01, 0.3, 1.0]))
+        await asyncio.sleep(self.rng.choice([0.01, 0.1, 0.7]))
 
     def patience(self, number):
         is_impatient = number in self.impatient

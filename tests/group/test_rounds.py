@@ -16,7 +16,7 @@ from p2pfl.group.agreement.objections import LeaderRefused
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.step_maker import StepMaker
-from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, WeightsDiscarded
+from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, once, until
@@ -380,7 +380,7 @@ async def test_a_member_that_has_left_alone_can_come_back(tmp_path):
     started(hosts, Counting(3, {2: 1}))
     assert await hosts.tasks[2] == 1
     hosts.start(2, Counting(3))
-    assert await hosts.outcomes() == [3] * 3 and hosts.troubles == []
+    assert await hosts.outcomes() == [3] * 3 and kinds(hosts) == [RunJoined]
 
 
 @pytest.mark.parametrize("leavers", [2, 3])
@@ -429,6 +429,14 @@ async def test_a_latecomer_trains_no_round_after_the_others_have_stopped():
     await asyncio.sleep(50)
     hosts.start(1, program)
     assert await hosts.outcomes() == [2, 2] and kinds(hosts) == [RunFinished]
+
+
+async def test_a_new_member_is_told_that_the_run_is_under_way():
+    hosts = Hosts(1, masked=False)
+    program = started(hosts, Counting(4))
+    await program.reaches(2, "begun")
+    hosts.start(1, program)
+    assert await hosts.outcomes() == [4, 4] and kinds(hosts) == [RunJoined] and "round 2" in str(hosts.troubles[0])
 
 
 async def test_two_loops_of_one_shape_follow_each_other(tmp_path):

@@ -139,6 +139,9 @@ async def test_a_group_writes_its_chain_only_at_changes_and_shows_it_when_the_fo
         written.append(name)
         await real(journal, name, state, **options)
 
+    async def newcomer(group, number):
+        return await group.sum(1), group.node.members.reserved[0]
+
     real = Journal.keep
     written = []
     monkeypatch.setattr(Journal, "keep", keep)
@@ -157,7 +160,7 @@ async def test_a_group_writes_its_chain_only_at_changes_and_shows_it_when_the_fo
     for number in {0, 1, 2, 3} - {founder}:
         hosts.start(number, program)
     async with asyncio.timeout(60):
-        assert await hosts.start(4, lambda group, _: group.sum(1)) >= 3
-    assert hosts.nodes[4].members.reserved[0] == hosts.nodes[founder].id
+        total, first = await hosts.start(4, newcomer)
+    assert total >= 3 and first == hosts.nodes[founder].id
     for number in list(hosts.tasks):
         await hosts.kill(number)

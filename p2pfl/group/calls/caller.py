@@ -78,7 +78,6 @@ class GroupCaller(HoldingMember):
         """That of the open call, or else of the next one. Call `notify_change` after a change."""
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
-        self.is_leaving = False
         self._node = node
         self._commits = commits
         commits.held_total = self.held_total
@@ -154,7 +153,7 @@ class GroupCaller(HoldingMember):
         state = self._commits.state
         if (call := self._open_call) is not None:
             return self.history.phase(call, state)
-        if self.is_leaving:
+        if self.steps.is_leaving:
             return "leaving"
         is_waited_for = self._call is not None or (self._seen == state.newest_version and not self.is_absent)
         return "working" if is_waited_for else "away"

@@ -144,9 +144,18 @@ class LoopEntry:
         return self.rounds - 1 in rounds and self.rounds not in rounds
 
     @property
+    def is_undecided(self) -> bool:
+        """Whether a member has left the loop before its restart, and others have yet to say whether they have too."""
+        if self._inside or not any(each.has_ended for each in self.statuses):
+            return False
+        is_any_entering = any(each.position.stage == self.stage and not each.is_joining for each in self.statuses)
+        earlier = (each for each in self.statuses if each.position.stage < self.stage)
+        return is_any_entering or any(each.phase not in ("away", "leaving") for each in earlier)
+
+    @property
     def is_over(self) -> bool:
         """Whether the loop has ended. After a restart of all, it has if most members had left it in order before."""
-        if any(each.follows for each in self._inside):
+        if self.is_undecided or any(each.follows for each in self._inside):
             return False
         beyond = [each for each in self.statuses if each.position.stage > self.stage]
         here = [each for each in self.statuses if each.position.stage == self.stage]

@@ -56,7 +56,7 @@ class Departures:
         """Notice who has gone, and who is back. Call it after each change at the node."""
         if self._leaving or self._gone:
             linked = self._linked
-            self._gone = (self._gone | self._leaving) & self._consensus.seats.keys() - linked
+            self._gone = self.left.intersection(self._consensus.seats) - linked
             self._leaving &= linked
 
     def note_return(self, peer_id: str) -> None:

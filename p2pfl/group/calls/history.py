@@ -205,7 +205,7 @@ class CallHistory:
 
     def note(self, call: GroupCall, result: StepResult, state: GroupState) -> None:
         """Record that the program has got the result of its call."""
-        if call.id.position.stage % 2:
+        if call.id.position.is_in_loop:
             self._last = max(self._last, result.version)
         else:
             self._note_outside_rounds(call, result, state)
@@ -219,7 +219,7 @@ class CallHistory:
 
     def _note_outside_rounds(self, call: GroupCall, result: StepResult, state: GroupState) -> None:
         if self._is_jump(call, result):
-            self._jumped = self._jumped & state.results.keys() | {call.id.key}
+            self._jumped = {call.id.key, *self._jumped.intersection(state.results)}
         if call.id.is_start:  # a first tree says nothing of the means of other keys that have followed it
             self._has_state |= not result.call.is_start or result is state.newest
         else:

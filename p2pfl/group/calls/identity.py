@@ -28,6 +28,10 @@ class Position:
     place: int = 0
     """The number of earlier calls in the round."""
 
+    @property
+    def is_in_loop(self) -> bool:
+        return self.stage % 2 == 1
+
 
 @dataclass(frozen=True, slots=True)
 class CallId:

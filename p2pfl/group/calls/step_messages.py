@@ -52,6 +52,10 @@ class CallStatus:
     has_ended: bool = False
     """Whether the member has left this loop in order before its restart, in the present round."""
 
+    @property
+    def is_joining(self) -> bool:
+        return self.call is not None and self.call.operation == "join"
+
 
 class StateVersion(Message, tag="group/noted", reveals=Reveals.NOTHING):
     """The answer to requests that need no other. `version`: that of the sender's state."""

@@ -39,8 +39,10 @@ class StepLeader:
         self._pace = Pace()
         self.maker = StepMaker(node, commits, member, self._pace, is_masked=is_masked)
         self._calls = CallWait(node, self._pace, self.maker.fewest)
-        self.holds_back: Callable[[], str] | None = None
-        """Says what the next step has to wait for, besides the calls; empty if nothing."""
+        self.awaited_hosts: Callable[[], Sequence[str]] = tuple
+        """Gives the addresses of the hosts that must join before the next step."""
+        self.is_leaving = False
+        """Whether this member's program has ended. Call `notify_change` after a change."""
         self._node = node
         self._commits = commits
         self._consensus = commits.consensus
@@ -108,8 +110,8 @@ class StepLeader:
 
     def _leaving(self) -> set[str]:
         linked = {member.id for member in self._members()}
-        reports = self.maker.reports.items()
-        return self._departures.left | {peer for peer, each in reports if each.status.phase == "leaving"} & linked
+        reported = {peer for peer, each in self.maker.reports.items() if each.status.phase == "leaving"}
+        return self._departures.left | (reported & linked)
 
     async def _go_on(self, term: int) -> str:
         """Do the next thing. If there is none, say what is waited for."""
@@ -129,19 +131,25 @@ class StepLeader:
         calls = {peer: report for peer, report in here.items() if report.status.ticket}
         if have_all_reported and await self._end_loop(reports, calls):
             return ""
-        if awaited := await self._give_up_if_too_few(calls, beyond):
-            return awaited
-        if any(peer.id not in self.maker.reports for peer in calls):  # their calls have just been ended
-            return ""
+        are_too_few = self._are_too_few(calls, beyond)
+        is_grace_over = self._grace.is_over(are_too_few)
+        if are_too_few:
+            return await self._give_up(calls, beyond, is_grace_over=is_grace_over)
         if have_all_reported and await self._let_join(reports, calls, is_needed=False):
             return ""
         if working:
             return f"{', '.join(peer.name for peer in working)} to call the group"
+        return self._obstacle(calls) or await self._serve(reports, calls)
+
+    def _obstacle(self, calls: Reports) -> str:
+        """Say what keeps this leader from making a step, although no member is working; empty if nothing does."""
         if not calls:
             return "a member to call the group"
-        if self.holds_back is not None and (awaited := self.holds_back()):
-            return awaited
-        return await self._serve(reports, calls)
+        if self.is_leaving:
+            return "the next leader"
+        if hosts := self.awaited_hosts():
+            return f"the listed hosts that have not joined: {', '.join(hosts)}"
+        return ""
 
     async def _end(
         self, reports: Reports, members: Iterable[Peer], reason: Literal["passed", "too few", "ambiguous"]
@@ -173,29 +181,29 @@ class StepLeader:
                 return True
         return False
 
-    async def _give_up_if_too_few(self, calls: Reports, beyond: Reports) -> str:
-        """End calls that too few members can still make. Says what they wait for, during the grace period.
-
-        `beyond`: the members in a later stage. If these wait in a call, they will not come back, and there is no grace.
-        """
-        summing = [peer for peer, each in calls.items() if each.status.call and not each.status.call.is_start]
+    def _are_too_few(self, calls: Reports, beyond: Reports) -> bool:
+        """Whether the members that can still make these calls are too few. `beyond`: those in a later stage."""
+        if not _summing(calls):
+            return False
         absent = {peer.id for peer in beyond} | self._leaving()
-        waiting = {peer.id for peer, report in beyond.items() if report.status.ticket}
         watching = {peer.id for peer, report in calls.items() if report.status.phase == "watching"}
-        lack_weight = bool(watching) and len(self._consensus.seats.keys() - absent - watching) < self.maker.fewest
-        are_too_few = bool(summing) and (lack_weight or self._departures.leaves_too_few(absent))
-        is_over = self._grace.is_over(are_too_few)
-        if not are_too_few:
-            return ""
-        if not (is_over or self._departures.leaves_too_few(waiting)):
-            summing = [peer for peer in summing if calls[peer].status.is_unseen]
-        if await self._end(calls, summing, "too few"):
+        if watching and len(self._consensus.seats.keys() - absent - watching) < self.maker.fewest:
+            return True
+        return self._departures.leaves_too_few(absent)
+
+    async def _give_up(self, calls: Reports, beyond: Reports, *, is_grace_over: bool) -> str:
+        """End calls that too few members can make. Members that wait in a later call will not come back to them."""
+        waiting = {peer.id for peer, report in beyond.items() if report.status.ticket}
+        hopeless = _summing(calls)
+        if not (is_grace_over or self._departures.leaves_too_few(waiting)):
+            hopeless = [peer for peer in hopeless if calls[peer].status.is_unseen]
+        if await self._end(calls, hopeless, "too few"):
             return ""
         return f"more members, since a step needs {self.maker.fewest} with a weight, and some have left or have none"
 
-    def _joining(self, reports: Reports, calls: Reports) -> tuple[LoopEntry | None, list[Peer]]:
+    def _entry(self, reports: Reports, calls: Reports) -> tuple[LoopEntry | None, list[Peer]]:
         """The members that ask for a round, with the rules of their loop."""
-        joiners = [peer for peer, each in calls.items() if each.status.call and each.status.call.operation == "join"]
+        joiners = [peer for peer, each in calls.items() if each.status.is_joining]
         if not joiners:
             return None, []
         stage = calls[joiners[0]].status.position.stage
@@ -206,17 +214,17 @@ class StepLeader:
 
     async def _end_loop(self, reports: Reports, calls: Reports) -> bool:
         """Tell members that join a loop that it is over. Returns whether there were any."""
-        joining, joiners = self._joining(reports, calls)
-        if joining is None or not joining.is_over:
+        entry, joiners = self._entry(reports, calls)
+        if entry is None or not entry.is_over:
             return False
         return await self.maker.dismiss({peer: RunRound(calls[peer].status.ticket, None) for peer in joiners})
 
     async def _let_join(self, reports: Reports, calls: Reports, *, is_needed: bool) -> bool:
         """Give members their round. `is_needed`: whether the others are too few for their call."""
-        joining, joiners = self._joining(reports, calls)
-        if joining is None or (joining.is_last_round_open and not is_needed):
+        entry, joiners = self._entry(reports, calls)
+        if entry is None or entry.is_undecided or (entry.is_last_round_open and not is_needed):
             return False
-        round = joining.rounds - 1 if joining.is_last_round_open else joining.rounds
+        round = entry.rounds - 1 if entry.is_last_round_open else entry.rounds
         return await self.maker.dismiss({peer: RunRound(calls[peer].status.ticket, round) for peer in joiners})
 
     async def _serve(self, reports: Reports, calls: Reports) -> str:
@@ -263,3 +271,8 @@ class StepLeader:
         member.strike("its call does not fit the layout that it names, or the state of the group")
         del self.maker.reports[member.id]
         return None
+
+
+def _summing(calls: Reports) -> list[Peer]:
+    """The members whose calls need a sum, now or in the round that they ask for."""
+    return [peer for peer, each in calls.items() if each.status.call is not None and not each.status.call.is_start]

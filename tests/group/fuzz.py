@@ -45,7 +45,7 @@ class Trial:
         self.story = []
         self.results = {}  # by step
         self.models = {}  # by the number of means that have led to them
-        self.changes = defaultdict(list)  # that were offered, by member and round
+        self.offers = defaultdict(list)  # the trained models, by member and round
         self.counted = {}  # the last round, by member
         self.leaving = set()
         self.have_left = set()
@@ -102,7 +102,8 @@ class Trial:
                 inside = np.flatnonzero(np.abs(change) > 1e-6)
                 assert len(inside) >= (3 if self.hosts.options["masked"] else 1)
                 for number in inside:
-                    assert round(change[number] * len(inside), 5) in self.changes[number, rounds - 1], "a stale value"
+                    given = self.models[rounds - 1] + self.own(number, change[number] * len(inside))
+                    assert any(np.allclose(given, each) for each in self.offers[number, rounds - 1]), "a stale value"
 
     async def in_rounds(self, group, number):
         model = {"w": np.full(self.count, 0.0 if not self.models else 1e6)}
@@ -113,8 +114,7 @@ class Trial:
             model["w"][number] += next(self._tokens)
             if not self.models:
                 self.note_model(0, np.zeros(self.count))
-            if each.number in self.models:
-                self.changes[number, each.number].append(round((model["w"] - self.models[each.number])[number], 5))
+            self.offers[number, each.number].append(model["w"].copy())
             with suppress(TimeoutError):
                 async with self.patience(number):
                     await each.average()
@@ -140,11 +140,11 @@ class Trial:
             await self.work()
             for place in range(self.before):
                 await self.metric(group, number, place)
-            token = next(self._tokens)
-            self.changes[number, means].append(token)
+            trained = model["w"] + self.own(number, next(self._tokens))
+            self.offers[number, means].append(trained)
             with suppress(p2pfl.SumLost, TimeoutError):
                 async with self.patience(number):
-                    model = await group.average({"w": model["w"] + self.own(number, token), "means": means + 1.0})
+                    model = await group.average({"w": trained, "means": means + 1.0})
                 model["means"] = round(model["means"], 9)
                 self.note(group, model["w"])
                 if group.counted:

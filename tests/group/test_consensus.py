@@ -594,3 +594,35 @@ def test_a_leader_after_one_that_has_committed_nothing_has_twice_the_time():
     bench = Bench(1).win(2)
     assert bench.do("note_stall", 119.0, 60.0).machine.leads
     assert not bench.do("note_stall", 120.0, 60.0).machine.leads
+
+
+# -- lost messages, and members that leave -----------------------------------------------------------------------------
+
+
+def test_a_leader_repeats_its_announcement_until_it_is_answered():
+    bench = Bench(0)
+    follow = bench.sent(Follow)[1]
+    bench.answer(2, follow, VoterState(1, 0))
+    for _ in range(2):
+        assert bench.answer(1, follow, None).sent(Follow) == {}
+        assert bench.do("tick", bench.machine.timer).sent(Follow) == {1: follow}
+    assert bench.answer(1, follow, VoterState(1, 0)).machine.timer == math.inf
+
+
+def test_a_member_without_a_leader_asks_again_if_its_question_is_lost():
+    bench = Bench(2)
+    consult = bench.sent(Consult)[0]
+    assert bench.answer(0, consult, None).sent(Consult) == {}
+    assert bench.do("tick", bench.machine.timer).sent(Consult) == {0: consult}
+
+
+def test_members_that_leave_are_voted_out_one_by_one_and_the_leader_last():
+    bench = in_open_group(0, voters=range(5), size=5)
+    for seat in range(1, 5):
+        bench.answer(seat, Follow(1, None), VoterState(1, 1))
+    bench.do("release", {peer(0), peer(1)}, None)
+    assert not bench.machine.has_changes
+    bench.do("release", {peer(0), peer(1)}, 3)
+    assert bench.commit(1, 2).voters == named(0, 2, 3, 4)
+    assert bench.commit(2, 3).voters == named(2, 3, 4)
+    assert not bench.machine.leads

@@ -139,6 +139,17 @@ async def test_members_that_a_cancelled_call_has_split_come_together_again():
     assert await Hosts(3).run(program) == [True] * 3
 
 
+async def test_a_member_is_led_to_the_others_if_they_have_skipped_a_call():
+    async def program(group, number):
+        while group.step < 3:
+            if number == 0 or group.step == 0:
+                await group.average(1.0)
+            await group.sum(1)
+        return group.step, group.counted
+
+    assert await Hosts(3).run(program) == [(3, True)] * 3
+
+
 async def test_a_program_that_averages_changes_of_its_start_is_warned():
     async def program(group, number):
         weights = await group.start_from(np.ones(3))

@@ -205,7 +205,8 @@ class CallHistory:
 
     def note(self, call: GroupCall, result: StepResult, state: GroupState) -> None:
         """Record that the program has got the result of its call."""
-        if call.id.position.is_in_loop:
+        is_repeated = self._given.get(call.id.key) == result.version  # the leader has sent it on to the others' call
+        if call.id.position.is_in_loop or is_repeated:
             self._last = max(self._last, result.version)
         else:
             self._note_outside_rounds(call, result, state)

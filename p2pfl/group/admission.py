@@ -84,6 +84,11 @@ class Admitter:
         record = self._node.members.get(peer_id)
         return record is not None and record.seat is not None and not record.run.endswith(f"/{self._run.tag}")
 
+    def has_rival(self, seat: GroupSeat) -> bool:
+        """Whether a linked node is in another run of the same name."""
+        records = (self._node.members.get(peer.id) for peer in self._peers_in_runs())
+        return any(record is not None and record.run != self.label(seat) for record in records)
+
     async def report_older_releases(self) -> None:
         """Name the linked hosts whose runs have no tag, until this is cancelled."""
         node = self._node

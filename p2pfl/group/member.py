@@ -101,6 +101,16 @@ class GroupMember:
         linked = {self.node.id, *(peer.id for peer in consensus.members())}
         return tuple(sorted(linked.intersection(consensus.seats), key=consensus.seats.__getitem__))
 
+    def advice(self) -> str:
+        """The end of a sentence about a wait, if its user may have to act; otherwise empty."""
+        if not self.commits.consensus.lacks_quorum:
+            return ""
+        if self._admitter.has_rival(self._seat):
+            return (
+                " (other hosts have another run of this name; if they have declared this one gone, delete its folder)"
+            )
+        return " (start the missing hosts; if they are lost for good, name them in gone=)"
+
     # -- entering ----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
@@ -119,7 +129,7 @@ class GroupMember:
             for work in (commits.consensus.run(node), caller.steps.lead(), caller.report(), self._gather()):
                 self._start(work)
             self._admitter.consensus = commits.consensus
-            with node.waiting("a majority of the group, and its leader"):
+            with node.waiting(lambda: f"a majority of the group, and its leader{self.advice()}"):
                 await self._hear_group()
             caller.history.entered = self.state.newest_version
             yield

@@ -8,14 +8,8 @@ from p2pfl.group.calls.results import KEPT_RESULTS
 from p2pfl.node.events import Trouble
 
 __all__ = [
-    "MeanLost",
-    "OlderRelease",
-    "ResultsForgotten",
-    "RoundsAbandoned",
-    "RunFinished",
-    "RunJoined",
-    "StartReplaced",
-    "StepsMissed", "WeightsDiscarded",
+    "MeanLost", "OldResult", "OlderRelease", "ResultsForgotten", "RoundsAbandoned", "RunFinished", "RunJoined",
+    "StartReplaced", "StepsMissed", "WeightsDiscarded",
 ]  # fmt: skip
 
 
@@ -53,11 +47,34 @@ class RunFinished(Trouble):
 
     run: str
     rounds: int
+    count: int
+    is_in_place: bool
+    """Whether the user's model could be loaded in place."""
+
+    def __str__(self) -> str:
+        model = "its model is loaded" if self.is_in_place else "its model is in `rounds.state`, not in your tree"
+        cure = f"pass a count above {self.count} to go on, or another name in run= to begin anew"
+        if self.rounds >= self.count:
+            return (
+                f"WARNING: {self.run} has finished after {self.rounds} rounds, so no round follows and {model}; {cure}"
+            )
+        return (
+            f"WARNING: {self.run} was stopped after {self.rounds} of {self.count} rounds as far as this host knows, so "
+            f"no round follows and {model}; if other hosts have gone on without it, start them too; otherwise {cure}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class OldResult(Trouble):
+    """A call in or after a loop of rounds gets a result that was made for an earlier one."""
+
+    call: str
+    step: int
 
     def __str__(self) -> str:
         return (
-            f"WARNING: {self.run} has finished after {self.rounds} rounds, so its model is loaded and no round "
-            "follows; pass a larger count to go on, or another name in run= to begin anew"
+            f"WARNING: {self.call} gives the earlier result of step {self.step}, without the present values, because "
+            "the other members do not make this call now"
         )
 
 
@@ -82,7 +99,7 @@ class MeanLost(Trouble):
     round: int
 
     def __str__(self) -> str:
-        return f"WARNING: the mean of round {self.round} is lost; this member trains on, and the round is repeated"
+        return f"WARNING: the mean of round {self.round} is lost; if the loop goes on, this member repeats that round"
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from p2pfl.group.calls.departures import Grace
 from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position
 from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.member import GroupMember
-from p2pfl.group.notices import ResultsForgotten, RunJoined, StartReplaced, StepsMissed
+from p2pfl.group.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
 from p2pfl.offload import offload
 from p2pfl.sums.trees.encoding import TreeAddend, check_values
 from p2pfl.sums.trees.flat import FlatTree
@@ -174,7 +174,8 @@ class Program:
 
     async def _outcome(self, call: GroupCall) -> StepResult:
         has_ended, deadline = self._watch(call)
-        with self._node.waiting(f"the group's result of {call.id}"):
+        awaited = f"the group's result of {call.id}" if call.id.has_tree else "the group's answer"
+        with self._node.waiting(lambda: awaited + self.member.advice()):
             await self.member.until(has_ended, deadline)
         if isinstance(call.outcome, P2pflError):
             raise call.outcome
@@ -206,15 +207,25 @@ class Program:
 
         return has_ended, lambda: min(grace.end, settled if clock() < settled else math.inf)
 
+    def _tell_if_old(self, call: CallId, result: StepResult) -> None:
+        """A member that has crashed needs no warning for the results that bring it back to the others."""
+        state = self.member.state
+        is_stored = result.version <= self.history.entered
+        is_after_loop = call.position.stage > 0 and not call.position.is_in_loop
+        if (is_stored and is_after_loop) or result.call.position.round < call.position.round:
+            if not call.is_start and call.operation != "round.average":
+                self._node.emit(OldResult(str(call), result.step))
+        elif is_stored and result.step and not (self._is_expected or state.has_loops):
+            self._is_expected = True
+            self._node.emit(RunJoined(str(self.member.site.run), f"step {state.step}"))
+
     def _hand_over(self, call: GroupCall, form: FlatTree[Any], result: StepResult) -> None:
         state = self.member.state
         holders = self._node.members.reserved
         contributors = tuple(holders[seat] for seat in result.seats if seat in holders)
         self.last = LastResult(form, result, contributors, call.is_in(result, self._node.seat))
         self.history.note(call, result, state)
-        if result.step and result.version <= self.history.entered and not (self._is_expected or state.has_loops):
-            self._is_expected = True
-            self._node.emit(RunJoined(str(self.member.site.run), f"step {state.step}"))
+        self._tell_if_old(call.id, result)
         if state.forgotten > self._forgotten and not self._has_told_of_forgetting:
             self._has_told_of_forgetting = True
             self._node.emit(ResultsForgotten())

@@ -20,7 +20,7 @@ from p2pfl.group.models import shared_model
 from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
 from p2pfl.group.program import Program, checked_weight
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.vectors import hash_of
+from p2pfl.sums.vectors import Vector, hash_of
 
 __all__ = ["GroupRound", "GroupRounds"]
 
@@ -68,6 +68,7 @@ class GroupRounds(Generic[ModelT]):
         require(is_count, f"count is {count!r}; it must be a whole number of rounds, as in rounds(model, 100)")
         require(0 <= momentum < 1, f"momentum is {momentum}; it must be at least 0 and below 1")
         self._begin = begin
+        self._given = model
         self._model = shared_model(model)
         self._count = int(count)
         self._momentum = float(momentum)
@@ -77,7 +78,7 @@ class GroupRounds(Generic[ModelT]):
         self._is_closed = False
         self._round: GroupRound[ModelT] | None = None
         self._has_averaged = False  # in this round
-        self._is_lost = False  # the mean of this round
+        self._unsent: Vector | None = None  # this member's weights, if the mean of this round is lost
         self._trainings = 0  # that are in the model beyond its common state, and whose means were lost
 
     @property
@@ -116,19 +117,22 @@ class GroupRounds(Generic[ModelT]):
             )
         number = await self._next_number()
         if number is None:
-            self._tell_end()
             self.close()
+            self._tell_end()
             return None
         if self._round is None:
             self._tell_late_start()
-        if self._is_lost and number == self._program.history.rounds == self._common.rounds:
+        is_repeated = self._round is not None and self._round.number == number == self._common.rounds
+        if is_repeated and self._unsent is not None:
+            self._model.load(self._known_form, self._unsent)
             self._trainings += 1  # the same change must not enter a second sum
         else:
             self._load(self._common)
+            self._trainings = 0
         self._program.move_to(self._position.stage, number)
         self._round = GroupRound(self, number)
         self._has_averaged = False
-        self._is_lost = False
+        self._unsent = None
         return self._round
 
     async def _open(self) -> None:
@@ -206,7 +210,8 @@ class GroupRounds(Generic[ModelT]):
         if self._program.history.is_loop_abandoned:
             member.node.emit(RoundsAbandoned(self._common.rounds, self._count))
         elif self._round is None and self._common.rounds:
-            member.node.emit(RunFinished(str(member.site.run), self._common.rounds))
+            is_in_place = self.state is self._given
+            member.node.emit(RunFinished(str(member.site.run), self._common.rounds, self._count, is_in_place))
 
     def close(self) -> None:
         """End the loop, and load the last common state."""
@@ -239,23 +244,22 @@ class GroupRounds(Generic[ModelT]):
             try:
                 common = await program.ask(call, form)
             except SumLost:
-                self._is_lost = True
+                self._unsent = FlatTree.of(self._model.tree()).content
                 program.member.node.emit(MeanLost(round.number))
-                return False
+                common = self._common
             except TooFewMembers:
                 program.history.is_loop_abandoned = True
                 common = self._common
         if not self._is_closed:
             self._load(common)
-        return call.is_in(common, program.member.node.seat)
+        return self._unsent is None and call.is_in(common, program.member.node.seat)
 
     async def _mean_call(self, weight: float) -> tuple[GroupCall, FlatTree[Any]]:
         position = self._program.position
         form, addend = await self._program.copy(self._model.tree(), weight)
-        assert self._form is not None, "the loop has its common state"
-        if form.layout.digest != self._form.layout.digest:
-            difference = form.layout.difference(self._form.layout, "in the first round")
-            raise InvalidTree(f"{difference}; keep the tensors of the model, or begin another loop for the new ones")
+        if form.layout.digest != self._known_form.layout.digest:
+            difference = form.layout.difference(self._known_form.layout, "at the start of the loop")
+            raise InvalidTree(f"{difference}; start with the tensors and types that training gives, in a new run")
         basis = f"{self._loop.origin} {position.stage} {position.round} {self._trainings}"
         call = GroupCall(
             CallId("round.average", form.layout.digest, position=position),
@@ -296,11 +300,14 @@ class GroupRounds(Generic[ModelT]):
         assert loop is not None, "a common state has a loop"
         return loop
 
-    def _load(self, common: StepResult) -> None:
+    @property
+    def _known_form(self) -> FlatTree[Any]:
         assert self._form is not None, "the loop has its common state"
-        self._model.load(self._form, common.content)
+        return self._form
+
+    def _load(self, common: StepResult) -> None:
+        self._model.load(self._known_form, common.content)
         self._program.history.rounds = common.rounds
-        self._trainings = 0
 
 
 class _Iterator(Generic[ModelT]):

@@ -20,6 +20,8 @@ from p2pfl.group.notices import RunJoined, StepsMissed
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
+from p2pfl.sums.sliced.messages import FetchSlice
+from p2pfl.sums.sliced.recipe import Slice
 from tests.group.members import Hosts, once, until
 from tests.sweeps import mostly_slow, slow
 
@@ -305,6 +307,19 @@ async def test_a_member_reveals_nothing_to_a_node_that_does_not_lead(monkeypatch
     monkeypatch.setattr(MaskedSum, "_reveal", ask_from_elsewhere)
     hosts = Hosts(4)
     assert await hosts.run(lambda group, number: group.sum(1)) == [4] * 4
+
+
+async def test_a_late_request_for_a_slice_of_a_larger_sum_is_no_violation(monkeypatch):
+    async def program(group, number):
+        await group.sum(1)
+        if number == 0:
+            with pytest.raises(RemoteError, match="does not have that slice"):
+                await group.node.peers[0].ask(FetchSlice(Slice(1, "earlier", 0, 1000)))
+        return await group.sum(1)
+
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
+    hosts = Hosts(3)
+    assert await hosts.run(program) == [3] * 3 and hosts.troubles == []
 
 
 async def test_a_program_whose_means_have_another_type_than_its_start_resumes(tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import numpy as np
 import pytest
@@ -16,7 +16,7 @@ from p2pfl.group.agreement.objections import LeaderRefused
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.step_maker import StepMaker
-from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
+from p2pfl.group.notices import MeanLost, OldResult, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, once, until
@@ -276,6 +276,7 @@ async def test_a_lost_mean_is_repeated_with_further_training(monkeypatch):
     once(monkeypatch, MaskedSum, "_reveal", kill_two)
     assert await hosts.outcomes() == [3] * 3
     assert hosts.told(MeanLost) == [MeanLost(1)] * 3
+    assert [loss for _, round, at, loss, _ in program.log if (round, at) == (1, "evaluated")] == [1] * 3 + [3] * 3
 
 
 async def test_a_change_that_was_being_revealed_is_not_added_again_after_a_restart_of_all(tmp_path, monkeypatch):
@@ -292,6 +293,37 @@ async def test_a_change_that_was_being_revealed_is_not_added_again_after_a_resta
     for number in range(3):
         await hosts.kill(number)
     assert await hosts.run(program) == [3] * 3
+
+
+async def test_the_others_make_the_mean_if_only_one_has_revealed_before_a_restart_of_all(tmp_path, monkeypatch):
+    async def reveal_own_shares(session, members):
+        monkeypatch.setattr(FinishableSum, "_ask_to_reveal", real)
+        await real(session, [session.node.id])
+        revealed.set()
+        await asyncio.Event().wait()
+
+    real = FinishableSum._ask_to_reveal
+    revealed = asyncio.Event()
+    hosts = Hosts(4, tmp_path)
+    program = started(hosts, Counting(2))
+    await program.reaches(1, "begun")
+    monkeypatch.setattr(FinishableSum, "_ask_to_reveal", reveal_own_shares)
+    await revealed.wait()
+    for number in range(4):
+        await hosts.kill(number)
+    assert await hosts.run(program) == [2] * 4 and hosts.troubles == []
+    assert sum(is_counted for _, round, at, _, is_counted in program.log if (round, at) == (1, "averaged")) == 3
+
+
+async def test_a_finished_run_says_where_the_model_is_if_the_tree_cannot_be_loaded(tmp_path):
+    async def program(group, number):
+        async for each in group.rounds((0.0,), 1):
+            await each.average()
+
+    hosts = Hosts(1, tmp_path, masked=False)
+    for _ in range(2):
+        await hosts.run(program)
+    assert kinds(hosts) == [RunFinished] and "rounds.state" in str(hosts.troubles[0])
 
 
 async def test_the_next_leader_finishes_the_mean_of_a_round(monkeypatch):
@@ -358,8 +390,12 @@ async def test_one_member_finishes_the_run_for_all(early, tmp_path):
 
     hosts = Hosts(4, tmp_path)
     count = 5
-    assert await hosts.run(program) == [(3, 4)] * 4 and hosts.troubles == []
+    assert await hosts.run(program) == [(3, 4)] * 4 and kinds(hosts) == ([] if early else [OldResult] * 3)
+    hosts.events.clear()
     assert await hosts.run(program) == [(3, 4)] * 4 and kinds(hosts) == [RunFinished] * 4
+    hosts.events.clear()
+    assert await hosts.start(0, program) == (3, 4) and kinds(hosts) == [RunFinished, OldResult]
+    assert "3 of 5 rounds" in str(hosts.troubles[0])
     count = 6
     assert await hosts.run(program) == [(6, 4)] * 4
 
@@ -371,7 +407,7 @@ async def test_a_finished_run_loads_its_model_and_a_larger_count_continues_it(st
     assert await hosts.run(Counting(count, stop)) == [2] * 3
     assert await hosts.run(again := Counting(count, stop)) == [2] * 3
     assert await hosts.start(1, again) == 2
-    assert again.log == [] and kinds(hosts) == [RunFinished] * 4 and "larger count" in str(hosts.troubles[0])
+    assert again.log == [] and kinds(hosts) == [RunFinished] * 4 and f"count above {count}" in str(hosts.troubles[0])
     assert await hosts.run(Counting(4)) == [4] * 3
 
 
@@ -390,6 +426,8 @@ async def test_the_rounds_end_with_a_warning_once_too_many_have_left(leavers):
         async for each in group.rounds(model, 9):
             model["w"] += 1
             await each.average()
+            with pytest.raises(TooFewMembers) if each.number == 2 else nullcontext():
+                await group.sum(1)
             if number < leavers and each.number == 1:
                 return None
         waited = now() - began
@@ -489,7 +527,7 @@ async def test_a_round_has_exactly_one_mean_of_the_same_tensors():
                 await each.average()
             with pytest.raises(UserError, match="another loop"):
                 await anext(aiter(group.rounds({"w": 0.0}, 1)))
-        with pytest.raises(InvalidTree, match=r"v is f64\[\] here, and missing in the first round"):
+        with pytest.raises(InvalidTree, match=r"v is f64\[\] here, and missing at the start"):
             async for each in group.rounds({"w": 0.0}, 1):
                 each.state = {"v": 0.0}
                 await each.average()

@@ -292,8 +292,16 @@ async def test_survivors_go_on_from_the_latest_state_and_never_follow_the_old_ru
     await asyncio.sleep(0.5)
     for number in list(hosts.tasks):
         await hosts.kill(number)
+    hosts.start(6, counting(7))
+    await asyncio.sleep(10)
+    assert "gone=" in str(hosts.nodes[6].waits())
+    await hosts.kill(6)
     for number in (4, 5, 6):
-        hosts.start(number, counting(7, by=10), gone=hosts.addresses[:4])
+        hosts.start(number, counting(7, by=10, linger=lambda number: 50), gone=hosts.addresses[:4])
+    hosts.start(0, counting(7))
+    await asyncio.sleep(45)
+    assert "delete its folder" in str(hosts.nodes[0].waits())
+    await hosts.kill(0)
     assert await hosts.outcomes() == [25] * 3
     for number in range(7):
         hosts.start(number, counting(8, by=100 if number >= 4 else 1), gone=hosts.addresses[:4] * (number == 5))

@@ -66,7 +66,7 @@ def test_the_rounds_are_federated_averaging_and_stop_early(monkeypatch: pytest.M
 
         steps: list[int] = []
         model = tied_model()
-        page()["main"](model, range(number + 1), train, lambda model: 20 + model[0].weight[0, 0].item())
+        page()["main"](model, range(number + 1), [0], train, lambda model: 20 + model[0].weight[0, 0].item())
         return model[2].weight is model[0].weight, model[0].weight[0, 0].item(), steps
 
     assert on_this_host(monkeypatch, script) == [(True, -3 * (2 * 6 + 3 * 12) / 6, [0, 50, 100])] * 3

@@ -58,7 +58,6 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.seats import seated
 from p2pfl.node.spread.spreader import Spreader
 from p2pfl.node.waiting import OwnWork, missing_seats
-from p2pfl.wire.codec import MismatchError
 from p2pfl.wire.message import Message, Request
 
 __all__ = ["Ask", "ConsensusDriver", "Deposed", "Hold", "Keep"]
@@ -277,7 +276,7 @@ class ConsensusDriver:
             return self.seats[peer.id]
         await wait_while(self._node, lambda: peer.seat is None, _SEATING_SECONDS)
         if peer.seat is None and peer.id in self.seats:
-            raise MismatchError(f"{peer.label} has left or restarted since it sent this")
+            raise RequestOutdated(f"{peer.label} has left or restarted since it sent this")
         return require_seat(peer, *self.voters) if peer.seat is None else peer.seat
 
     async def admit(self, peer_id: str) -> int:

@@ -198,9 +198,9 @@ class Founding:
     def _patience(self) -> float:
         """The seconds from the start for which this node waits to hear more hosts, before it votes."""
         linked = self.hosts.linked
-        if any(peer.id not in self._settings_of for peer in linked):
+        if any(peer.id not in self._settings_of and peer.id not in self._elsewhere for peer in linked):
             return _STARTING_SECONDS
-        return SETTLE_SECONDS if 1 + len(linked) < self.hosts.size else 0.0
+        return SETTLE_SECONDS if self._elsewhere or 1 + len(linked) < self.hosts.size else 0.0
 
     def _agreeing(self) -> list[str]:
         return [peer.id for peer in self.hosts.linked if self._settings_of.get(peer.id) == self._settings]

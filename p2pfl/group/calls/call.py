@@ -46,6 +46,8 @@ class GroupCall:
     """Names the value for sums/masked/pledges.py; by default the ticket."""
     is_watching: bool = False
     """Whether it has no value to add."""
+    is_used: bool = False
+    """Whether its member has helped to reveal a sum with such a value before, so that it must not add it."""
     is_ambiguous: bool = False
     has_ended: bool = False
     """For both, see `CallStatus`."""

@@ -107,9 +107,8 @@ class GroupCaller(HoldingMember):
         self._call = call
         call.made_at = self._commits.state.newest_version
         self.is_absent = False
+        call.is_used = self._pledges.is_used(call.basis)
         self.settle()
-        if call.outcome is None and not call.is_watching and self._pledges.is_used(call.basis):
-            self._end(call, SumLost("this member's change was in a sum that was lost before its restart"))
         self._node.notify_change()
         try:
             yield

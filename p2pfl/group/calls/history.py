@@ -62,6 +62,8 @@ class CallHistory:
         """The phase of an open call."""
         if call.is_watching:
             return "watching"
+        if call.is_used:
+            return "stale"
         if call.id.is_in_round:
             common = state.common(call.id.position.stage)
             return "ready" if common is not None and common.rounds == self.rounds else "stale"
@@ -126,7 +128,9 @@ class CallHistory:
         latest = [result for result in state.results.values() if result.call.position.stage == position.stage][-1]
         if latest.call.position >= position and (is_averaged or latest.version > self._last):
             return self.stored(call, state)
-        if is_over:  # the model has the weights of the last round again, so the results of that round hold for it
+        if self.is_loop_abandoned:
+            return self.too_few(call, state)
+        if is_over:  # another member has finished the run, and the model has the weights of the last round again
             return state.results.get(call.id.key) or self.too_few(call, state)
         return None
 

@@ -26,7 +26,7 @@ Phase = Literal["working", "away", "leaving", "ready", "unsure", "stale", "watch
 
 Without a call, the member is `working` and is waited for, or it is `away` or `leaving`. A `ready` value can be added.
 An `unsure` one is added only if the ready ones are too few, since its member has never had a result of this call. A
-`stale` value builds on an outdated result, and a member that is `watching` has none to add.
+`stale` value builds on an outdated result or was in a sum before, and a member that is `watching` has none to add.
 """
 
 

@@ -394,9 +394,8 @@ class Slicer:
     @FetchSlice.handler
     async def fetch_slice(self, request: FetchSlice, peer: Peer) -> PlainSlice | MaskedSlice:
         await self.peers.asker(peer)
-        size = self._length(request.slice.place)
-        part = await self._kept(peer.node, request.slice)
-        entries = await offload(size if self._dtype == "f32" else 0, packed, part.entries, self._dtype)
+        part = await self._kept(peer.node, request.slice)  # it may be of an earlier sum, which had another size
+        entries = await offload(len(part.entries) if self._dtype == "f32" else 0, packed, part.entries, self._dtype)
         await self._await_followers(peer)
         await self._await_turn(peer)
         kind = PlainSlice if self._dtype == "f32" else MaskedSlice

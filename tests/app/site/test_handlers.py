@@ -43,10 +43,10 @@ from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
 from p2pfl.group.admission import Admitter
 from p2pfl.group.agreement.founding import Founding
 from p2pfl.group.agreement.readmission import Readmission
+from p2pfl.group.agreement.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.agreement.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.guard import AccessGuard

@@ -109,7 +109,7 @@ class WeightsDiscarded(Trouble):
     def __str__(self) -> str:
         return (
             "WARNING: this member's first weights differ from the run's, and are replaced; to start from a checkpoint "
-            "or a seed, use it on every host"
+            "or a seed, use it on every host, in a new run"
         )
 
 

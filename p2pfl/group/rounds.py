@@ -154,8 +154,8 @@ class GroupRounds(Generic[ModelT]):
         is_outdated = finish is not None and (self._count > finish.count or common.rounds > finish.rounds)
         program.history.outdated_finish = finish if is_outdated else None
         program.history.is_loop_abandoned = False
-        is_first_time = program.member.is_new or common.version > program.history.entered
-        if is_first_time and own != self._loop.first and not np.array_equal(addend.content, common.content):
+        is_discarded = own != self._loop.first and not np.array_equal(addend.content, common.content)
+        if is_discarded and await program.member.site.run.note_discarded(self._stage):
             program.member.node.emit(WeightsDiscarded())
 
     async def _next_number(self) -> int | None:

@@ -27,6 +27,7 @@ __all__ = ["GroupSeat", "KeptRun", "ProgramEnd"]
 
 _SEAT = "seat"  # in the journal
 _LEFT = "left"
+_DISCARDED = "discarded"
 _SHOWN = 40  # characters of a run's name in that of its folder
 
 
@@ -132,6 +133,22 @@ class KeptRun:
 
     def _former_seats(self) -> list[_KeptSeat]:
         return [kept for place in self._former if (kept := _kept_seat(place)) is not None]
+
+    # -- the first weights -------------------------------------------------------------------------------------------
+
+    async def note_discarded(self, stage: int) -> bool:
+        """Record that a loop has replaced this member's first weights. Returns whether that is news.
+
+        A script without a seed has other ones at each start. Raises JournalError.
+        """
+        journal = self.journal("")
+        if journal is None:
+            return True
+        stages = str((journal.kept(_DISCARDED) or {}).get("stages", "")).split()
+        if str(stage) in stages:
+            return False
+        await journal.keep(_DISCARDED, {"stages": " ".join([*stages, str(stage)])})
+        return True
 
     # -- the end -----------------------------------------------------------------------------------------------------
 

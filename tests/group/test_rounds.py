@@ -351,6 +351,17 @@ async def test_members_whose_first_weights_are_discarded_are_told_once(tmp_path)
         assert hosts.troubles == [WeightsDiscarded()]
 
 
+async def test_a_restart_with_other_first_weights_of_the_same_shapes_is_warned(tmp_path):
+    async def program(group, number):
+        async for each in group.rounds({"w": 10.0 * count}, count):
+            await each.average()
+
+    hosts = Hosts(1, tmp_path, masked=False)
+    for count in (1, 2):
+        await hosts.run(program)
+        assert hosts.troubles == [WeightsDiscarded()] * (count - 1)
+
+
 # -- ends --------------------------------------------------------------------------------------------------------------
 
 

@@ -167,7 +167,7 @@ class StepLeader:
         return False
 
     async def _settle_revealed(self, reports: Reports) -> bool:
-        """LoopEnd or give up a sum whose masks had begun to come off. Returns whether there was one."""
+        """Finish or give up a sum whose masks had begun to come off. Returns whether there was one."""
         lost = self.maker.lost
         spent = {peer: sessions for peer, each in reports.items() if (sessions := [*lost.keys() & each.sessions])}
         if await self.maker.dismiss({peer: GiveUpSums(each, lost[each[0]]) for peer, each in spent.items()}):

@@ -101,6 +101,7 @@ class Dispatch:
         self.aborts: Callable[[Exception], bool] | None = None  # may end a simulation with the error of a handler
         self._roles: list[object] = []
         self._table: Mapping[str, _Entry] = {}
+        self._former_tags: frozenset[str] = frozenset()  # of the messages that removed roles have handled
         self._emit = emit
         self._disk = ""  # the state of the disk at the last failure
         self._last_failure = ""
@@ -117,9 +118,11 @@ class Dispatch:
         self._roles = wanted
 
     def remove(self, roles: Collection[object]) -> None:
-        """Remove roles. Their handlers that have begun go on."""
+        """Remove roles. Their handlers that have begun go on, and statements that still come for them are dropped."""
+        tags = self._table.keys()
         self._roles = [role for role in self._roles if not any(role is each for each in roles)]
         self._table = _table_of(tuple(map(type, self._roles)))
+        self._former_tags |= tags - self._table.keys()
 
     def release(self, peer: str, body: Body) -> None:
         """Let a message leave this node. All messages pass here first. Raises MessageError for a barred one."""
@@ -258,6 +261,8 @@ class Dispatch:
             if self.expecting:
                 if asked:
                     raise HandlerError(f"{reason} yet", RemoteUnready)
+                return
+            if tag in self._former_tags and not asked:
                 return
         raise HandlerError(reason, UnknownRequest) if asked else MismatchError(reason)
 

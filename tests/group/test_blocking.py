@@ -62,7 +62,16 @@ def test_errors_reach_the_script_and_a_left_group_refuses_calls():
         pass
 
 
-def test_ctrl_c_ends_the_wait_for_the_others_and_frees_the_folder(tmp_path):
+@pytest.fixture
+def ctrl_c():
+    """A shell lets its background jobs ignore the signal."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.timeout(60)
+def test_ctrl_c_ends_the_wait_for_the_others_and_frees_the_folder(ctrl_c, tmp_path):
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     for _ in range(2):
         threading.Timer(0.3, signal.pthread_kill, (threading.get_ident(), signal.SIGINT)).start()

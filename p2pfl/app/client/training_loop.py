@@ -426,7 +426,7 @@ class _Loop:
 def _has_one_model(shape: CourseShape) -> bool:
     """Whether all sites get the same weights in a round."""
     is_tuned = shape.settings.personal != "none" or shape.settings.finetune_epochs > 0
-    has_one_server = shape.flow == "server" and shape.algorithm != "hierarchical"
+    has_one_server = shape.flow == "server" and shape.entry.receivers != "edge"
     return has_one_server and not is_tuned and not shape.has_personal_models
 
 

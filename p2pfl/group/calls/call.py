@@ -14,6 +14,7 @@ from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
 from p2pfl.sums.encoding import Doubles
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
+from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.trees.encoding import TreeAddend
 from p2pfl.sums.trees.layout import TreeLayout
@@ -102,6 +103,9 @@ class CallVector:
                 self.sum.is_long, self.sum.encoding.extents, self.call.addend, self.sum.base
             )
         return self._extents
+
+    async def measurement(self) -> Measurement:
+        return Measurement(await self.extents())
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         encoding = self.sum.encoding

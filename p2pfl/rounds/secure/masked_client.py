@@ -30,6 +30,7 @@ from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPled
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.enlisting import ListedClient
+from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.secagg import AggregationSession
@@ -62,6 +63,9 @@ class PledgedUpdate:
         if self._extents is None:
             self._extents = await offload(self.context.size, self.context.extents, await self._input())
         return self._extents
+
+    async def measurement(self) -> Measurement:
+        return Measurement(await self.extents())
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         context, round = self.context, self.session.round

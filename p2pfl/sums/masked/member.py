@@ -13,7 +13,7 @@ from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import unhurried
-from p2pfl.sums.encoding import Doubles, Words
+from p2pfl.sums.encoding import Words
 from p2pfl.sums.masked.messages import (
     Confirm,
     Confirmation,
@@ -29,6 +29,7 @@ from p2pfl.sums.masked.messages import (
 )
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.protocols.enlisting import ListedClient
+from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.protocols.secagg_masks import EncodingPass, masking
 from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
@@ -62,8 +63,8 @@ class AggregationLeft(Trouble):
 class SecretVector(Protocol):
     """The numbers that a member adds to one session."""
 
-    async def extents(self) -> Doubles:
-        """Their extents, from which the ranges of the sum are found; see encoding.py."""
+    async def measurement(self) -> Measurement:
+        """Their part in finding the ranges of the sum, with a new blur at each call."""
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         """Their encoding for these packed ranges. Raises AggregationAborted if they do not fit, or must not be sent."""
@@ -107,9 +108,9 @@ class SumMember(Generic[ClientT]):
             raise AggregationAborted("the server asked for the extents of an update, but this sum's scale is public")
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
-            extents = await pledge.vector.extents()
+            measurement = await pledge.vector.measurement()
             self._join(pledge.client, request.adverts)
-            return MaskedExtents(pledge.client.measure(request.members, extents))
+            return MaskedExtents(pledge.client.measure(request.members, *measurement))
 
     @property
     def _finds_ranges(self) -> bool:
@@ -184,8 +185,8 @@ class MaskingMember(SumMember[Client]):
                 self.slicer.follow(peer.node, request.plan)
             if not self._finds_ranges:
                 return Shares(dealt.commitment, dict(dealt.sealed), dealt.signature)
-            extents = await pledge.vector.extents()
-            summand = self._pledged(request.session).client.measure(range(len(request.adverts)), extents)
+            measurement = await pledge.vector.measurement()
+            summand = self._pledged(request.session).client.measure(range(len(request.adverts)), *measurement)
         return MeasuredShares(dealt.commitment, dict(dealt.sealed), dealt.signature, summand)
 
     @Mask.handler

@@ -51,8 +51,13 @@ class ListedClient(ABC):
             raise AggregationAborted("there is no list of clients yet")
         return self._roster
 
-    def measure(self, members: Sequence[int], extents: Doubles) -> bytes:
-        """Our extents, under masks that cancel among exactly these members of the list. Raises AggregationAborted."""
+    def measure(
+        self, members: Sequence[int], extents: Doubles, factors: Doubles | float = 1.0, digests: Sequence[bytes] = ()
+    ) -> bytes:
+        """A `Measurement`, under masks that cancel among exactly these members of the list.
+
+        Raises AggregationAborted.
+        """
         self._expect(SessionStage.SHARED)
         roster = self.roster
         chosen = roster.chosen(members)
@@ -61,7 +66,7 @@ class ListedClient(ABC):
         if self.me not in chosen or not is_enough or len(partners) + 1 < roster.plan.threshold:
             raise AggregationAborted(f"the ranges are asked of {len(chosen)} clients, which is too few to hide ours")
         secrets = {peer: self._agreed(peer) for peer in partners}
-        return masked_extents(extents, self.me, secrets, roster.sid + digest_of(chosen))
+        return masked_extents(extents, self.me, secrets, roster.sid + digest_of(chosen), factors, digests)
 
     @abstractmethod
     def wipe(self) -> None:

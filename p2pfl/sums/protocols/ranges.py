@@ -4,13 +4,18 @@ Each pair of neighbours masks with a secret that it already shares in the sessio
 a member is lost, the others answer again without it. A node that cheats could ask twice and subtract. Therefore a
 member rounds its extents up to powers of two first, and that is the most that anyone can learn of its vector here.
 
-The members get the totals with eight significant bits, as bfloat16. That tells them only roughly how many examples the
-others have together.
+A total of such powers would show each of them, and two totals the member that is in only one. So a member also *blurs*
+each extent with a secret factor, which is new for each total. The members get the totals as bfloat16.
+
+The same sum can *compare* values. Each pair derives a mask from its secret and the digest of the value, so the masks
+cancel only if all members have the same one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -19,15 +24,41 @@ from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.sums.encoding import Doubles, packed_ranges
 from p2pfl.sums.protocols.exact import Summand, SumWords
 
-__all__ = ["masked_extents", "total_ranges"]
+__all__ = ["Measurement", "blur", "masked_extents", "total_ranges"]
 
 _NAME = "extents"
 _SMALLEST = -64  # the exponent of the smallest number in an exact sum
 _LARGEST_EXTENT = 2.0**100
 _LARGEST_RANGE = 2.0**120
+_TAG = np.dtype("<u8")  # of a comparison
 
 
-def masked_extents(extents: Doubles, me: str, secrets: Mapping[str, bytes], scope: bytes) -> bytes:
+class Measurement(NamedTuple):
+    """A member's part in one total of ranges."""
+
+    extents: Doubles
+    """The first is its weight."""
+    factors: Doubles | float = 1.0
+    """They blur the extents."""
+    digests: Sequence[bytes] = ()
+    """Of the values that are compared."""
+
+
+def blur(seed: bytes, count: int, bits: int = 1) -> Doubles:
+    """Factors from 1 to 2^bits, from a secret seed. Each power of two is as likely as the others."""
+    words = np.frombuffer(hashlib.shake_256(seed).digest(8 * count), "<u4").reshape(2, count)
+    factors: Doubles = np.ldexp(1 + words[0] / 2**32, (words[1] % bits).astype(np.int32))
+    return factors
+
+
+def masked_extents(
+    extents: Doubles,
+    me: str,
+    secrets: Mapping[str, bytes],
+    scope: bytes,
+    factors: Doubles | float = 1.0,
+    digests: Sequence[bytes] = (),
+) -> bytes:
     """A member's summand. `secrets`: those that it shares with other members, by id. `scope` names sum and members.
 
     Raises AggregationAborted if an extent is too large.
@@ -37,27 +68,42 @@ def masked_extents(extents: Doubles, me: str, secrets: Mapping[str, bytes], scop
     _, exponents = np.frexp(extents)
     rounded = np.where(extents > 0, np.ldexp(1.0, np.maximum(exponents, _SMALLEST)), 0.0)
     rounded[0] = extents[0]  # the weight
-    words = _words(rounded)
+    words = _words(rounded * factors)
     mask = bytearray(words.nbytes)
+    tags = np.zeros(len(digests), _TAG)
     binding = Binding(scope, "", _NAME)
     for other, secret in secrets.items():
         draw(secret, binding, memoryview(mask))
         words.add(mask, subtract=other < me)
-    return words.content()
+        tags ^= _tags(hashlib.blake2b(scope, key=secret, digest_size=32, person=b"compare").digest(), digests)
+    return words.content() + tags.tobytes()
+
+
+def _tags(key: bytes, digests: Sequence[bytes]) -> np.ndarray[tuple[int], np.dtype[np.uint64]]:
+    hashes = (
+        hashlib.blake2b(digest, key=key, digest_size=_TAG.itemsize, salt=number.to_bytes(4, "little")).digest()
+        for number, digest in enumerate(digests)
+    )
+    return np.frombuffer(b"".join(hashes), _TAG)
 
 
 def total_ranges(summands: Iterable[bytes], count: int) -> bytes:
-    """The `count` ranges from the summands of all members, packed. Raises RemoteProtocolError."""
+    """The `count` ranges from the summands of all members, packed. Raises RemoteProtocolError.
+
+    One number for each comparison follows them: 0 if all members have the same value, and 1 otherwise.
+    """
     words = _words(np.zeros(count))
+    summands = list(summands)
     try:
         for summand in summands:
-            words.add(summand)
+            words.add(summand[: words.nbytes])
+        tags = np.stack([np.frombuffer(summand[words.nbytes :], _TAG) for summand in summands])
     except ValueError as error:
         raise RemoteProtocolError("a member has sent extents of the wrong size") from error
     ranges = np.array(words.total().reals[_NAME], dtype=np.float64)
     if not ((ranges >= 0) & (ranges < _LARGEST_RANGE)).all():
         raise RemoteProtocolError("the masks on the ranges of the sum do not cancel; a member has sent invalid ones")
-    return packed_ranges(ranges)
+    return packed_ranges(np.append(ranges, np.bitwise_xor.reduce(tags) != 0))
 
 
 def _words(extents: Doubles) -> SumWords:

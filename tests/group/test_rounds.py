@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+import subprocess
+import sys
 from contextlib import nullcontext, suppress
+from importlib.util import find_spec
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -167,19 +171,9 @@ async def test_a_tree_is_loaded_in_place_as_far_as_it_can_be():
 
 
 @pytest.mark.slow
-async def test_a_tree_of_jax_is_replaced_and_never_changed():
-    jax = pytest.importorskip("jax")
-
-    async def program(group, number):
-        first = {"layer": {"w": jax.numpy.zeros(2)}}
-        rounds = group.rounds(first, 2)
-        async for each in rounds:
-            each.state = jax.tree.map(lambda leaf: leaf + number, each.state)
-            await each.average()
-        assert isinstance(rounds.state["layer"]["w"], jax.Array)
-        return first["layer"]["w"].tolist(), rounds.state["layer"]["w"].tolist()
-
-    assert await Hosts(3).run(program) == [([0, 0], [2, 2])] * 3
+@pytest.mark.skipif(find_spec("jax") is None, reason="needs JAX")
+def test_arrays_of_jax_are_trees():
+    subprocess.run([sys.executable, "-m", "tests.group.with_jax"], cwd=Path(__file__).parents[2], check=True)
 
 
 async def test_a_wrong_velocity_is_refused(monkeypatch):

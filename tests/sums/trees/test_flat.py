@@ -70,14 +70,6 @@ def test_a_state_dict_keeps_the_versions_of_its_modules():
     model.load_state_dict(found)
 
 
-@pytest.mark.slow
-def test_arrays_of_jax_stay_so():
-    jax = pytest.importorskip("jax")
-    tree = {"w": jax.numpy.arange(4.0).reshape(2, 2), "half": jax.numpy.ones(3, jax.numpy.bfloat16)}
-    for name, found in again(tree).items():
-        assert isinstance(found, jax.Array) and found.dtype == tree[name].dtype and (found == tree[name]).all()
-
-
 def test_libraries_and_the_order_of_a_dict_do_not_change_the_bytes():
     one = FlatTree.of({"a": torch.ones(2), "b": 3})
     other = FlatTree.of({"b": np.int64(3), "a": np.ones(2, np.float32)})

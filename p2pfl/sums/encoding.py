@@ -6,7 +6,9 @@ around. protocols/ranges.py adds the extents without showing them.
 
 The integers are signed, so zero is exact. An entry of a large tensor takes one word, and is rounded at random, which is
 exact on average. An entry of a *wide* tensor takes further words, and is rounded up. So the mean change of a variance
-is never below the true one, and the variance cannot become negative.
+is never rounded below the true one, and the variance cannot become negative.
+
+The words are finer than a model's numbers, so a member covers the entries that it has changed; see last_places.py.
 
     the first word of each entry | the further words of those that are wide | weight, loss, clipped share | zeros
 
@@ -20,13 +22,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pfl.errors import AggregationAborted, RemoteProtocolError, require
+from p2pfl.sums.last_places import NOISE_BYTES, Singles, covered, last_place, last_places, significant_bits
 from p2pfl.wire.memory import allocate
 
 __all__ = [
@@ -144,6 +147,8 @@ class WeightedVector:
     loss: float = math.nan
     base: Floats | None = None
     """If given, the contribution is `vector` less this one. It may be shorter, and then counts as 0 beyond its end."""
+    origin: Floats | None = field(default=None, kw_only=True)
+    """The model before training. Entries that differ from it get noise in their last place. It may be shorter."""
 
     def entries(self, places: slice, space: Floats) -> Floats:
         """The contribution at these places: a view of `vector`, or else of the start of `space`."""
@@ -156,12 +161,49 @@ class WeightedVector:
         difference[len(before) :] = entries[len(before) :]
         return difference
 
+    def noise_widths(self, places: slice, entries: Floats, space: Singles) -> Singles | None:
+        """The width of the noise for each of the `entries` at these places; None if they get none.
+
+        It is never more than the change, so an entry that was not changed stays exact. `space` has two rows; the
+        result is a view of the first.
+        """
+        if not (bits := self._covered_bits(places)):
+            return None
+        assert self.origin is not None, "only entries with an origin are covered"
+        values = np.asarray(self.vector[places], np.float32)
+        widths, changes = space[:, : len(values)]
+        if self.origin is not self.base:
+            entries = np.subtract(values, self.origin[places], out=changes)
+        np.abs(entries, out=changes)
+        return np.minimum(last_places(values, bits, widths), changes, out=widths)
+
+    def extent(self, places: slice, space: Floats) -> float:
+        """The largest size of the contribution at these places, with its noise. NaN if an entry is."""
+        extent = _largest(self.entries(places, space))
+        if not 0 < extent < math.inf:
+            return extent
+        return extent + min(self.widest_noise(places), extent) / 2
+
+    def widest_noise(self, places: slice) -> float:
+        """A bound on the `noise_widths` at these places."""
+        bits = self._covered_bits(places)
+        return last_place(_largest(self.vector[places]), bits) if bits else 0.0
+
+    def _covered_bits(self, places: slice) -> int:
+        if self.origin is None or places.stop > len(self.origin):
+            return 0
+        return significant_bits(np.asarray(self.vector[places], np.float32))
+
     def chunks(self, start: int = 0, stop: int | None = None) -> Iterator[Floats]:
         """The contribution in chunks that fit into the cache. Each is valid until the next one is asked for."""
         stop = len(self.vector) if stop is None else stop
         space = np.empty(min(_CHUNK, stop - start), self.vector.dtype)
         for at in range(start, stop, _CHUNK):
             yield self.entries(slice(at, min(at + _CHUNK, stop)), space)
+
+
+def _largest(entries: Floats) -> float:
+    return float(max(entries.max(), -entries.min()))  # both are NaN if an entry is
 
 
 def check_settings(bits: int, clip: float, most_loss: float = 0.0) -> None:
@@ -245,14 +287,16 @@ class ScaledEncoding:
         largest = np.zeros(self.range_count)
         largest[_WEIGHT] = 1.0
         largest[_LOSS] = abs(self.counted_loss(addend.loss))
+        space = np.empty(min(_CHUNK, len(addend.vector)), addend.vector.dtype)
         start = 0
         for number, span in enumerate(self.spans):
             place = _place(number)
-            for chunk in addend.chunks(start, start + span.size):
-                extent = float(max(chunk.max(), -chunk.min()))  # both are NaN if an entry is
+            stop = start + span.size
+            for at in range(start, stop, _CHUNK):
+                extent = addend.extent(slice(at, min(at + _CHUNK, stop)), space)
                 if extent > largest[place] or math.isnan(extent):
                     largest[place] = extent
-            start += span.size
+            start = stop
         return largest * addend.weight
 
     def counted_loss(self, loss: float) -> float:
@@ -330,35 +374,54 @@ class SumGrid:
     def encoding_steps(self, words: Words, addend: WeightedVector, seed: bytes | None) -> Iterator[int]:
         """Write a member's integers into `words`, in steps of a millisecond or less.
 
-        Each step yields the number of leading words that are final. `seed`: secret, for rounding at random. None
-        rounds to the nearest integer.
+        Each step yields the number of leading words that are final. `seed`: secret, for rounding at random and for
+        the noise in the last place. None rounds to the nearest integer, without noise.
         """
         signed = words.view(f"<i{words.itemsize}")
         random = None if seed is None else np.random.SFC64(int.from_bytes(seed, "little"))
         space = np.empty(min(_CHUNK, self._numel), addend.vector.dtype)
-        dither = np.empty(len(space), np.float32)
+        noise_space = np.empty((2, len(space)), np.float32)
         clipped = 0
         for piece in self._pieces():
             if _begins_step(piece):
                 yield piece.first_words.start
             entries = addend.entries(piece.entries, space)
             steps = space[: len(entries)]
+            widths = None
+            if random is not None and not self._is_coarser(piece, addend):
+                widths = addend.noise_widths(piece.entries, entries, noise_space)
             if self.limit < math.inf and addend.weight:
-                bound = self.limit / addend.weight
-                if entries.max() > bound or entries.min() < -bound:
-                    clipped += int(np.count_nonzero(np.abs(entries) > bound))
-                    entries = entries.clip(-bound, bound, out=steps)
+                entries, count = _clipped(entries, widths, self.limit / addend.weight, steps)
+                clipped += count
             if piece.further_words:
+                if random is not None and widths is not None:
+                    entries = entries + widths * (np.random.Generator(random).random(len(widths)) - 0.5)
                 self._encode_wide(signed, piece, entries, addend.weight)
                 continue
-            np.multiply(entries, self._factor(piece, addend.weight), out=steps)
-            steps += 0.5 if random is None else _dither(random, dither[: len(steps)])
-            signed[piece.first_words] = np.floor(steps, out=steps)
-        loss = self.encoding.counted_loss(addend.loss)
-        scalars = np.array([addend.weight, addend.weight * loss, clipped / max(self._numel, 1)])
+            factor = self._factor(piece, addend.weight)
+            np.multiply(entries, factor, out=steps)
+            if random is not None:
+                noise = _dither(random, noise_space[1, : len(steps)])
+                if widths is not None:
+                    noise *= _whole_steps(widths, factor)
+                steps += noise
+            signed[piece.first_words] = np.rint(steps, out=steps)
+        scalars = np.array([addend.weight, self._weighted_loss(addend, random), clipped / max(self._numel, 1)])
         for piece in self._scalar_pieces():
             self._encode_wide(signed, piece, scalars[piece.entries], 1.0)
         signed[self._zeros] = 0
+
+    def _is_coarser(self, piece: _Piece, addend: WeightedVector) -> bool:
+        """Whether a piece has so few bits that rounding at random already covers every last place."""
+        if not self.encoding.bits or piece.further_words:
+            return False
+        return addend.widest_noise(piece.entries) * self._factor(piece, addend.weight) < 1
+
+    def _weighted_loss(self, addend: WeightedVector, random: np.random.SFC64 | None) -> float:
+        loss = self.encoding.counted_loss(addend.loss)
+        if random is None or addend.origin is None:
+            return addend.weight * loss
+        return float(covered(loss, addend.weight, np.random.Generator(random).bytes(NOISE_BYTES)))
 
     def _factor(self, piece: _Piece, weight: float) -> float:
         return weight * self._top / piece.range if piece.range else 0.0
@@ -472,9 +535,28 @@ def _begins_step(piece: _Piece) -> bool:
     return bool(piece.entries.start // _CHUNK < piece.entries.stop // _CHUNK)
 
 
-def _dither(random: np.random.SFC64, out: npt.NDArray[np.float32]) -> npt.NDArray[np.float32]:
-    """Fill `out` with uniform numbers between 0 and 1, with 16 random bits each."""
-    out[:] = np.asarray(random.random_raw(-(-len(out) // 4))).view(np.uint16)[: len(out)]
+def _clipped(entries: Floats, widths: Singles | None, bound: float, space: Floats) -> tuple[Floats, int]:
+    """The entries within ±`bound`, and how many were not. Narrows the `widths` of their noise to fit too."""
+    count = 0
+    if _largest(entries) > bound:
+        count = int(np.count_nonzero(np.abs(entries) > bound))
+        entries = entries.clip(-bound, bound, out=space)
+    if widths is not None:
+        np.minimum(widths, 2 * (bound - np.abs(entries)), out=widths)
+    return entries, count
+
+
+def _dither(random: np.random.SFC64, out: Singles) -> Singles:
+    """Fill `out` with uniform numbers between -1/2 and 1/2, with 16 random bits each."""
+    out[:] = np.asarray(random.random_raw(-(-len(out) // 4))).view(np.int16)[: len(out)]
     out += 0.5
     out *= 2.0**-16
     return out
+
+
+def _whole_steps(widths: Singles, factor: float) -> Singles:
+    """Turn widths of noise into whole steps, at least one. Rounding after such noise has no bias."""
+    widths *= factor
+    np.floor(widths, out=widths)
+    widths += 1
+    return widths

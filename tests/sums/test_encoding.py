@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.privacy.fixed_grid import Encoding
 from p2pfl.privacy.recorded_sums import label_of
+from p2pfl.rounds.secure.session import blurred
 from p2pfl.sums import encoding as module
 from p2pfl.sums.encoding import ScaledEncoding, SumGrid, TensorSpan, WeightedVector, unpacked_ranges
 from p2pfl.sums.protocols.ranges import masked_extents, total_ranges
@@ -19,7 +20,10 @@ SHORT = {"bits": 16, "is_short": True}
 
 
 def ranges_of(encoding, addends):
-    summands = (masked_extents(encoding.extents(each), "me", {}, b"") for each in addends)
+    summands = []
+    for number, addend in enumerate(addends):
+        extents, factors, _ = blurred(encoding, encoding.extents(addend), str(number).encode())
+        summands.append(masked_extents(extents, "me", {}, b"", factors))
     return total_ranges(summands, encoding.range_count)
 
 

@@ -63,6 +63,10 @@ class PartialSharing(Adapt):
         """The shared part of the model in a sent vector."""
         return self.parts.split(vector)["params"]
 
+    def shared_part(self, params: Tensor) -> Tensor:
+        """The entries of a whole model that are sent."""
+        return self._shared.take(params)
+
     def public(self, params: Tensor) -> Tensor:
         return self._private.put(params, self._private.take(self._initial))
 

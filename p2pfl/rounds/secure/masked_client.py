@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,7 +22,7 @@ from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
 from p2pfl.rounds.secure.scores import HiddenScores
-from p2pfl.rounds.secure.session import SecAggContext, SessionInput, grid_of
+from p2pfl.rounds.secure.session import SecAggContext, SessionInput, blurred, grid_of
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.sums.encoding import Doubles, ScaledEncoding, WeightedVector
@@ -58,14 +59,20 @@ class PledgedUpdate:
     reread: Callable[[], Awaitable[Tensor]] | None = None
     """Reads the update from the journal. If it is set, the update leaves the memory when it is encoded."""
     _extents: Doubles | None = None
+    _seed: bytes = b""  # of the last blur
 
     async def extents(self) -> Doubles:
         if self._extents is None:
-            self._extents = await offload(self.context.size, self.context.extents, await self._input())
+            given = await self._input()
+            self._seed = self._seed or given.seed
+            self._extents = await offload(self.context.size, self.context.extents, given)
         return self._extents
 
     async def measurement(self) -> Measurement:
-        return Measurement(await self.extents())
+        extents = await self.extents()
+        self._seed = hashlib.sha256(self._seed).digest()
+        assert isinstance(self.context.way, ScaledEncoding), "a sum with a public scale has no ranges"
+        return blurred(self.context.way, extents, self._seed)
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         context, round = self.context, self.session.round

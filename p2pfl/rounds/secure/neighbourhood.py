@@ -35,10 +35,11 @@ from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sign_extended, u
 from p2pfl.privacy.recorded_sums import label_of
 from p2pfl.rounds.algorithm import RoleState, SeatContext
 from p2pfl.rounds.gossip.catch_up import Lead
+from p2pfl.rounds.gossip.partial import PartialSharing
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import Keys
-from p2pfl.rounds.secure.session import grid_of
+from p2pfl.rounds.secure.session import blurred, grid_of
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
 from p2pfl.sums.encoding import Doubles, Mean, ScaledEncoding, SumGrid, WeightedVector, Words
 from p2pfl.sums.masked.member import AggregationLeft, signer_of
@@ -321,7 +322,7 @@ class SummingMixer(Stepping):
         party = Neighbour(
             session, signer_of(node), self._admitting(node), members, whole=self._whole and not self._regroups
         )
-        addend = WeightedVector(shared.numpy(), topology_weights(graph, seat)[self._seat])
+        addend = self._addend(shared, topology_weights(graph, seat))
         encoding = self._encoding(request.round, seat)
         self._pledged[seat] = _Pledge(party, request.round, addend, encoding, encoding.extents(addend), members)
         return Keys(party.advert.keys, party.advert.signature)
@@ -332,7 +333,8 @@ class SummingMixer(Stepping):
             pledge.party.join([AdvertisedKeys(*each) for each in request.adverts])
             if self._regroups:
                 self._attend(seat, pledge)
-            return MaskedExtents(pledge.party.measure(range(len(request.adverts)), pledge.extents))
+            measurement = blurred(pledge.encoding, pledge.extents, signer_of(peer.node).draw(SEED_BYTES))
+            return MaskedExtents(pledge.party.measure(range(len(request.adverts)), *measurement))
 
     @GiveMasked.handler
     async def give(self, request: GiveMasked, peer: Peer) -> Masked:
@@ -367,6 +369,16 @@ class SummingMixer(Stepping):
             if isinstance(error, AggregationAborted):
                 peer.node.emit(AggregationLeft.because(pledge.round + 1, error))
             raise
+
+    def _addend(self, shared: Tensor, weights: Mapping[int, float]) -> WeightedVector:
+        """Our model in a sum with these weights. Only unequal ones can tell its addends apart; see last_places.py."""
+        addend = WeightedVector(shared.numpy(), weights[self._seat])
+        if len(set(weights.values())) == 1:
+            return addend
+        origin = self._learner.model.initial
+        if isinstance(self._steps, PartialSharing):
+            origin = self._steps.shared_part(origin)
+        return replace(addend, origin=origin.numpy())
 
     def _attend(self, seat: int, pledge: _Pledge) -> None:
         """Note the seats that a neighbour's list leaves out. Raises AggregationAborted unless that is safe."""

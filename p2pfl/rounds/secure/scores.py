@@ -3,6 +3,7 @@
 A sum has the clients that are there, at least three. Two sums for one model would show exactly the metrics of those
 that are in only one of them, so a client adds its metrics of a model to the sum of one list of members only. For the
 same reason, a client that lacks a metric adds a huge random number in its place, which hides the total of the others.
+A total has far more bits than a metric, so each client covers the last place of its own; see sums/last_places.py.
 
 Sums for different models can still be compared. Those before and after a client leaves or returns show its number of
 examples, and its metrics as closely as the two models are alike.
@@ -25,6 +26,7 @@ from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.client import Outbox
 from p2pfl.rounds.server.strategy import PersonalModelTraining
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey, bulk, bytes_of
+from p2pfl.sums.last_places import NOISE_BYTES, covered
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import PairMasks, SignedKey, Summand, SumWords
@@ -44,7 +46,11 @@ class HiddenRating:
         """`scope`: all that the members must agree on, such as the model. `sites`: the most members."""
         self._masks, self._rows, self._sites = PairMasks(scope, signer), rating.num_examples, sites
         self.advert = self._masks.advert
-        known = {name: total for name, value in rating.metrics.items() if abs(total := value * self._rows) < _LARGEST}
+        known = {
+            name: covered(value, self._rows, signer.draw(NOISE_BYTES))
+            for name, value in rating.metrics.items()
+            if abs(value * self._rows) < _LARGEST
+        }
         totals = {
             name: [known.get(name, Fraction(int.from_bytes(signer.draw(_RANDOM_BYTES)), 1 << 64))] for name in names
         }

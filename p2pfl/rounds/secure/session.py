@@ -43,17 +43,20 @@ from p2pfl.sums.encoding import (
     unpacked_ranges,
 )
 from p2pfl.sums.protocols.additive import MAX_CLIENTS
+from p2pfl.sums.protocols.ranges import Measurement, blur
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
 from p2pfl.sums.thresholds import Resilience, plan
 from p2pfl.sums.vectors import words_of, words_schema
 from p2pfl.wire.tensor import Schema, Tensors
 
-__all__ = ["SecAggContext", "SessionInput", "distributed", "grid_of"]
+__all__ = ["SecAggContext", "SessionInput", "blurred", "distributed", "grid_of"]
 
 _MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message
 _MAX_OPEN = 256  # per session of an open course
 _LEAST_CLIENTS = 3
+_WIDE_BLUR_BITS = 3  # which words of 30 bits can spare, since a float32 has 24
+_FEW_CLIENTS = 16  # more of them hide each other's extents, and need those bits for their rounding errors
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +85,10 @@ class SessionInput:
 
     @property
     def addend(self) -> WeightedVector:
-        """The same numbers for an encoding without noise."""
+        """The same numbers for an encoding without shared noise."""
         base = None if self.base is None else self.base.numpy()
-        return WeightedVector(self.update.numpy(), self.weight, math.nan if self.loss is None else self.loss, base)
+        loss = math.nan if self.loss is None else self.loss
+        return WeightedVector(self.update.numpy(), self.weight, loss, base, origin=base)
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +218,17 @@ def _noisy_mean(way: Distributed, total: WordSource, clients: int, session: Aggr
     vector = mean.vector.astype(np.float32)
     vector[: len(base)] += base.numpy()
     return replace(mean, vector=vector)
+
+
+def blurred(encoding: ScaledEncoding, extents: Doubles, seed: bytes) -> Measurement:
+    """A member's part in one total of ranges, from a secret seed.
+
+    The weight stays exact. Clipping and the check for a dominating site need its total, which the sum shows anyway.
+    """
+    has_spare_bits = not encoding.bits and encoding.members <= _FEW_CLIENTS
+    factors = blur(b"blur" + seed, len(extents), _WIDE_BLUR_BITS if has_spare_bits else 1)
+    factors[0] = 1.0
+    return Measurement(extents, factors)
 
 
 @lru_cache(maxsize=4)  # the nodes of a simulation all need the same one

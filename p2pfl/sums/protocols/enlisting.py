@@ -43,6 +43,7 @@ class ListedClient(ABC):
         self._signer = signer
         self._floors = floors
         self._roster: SessionRoster | None = None
+        self._factors: dict[bytes, Doubles | float] = {}  # of the ranges, by the scope of their masks
 
     @property
     def roster(self) -> SessionRoster:
@@ -66,7 +67,9 @@ class ListedClient(ABC):
         if self.me not in chosen or not is_enough or len(partners) + 1 < roster.plan.threshold:
             raise AggregationAborted(f"the ranges are asked of {len(chosen)} clients, which is too few to hide ours")
         secrets = {peer: self._agreed(peer) for peer in partners}
-        return masked_extents(extents, self.me, secrets, roster.sid + digest_of(chosen), factors, digests)
+        scope = roster.sid + digest_of(chosen)
+        factors = self._factors.setdefault(scope, factors)  # two blurs under the same masks would show the extents
+        return masked_extents(extents, self.me, secrets, scope, factors, digests)
 
     @abstractmethod
     def wipe(self) -> None:

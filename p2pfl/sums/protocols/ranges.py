@@ -14,6 +14,8 @@ cancel only if all members have the same one.
 from __future__ import annotations
 
 import hashlib
+import math
+import struct
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -28,6 +30,8 @@ __all__ = ["Measurement", "blur", "masked_extents", "total_ranges"]
 
 _NAME = "extents"
 _SMALLEST = -64  # the exponent of the smallest number in an exact sum
+_REAL_BYTES = 24  # of a number in an exact sum
+_BLURRED_BITS = 20  # the leading bits of an extent, which `blur` is sure to cover
 _LARGEST_EXTENT = 2.0**100
 _LARGEST_RANGE = 2.0**120
 _TAG = np.dtype("<u8")  # of a comparison
@@ -46,9 +50,8 @@ class Measurement(NamedTuple):
 
 def blur(seed: bytes, count: int, bits: int = 1) -> Doubles:
     """Factors from 1 to 2^bits, from a secret seed. Each power of two is as likely as the others."""
-    words = np.frombuffer(hashlib.shake_256(seed).digest(8 * count), "<u4").reshape(2, count)
-    factors: Doubles = np.ldexp(1 + words[0] / 2**32, (words[1] % bits).astype(np.int32))
-    return factors
+    pairs = struct.iter_unpack("<II", hashlib.shake_256(seed).digest(8 * count))
+    return np.array([math.ldexp(1 + fraction / 2**32, power % bits) for fraction, power in pairs])
 
 
 def masked_extents(
@@ -69,6 +72,8 @@ def masked_extents(
     rounded = np.where(extents > 0, np.ldexp(1.0, np.maximum(exponents, _SMALLEST)), 0.0)
     rounded[0] = extents[0]  # the weight
     words = _words(rounded * factors)
+    if isinstance(factors, np.ndarray):
+        words.add(_low_bits(rounded, factors))
     mask = bytearray(words.nbytes)
     tags = np.zeros(len(digests), _TAG)
     binding = Binding(scope, "", _NAME)
@@ -77,6 +82,17 @@ def masked_extents(
         words.add(mask, subtract=other < me)
         tags ^= _tags(hashlib.blake2b(scope, key=secret, digest_size=32, person=b"compare").digest(), digests)
     return words.content() + tags.tobytes()
+
+
+def _low_bits(rounded: Doubles, factors: Doubles) -> bytes:
+    """Secret bits below those of each blurred extent. Else the zeros at the end of a total would show the smallest."""
+    noise = hashlib.shake_256(factors.tobytes()).digest(_REAL_BYTES * len(factors))
+    filled = []
+    for at, (extent, factor) in enumerate(zip(rounded.tolist(), factors.tolist(), strict=True)):
+        drawn = int.from_bytes(noise[_REAL_BYTES * at : _REAL_BYTES * (at + 1)])
+        room = int(math.ldexp(extent, -_SMALLEST - _BLURRED_BITS))
+        filled.append(drawn % room if room and factor > 1 else 0)
+    return b"".join(each.to_bytes(_REAL_BYTES, "little") for each in filled)
 
 
 def _tags(key: bytes, digests: Sequence[bytes]) -> np.ndarray[tuple[int], np.dtype[np.uint64]]:

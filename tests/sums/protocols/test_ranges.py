@@ -5,7 +5,7 @@ import pytest
 
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.sums.encoding import unpacked_ranges
-from p2pfl.sums.protocols.ranges import masked_extents, total_ranges
+from p2pfl.sums.protocols.ranges import blur, masked_extents, total_ranges
 from tests.sums.session import play
 
 
@@ -53,6 +53,18 @@ def test_a_summand_shows_only_the_power_of_two():
     client = shared()[1][0]
     small, large, larger = (client.measure(range(6), np.array([5.0, each])) for each in (4.1, 7.9, 8.1))
     assert small == large != larger
+
+
+def test_a_member_blurs_only_once_under_the_same_masks():
+    client = shared()[1][0]
+    first, second = (client.measure(range(6), extents_of(0), blur(seed, 4)) for seed in (b"one", b"other"))
+    assert first == second
+
+
+def test_the_last_bits_of_a_blurred_summand_do_not_show_its_size():
+    """The leader has the total with all bits, and it would end with the zeros of the smallest summand."""
+    summand = masked_extents(np.full(50, 3.0), "me", {}, b"", blur(b"seed", 50))
+    assert 10 < sum(byte % 2 for byte in summand[::24]) < 40
 
 
 @pytest.mark.parametrize("members", [[0, 1], [0, 1, 2], [1, 2, 3, 4, 5]])

@@ -50,6 +50,7 @@ nav:
   - Explanation:
       - Architecture: explanation/architecture.md
       - Privacy and threats: explanation/privacy.md
+      - What the members of a group learn: explanation/group-secrets.md
       - Faults: explanation/faults.md
       - Results: explanation/results.md
   - Reference:

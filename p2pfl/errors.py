@@ -291,6 +291,10 @@ class AggregationAborted(CourseError):
         self.culprits = culprits
 
 
+class SumOverflow(AggregationAborted):
+    """The result of a group's step does not fit its type. Its callers get InvalidTree, since repeating cannot help."""
+
+
 class MethodFailed(CourseError):
     """The code of a method on tables has raised an exception, which is the `__cause__`. No site is blamed."""
 

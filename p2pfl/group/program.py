@@ -21,7 +21,7 @@ from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.member import GroupMember
 from p2pfl.group.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
 from p2pfl.offload import offload
-from p2pfl.sums.trees.encoding import TreeAddend, check_values
+from p2pfl.sums.trees.values import TreeAddend, check_values
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, values_of
 from p2pfl.sums.vectors import Vector
@@ -236,9 +236,9 @@ class Program:
 
 
 def _norm(layout: TreeLayout, content: Vector) -> float:
-    """The Euclidean norm of the floats in a flat tree."""
+    """The Euclidean norm of the finite floats in a flat tree."""
     norms = [
-        np.linalg.norm(values_of(entries[chunk], leaf.dtype).astype(np.float64))
+        np.linalg.norm(np.nan_to_num(values_of(entries[chunk], leaf.dtype).astype(np.float64), neginf=0.0))
         for leaf, entries in layout.views(content)
         for chunk in chunks_of(len(entries))
         if leaf.dtype in FLOATS

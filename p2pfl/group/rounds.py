@@ -133,6 +133,7 @@ class GroupRounds(Generic[ModelT]):
         self._round = GroupRound(self, number)
         self._has_averaged = False
         self._unsent = None
+        self._program.history.is_mean_lost = False
         return self._round
 
     async def _open(self) -> None:
@@ -245,6 +246,7 @@ class GroupRounds(Generic[ModelT]):
                 common = await program.ask(call, form)
             except SumLost:
                 self._unsent = FlatTree.of(self._model.tree()).content
+                program.history.is_mean_lost = True
                 program.member.node.emit(MeanLost(round.number))
                 common = self._common
             except TooFewMembers:

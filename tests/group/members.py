@@ -42,8 +42,10 @@ def once(monkeypatch, owner, name, fault):
 class Hosts:
     """Host number n listens at `host{n}`. With a folder, it keeps its identity and its state over restarts."""
 
-    def __init__(self, count: int, folder: Path | None = None, latency: float = 0.0, **options: Any) -> None:
-        self.network = MemoryNetwork(delay=lambda *_: latency)
+    def __init__(
+        self, count: int, folder: Path | None = None, latency: float = 0.0, watch: Any = None, **options: Any
+    ) -> None:
+        self.network = MemoryNetwork(delay=lambda *_: latency, watch=watch)
         self.addresses = [f"host{number}" for number in range(count)]
         self.folder = folder
         self.options = options

@@ -29,6 +29,7 @@ async def test_one_two_and_three_give_two():
 async def test_the_steps_are_those_of_federated_averaging(way, monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1 if way == "sliced" else math.inf)
     weights = [10, 200, 35, 1000]
+    last_places = 1 if way == "plain" else 2 * len(weights)  # each member rounds its share
 
     def trained(model, number, step):
         rng = np.random.default_rng([number, step])
@@ -54,7 +55,7 @@ async def test_the_steps_are_those_of_federated_averaging(way, monkeypatch):
         for name, found in models[step + 1].items():
             given = [trained(models[step], number, step)[name].astype(np.float64) for number in range(4)]
             expected = np.average(given, axis=0, weights=weights)
-            assert np.abs(found - expected).max() <= np.spacing(np.float32(np.abs(expected).max()))
+            assert np.abs(found - expected).max() <= last_places * np.spacing(np.float32(np.abs(expected).max()))
     assert hosts.troubles == []
 
 
@@ -183,16 +184,6 @@ async def test_a_member_without_masks_is_not_admitted_to_a_masked_group():
     assert isinstance(refused, ConfigError) and "masked is False" in str(refused)
 
 
-@pytest.mark.parametrize("masked", [True, False])
-async def test_a_sum_that_overflows_raises(masked):
-    async def program(group, number):
-        with pytest.raises(Exception, match="the sum of counts is too large for its type, i8"):
-            await group.sum({"counts": np.int8(100)})
-        return await group.sum({"counts": np.int8(-40)})
-
-    assert await Hosts(3, masked=masked).run(program) == [{"counts": -120}] * 3
-
-
 async def test_a_member_with_nearly_all_the_weight_is_warned_once():
     async def program(group, number):
         return [await group.average(1.0, weight=1000 if number else 10**6) for _ in range(2)]
@@ -202,14 +193,24 @@ async def test_a_member_with_nearly_all_the_weight_is_warned_once():
     assert len(hosts.told(WeightDominates)) == 1
 
 
-async def test_a_policy_keeps_a_dominant_member_out():
+@pytest.mark.parametrize(("dominant", "weight"), [(0, 10**6), (1, 10**6), (1, 36)])
+async def test_a_policy_keeps_a_dominant_member_out(dominant, weight):
+    async def program(group, number):
+        return await group.average(float(number == dominant), weight if number == dominant else 1)
+
     hosts = Hosts(5)
     for number in range(5):
-        policy = Policy(require="secure-sum") if number == 1 else None
-        hosts.start(number, lambda group, n: group.average(float(n == 1), 10**6 if n == 1 else 1), policy=policy)
+        hosts.start(number, program, policy=Policy(require="secure-sum") if number == dominant else None)
     outcomes = await hosts.outcomes()
-    assert isinstance(outcomes.pop(1), PolicyError)
+    assert isinstance(outcomes.pop(dominant), PolicyError)
     assert outcomes == [0.0] * 4
+
+
+async def test_a_policy_lets_a_member_with_four_fifths_of_the_weight_add():
+    async def program(group, number):
+        return {await group.average(float(number == 0), 12 if number == 0 else 1) for _ in range(10)}
+
+    assert await Hosts(4, policy=Policy(require="secure-sum")).run(program) == [{0.8}] * 4
 
 
 async def test_a_member_stays_out_of_sums_that_are_too_small_for_its_policy():

@@ -273,6 +273,31 @@ async def test_a_lost_mean_is_repeated_with_further_training(monkeypatch):
     assert [loss for _, round, at, loss, _ in program.log if (round, at) == (1, "evaluated")] == [1] * 3 + [3] * 3
 
 
+async def test_after_a_lost_mean_the_metrics_of_the_same_model_are_not_added_again(monkeypatch):
+    async def kill_two(go_on):
+        for number in ((hosts.leader + 1) % 5, (hosts.leader + 2) % 5):
+            await hosts.kill(number)
+        await go_on()
+
+    async def program(group, number):
+        model, seen = {"w": 0.0}, []
+        async for each in group.rounds(model, 2):
+            each.state["w"] += 1
+            if len(seen) == 2 and group.is_leader:
+                once(monkeypatch, MaskedSum, "_reveal", kill_two)
+            await each.average()
+            for _ in range(2):
+                await group.sum(number + each.state["w"])
+                seen.append((len(group.contributors), group.counted))
+        return seen
+
+    hosts = Hosts(5)
+    for number in range(5):
+        hosts.start(number, program)
+    await until(lambda: len(hosts.tasks) == 3)
+    assert await hosts.outcomes() == [[(5, True)] * 2 + [(5, False)] * 2 + [(3, True)] * 2] * 3
+
+
 async def test_a_change_that_was_being_revealed_is_not_added_again_after_a_restart_of_all(tmp_path, monkeypatch):
     async def power_cut(go_on):
         revealed.set()

@@ -3,23 +3,30 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from p2pfl.errors import AggregationAborted, P2pflError, PolicyError
+import numpy as np
+
+from p2pfl.errors import AggregationAborted, InvalidTree, P2pflError, PolicyError
 from p2pfl.group.calls.commits import TreeSum
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import LoopEnd, LoopTerms, StepResult
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
-from p2pfl.sums.encoding import Doubles
+from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
-from p2pfl.sums.trees.encoding import TreeAddend
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.values import TreeAddend
 
 __all__ = ["CallVector", "GroupCall", "WeightDominates"]
+
+_SECRET_BYTES = 32
+_LEAST_UNPACKED = 1 - 2**-7  # of a range, which was rounded up to bfloat16
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +37,8 @@ class WeightDominates(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member has {self.share:.0%} of the weight of the mean, which is therefore nearly its own "
-            "value; pass a weight nearer to the others'"
+            f"WARNING: this member has up to {self.share:.0%} of the weight of the mean, which is therefore nearly "
+            "its own value; pass a weight nearer to the others'"
         )
 
 
@@ -95,36 +102,55 @@ class CallVector:
     minimums: SiteMinimums
     warns: bool
     """Whether to report a weight that dominates."""
-    _extents: Doubles | None = None
-
-    async def extents(self) -> Doubles:
-        if self._extents is None:
-            self._extents = await on_thread_if(
-                self.sum.is_long, self.sum.encoding.extents, self.call.addend, self.sum.base
-            )
-        return self._extents
+    _measured: Measurement | None = None
 
     async def measurement(self) -> Measurement:
-        return Measurement(await self.extents())
+        with self._ending_call():
+            self._measured = await on_thread_if(
+                self.sum.is_long, self.sum.encoding.measurement, self.call.addend, self.sum.base, self._secret()
+            )
+        return self._measured
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         encoding = self.sum.encoding
+        addend = self.call.addend
+        if (own := self._measured) is None:
+            raise AggregationAborted("the ranges of the sum were found without this member")
         unpacked = encoding.ranges(ranges)
-        if not (await self.extents() <= unpacked).all():
-            raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
-        self._check_share(self.call.addend.weight / encoding.total_weight(unpacked))
+        with self._ending_call():
+            await on_thread_if(self.sum.is_long, encoding.check, addend, own, unpacked)
+        self._check_share(_most_share(own, float(unpacked[0])))
         words = self.sum.session.terms.ring.empty(encoding.words)
-        return EncodingPass(words, encoding.encoding_steps(words, self.call.addend, self.sum.base, unpacked))
+        return EncodingPass(words, encoding.encoding_steps(words, addend, self.sum.base, unpacked, self._secret()))
+
+    def _secret(self) -> bytes:
+        return signer_of(self.node).draw(_SECRET_BYTES)
+
+    @contextmanager
+    def _ending_call(self) -> Iterator[None]:
+        """Give an error to the caller. The leader learns only that this member is out."""
+        try:
+            yield
+        except InvalidTree as error:
+            self.call.outcome = error
+            raise AggregationAborted("this member's value cannot be added") from None
 
     def _check_share(self, share: float) -> None:
         if share < NEARLY_ALL:
             return
         if self.minimums.forbids_unequal_sums:
             self.call.outcome = PolicyError(
-                f"weight is {share:.0%} of the total, so the mean would be nearly this member's own value; pass a "
-                "weight nearer to the others', or set unequal_sums in the policy"
+                f"weight is up to {share:.0%} of the total, so the mean would be nearly this member's own value; pass "
+                "a weight nearer to the others', or set unequal_sums in the policy"
             )
             raise AggregationAborted("this member's policy keeps it out of the sum")
         self.call.dominates = True
         if self.warns:
             self.node.emit(WeightDominates(share))
+
+
+def _most_share(own: Measurement, blurred_total: float) -> float:
+    """The largest share of the weight that a member may have. Each other one has at most doubled its weight."""
+    weight = float(own.extents[0])
+    others = blurred_total * _LEAST_UNPACKED - weight * float(np.ravel(own.factors)[0])
+    return weight / (weight + max(others, 0) / 2)

@@ -25,7 +25,7 @@ from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.history import CallHistory, Outcome, ambiguous
-from p2pfl.group.calls.identity import Position
+from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.calls.step_messages import (
     BeginSum,
@@ -53,6 +53,7 @@ from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.vectors import words_schema
 from p2pfl.text import plain
 
 __all__ = ["GroupCaller"]
@@ -80,7 +81,7 @@ class GroupCaller(HoldingMember):
         """Whether the others are to go on without this member, until its next call."""
         self._node = node
         self._commits = commits
-        commits.held_total = self.held_total
+        commits.holder = self
         self._consensus = commits.consensus
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
         self._is_masked = is_masked
@@ -141,6 +142,12 @@ class GroupCaller(HoldingMember):
     @property
     def _open_call(self) -> GroupCall | None:
         return self._call if self._call is not None and self._call.outcome is None else None
+
+    @property
+    def revealed_call(self) -> CallId | None:
+        """The open call, if this member has helped to reveal a sum with its value."""
+        call = self._open_call
+        return call.id if call is not None and self._answered in call.sessions else None
 
     def _end(self, call: GroupCall, outcome: Outcome) -> None:
         call.outcome = outcome
@@ -265,6 +272,7 @@ class GroupCaller(HoldingMember):
             return MemberKeys(b"", "")
         tree_sum = self._commits.begin_sum(request.session, call.id, call.layout)
         self.slicer = self._commits.slicer if tree_sum.encoding.words >= slicing.SLICED_FROM else None
+        self._node.expect(*words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))  # from a later leader
         client = Client(tree_sum.session, signer_of(self._node), self._minimums)
         vector = CallVector(self._node, call, tree_sum, self._minimums, warns=not self._has_dominated)
         self._pledge = SessionPledge(client, vector, call.ticket, call.basis, peer.id)
@@ -326,8 +334,10 @@ class GroupCaller(HoldingMember):
         await self._consensus.obey(peer)
         if (call := self._open_call) is not None and not {call.ticket, *call.sessions}.isdisjoint(request.sessions):
             self._leave()
-            cause = f"step {self._commits.state.step + 1} is lost ({plain(request.reason[:_MAX_QUOTED])})"
-            self._end(call, SumLost(f"{cause}; go on with new values, since the same ones could be subtracted"))
+            reason = plain(request.reason[:_MAX_QUOTED])
+            cause = f"step {self._commits.state.step + 1} is lost ({reason})"
+            lost = SumLost(f"{cause}; go on with new values, since the same ones could be subtracted")
+            self._end(call, InvalidTree(reason) if request.is_invalid else lost)
         self._report_again()
         return StateVersion(self._commits.state.version)
 

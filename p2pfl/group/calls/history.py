@@ -33,6 +33,8 @@ class CallHistory:
         """An earlier end of the present loop, beyond which this program goes on."""
         self.is_loop_abandoned = False
         """Whether too few members are left in the present loop."""
+        self.is_mean_lost = False
+        """Whether the mean of the present round is lost, so that the model is the same as after the round before."""
         self._run = run
         self._last = 0  # the version of the last result
         self._given: dict[str, int] = {}  # the same, by key; 0 once the program has gone back before it
@@ -125,6 +127,9 @@ class CallHistory:
         is_over = self._is_over(common, position.round)
         if call.id.operation == "round.average":
             return common if is_averaged or is_over else None
+        earlier = state.results.get(call.id.key)
+        if self.is_mean_lost and earlier is not None and earlier.version > common.version:
+            return earlier  # a second sum of this model's metrics would show those of the members that are gone
         latest = [result for result in state.results.values() if result.call.position.stage == position.stage][-1]
         if latest.call.position >= position and (is_averaged or latest.version > self._last):
             return self.stored(call, state)

@@ -10,8 +10,10 @@ from collections.abc import Collection
 
 import numpy as np
 
-from p2pfl.errors import AggregationAborted
-from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, stored, values_of
+from p2pfl.errors import SumOverflow
+from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, values_of
+from p2pfl.sums.trees.rounding import Dither, stored_at_random
+from p2pfl.sums.trees.values import has_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
 
@@ -31,8 +33,11 @@ class OuterMomentum:
             tuple(leaf if leaf.dtype == "f64" else TensorSpec(leaf.name, "f32", leaf.shape) for leaf in moving)
         )
 
-    def step(self, mean: Vector, base: Vector, velocity: Vector | None) -> Vector:
-        """Move `mean` on in place, and return the next velocity. Raises AggregationAborted if a leaf overflows."""
+    def step(self, mean: Vector, base: Vector, velocity: Vector | None, number: int) -> Vector:
+        """Move `mean` on in place, and return the next velocity. Raises SumOverflow if a leaf overflows.
+
+        `number`: differs from round to round, so that rounding at random does.
+        """
         if velocity is None:
             velocity = np.zeros(self.velocity_layout.nbytes, np.uint8)
         following = self.velocity_layout.blank()
@@ -42,12 +47,16 @@ class OuterMomentum:
             if not moves:
                 continue
             (_, old), (_, new) = next(speeds)
+            if has_infinity(entries, leaf) or has_infinity(before, leaf):  # a mask, which nobody trains
+                new[:] = 0
+                continue
+            dither = Dither(number.to_bytes(8, "little"))
             for chunk in chunks_of(len(entries)):
                 values = values_of(entries[chunk], leaf.dtype).astype(np.float64)
                 change = values - values_of(before[chunk], leaf.dtype)
                 speed = self._momentum * old[chunk].astype(np.float64) + change
                 new[chunk] = speed
-                entries[chunk] = stored(values + self._momentum * speed, leaf.dtype)
+                entries[chunk] = stored_at_random(values + self._momentum * speed, leaf.dtype, dither)
                 if not np.isfinite(values_of(entries[chunk], leaf.dtype)).all():
-                    raise AggregationAborted(f"{leaf.name} grows too large for its type; lower the momentum")
+                    raise SumOverflow(f"{leaf.name} grows too large for its type; lower the momentum")
         return following

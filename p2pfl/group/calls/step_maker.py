@@ -11,14 +11,16 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
-from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
+from p2pfl.errors import AggregationAborted, P2pflError, RemoteError, RemoteProtocolError, SumOverflow
 from p2pfl.group.agreement.held_sums import FinishableSum
 from p2pfl.group.agreement.spread_sums import spread_stage
+from p2pfl.group.agreement.witnesses import TooFewWitnesses
 from p2pfl.group.calls.commits import Commits, TreeSum, outer_step
 from p2pfl.group.calls.identity import CallId
-from p2pfl.group.calls.results import Loop, LoopTerms, StepResult
+from p2pfl.group.calls.results import GroupState, Loop, LoopTerms, StepResult
 from p2pfl.group.calls.step_messages import (
     BeginSum,
     FetchTree,
@@ -38,15 +40,18 @@ from p2pfl.node.replies import Replies
 from p2pfl.node.stragglers import StragglerWatch
 from p2pfl.offload import offload
 from p2pfl.sums.encoding import WordSource
+from p2pfl.sums.masked.leader import WrongShares
 from p2pfl.sums.masked.member import MaskingMember, signer_of
+from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.protocols.enlisting import session_nonce
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.retries import Retries
 from p2pfl.sums.secagg import AdvertisedKeys
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.recipe import Recipe
-from p2pfl.sums.trees.encoding import TreeAddend, TreeEncoding
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.plain import plain_result, unequal_infinities
+from p2pfl.sums.trees.values import TreeAddend, unequal_infinity
 from p2pfl.sums.vectors import Vector, hash_of
 from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
@@ -112,8 +117,8 @@ class StepMaker:
         """Whether a step is under way."""
         self.reports: dict[str, ReportStatus] = {}
         """The last report of each member, by id. It is dropped when the member's call is ended."""
-        self.lost: dict[str, str] = {}
-        """The sessions that this node has given up, with the reasons."""
+        self.lost: dict[str, GiveUpSums] = {}
+        """The sessions that this node has given up, with the request that says so."""
         self._node = node
         self._commits = commits
         self._member = member
@@ -121,6 +126,7 @@ class StepMaker:
         self._is_masked = is_masked
         self._slicing = slicing.Slicing(commits.slicer)
         self._failures: dict[str, str] = {}  # of members in this attempt, by id
+        self._warned: set[str] = set()  # the ids of those that have sent wrong shares in the last finished sum
         self.retries: Retries[str] = Retries(_MAX_PAUSE_SECONDS)
         """Knows the ids of the members that the next attempt should do without."""
 
@@ -155,7 +161,9 @@ class StepMaker:
         try:
             outcome = await adding
             after = state.after(await self._result(step, outcome))
-            await self._commits.propose(self._node, after, outcome.recipe)
+            await self._propose(step, after, outcome.recipe)
+        except SumOverflow:  # its callers have been told
+            pass
         except (AggregationAborted, RemoteProtocolError) as error:
             await self._retry(step, state.step + 1, error)
         else:
@@ -163,6 +171,19 @@ class StepMaker:
         finally:
             self.is_busy = False
             self._node.notify_change()
+
+    async def _propose(self, step: GroupStep, state: GroupState, recipe: Recipe | None) -> None:
+        try:
+            await self._commits.propose(self._node, state, recipe)
+        except TooFewWitnesses as error:
+            assert recipe is not None, "only a masked sum has witnesses"
+            await self._give_up(step, recipe.nonce, error)
+            raise
+
+    async def _give_up(self, step: GroupStep, nonce: str, error: P2pflError) -> None:
+        request = GiveUpSums([nonce], str(error), isinstance(error, SumOverflow))
+        self.lost = dict([*self.lost.items(), (nonce, request)][-_MAX_LOST:])
+        await self.dismiss(dict.fromkeys(step.calls, request))
 
     async def _result(self, step: GroupStep, outcome: _Outcome) -> StepResult:
         loop = None
@@ -224,52 +245,85 @@ class StepMaker:
         try:
             yield
         except (AggregationAborted, RemoteProtocolError) as error:
+            if session.is_spoilt:
+                self.retries.bar(session.aggregator.culprits)
             if session.is_revealing:
-                self.lost = dict([*self.lost.items(), (session.nonce, str(error))][-_MAX_LOST:])
-                await self.dismiss(dict.fromkeys(step.calls, GiveUpSums([session.nonce], str(error))))
+                await self._give_up(step, session.nonce, error)
             raise
+        for peer_id, what in session.aggregator.culprits.items():
+            if peer_id not in self._warned:
+                self._node.emit(WrongShares(session.name_of(peer_id), what))
+        self._warned = set(session.aggregator.culprits)
 
     async def _plain(self, step: GroupStep) -> _Outcome:
-        addends: dict[int, TreeAddend] = {}
+        addends: dict[Peer, TreeAddend] = {}
 
         async def take(peer: Peer, tree: PlainTree | FirstTree) -> None:
             addend = TreeAddend(tree.content, tree.weight if isinstance(tree, PlainTree) else 1.0)
             if len(addend.content) != step.layout.nbytes or not 0 < addend.weight < math.inf:
                 raise RemoteProtocolError("its tree does not fit the layout, or its weight is not positive")
-            addends[self.seat_of(peer)] = addend
+            addends[peer] = addend
 
         self._node.expect(bytes_spec(step.layout.nbytes))
         await self._ask({peer: FetchTree(ticket) for peer, ticket in step.calls.items()}, take)
-        seats = tuple(sorted(addends))
-        if not seats:
-            raise AggregationAborted("no member has sent its value")
+        if not step.call.is_start:
+            await self._drop_infinite(step, addends)
+        members = sorted(addends, key=self.seat_of)
+        if not members:
+            raise AggregationAborted("no member has sent a value that can be added")
+        seats = tuple(map(self.seat_of, members))
         if step.call.is_start:
-            return _Outcome(await offload(step.layout.numel, addends[seats[0]].content.copy), seats)
-        encoding = TreeEncoding(step.layout, step.call.is_mean, has_base=False)
+            return _Outcome(await offload(step.layout.numel, addends[members[0]].content.copy), seats)
+        state = self._commits.state
+        adding = partial(plain_result, step.layout, [addends[peer] for peer in members], is_mean=step.call.is_mean)
         try:
-            content = await offload(step.layout.nbytes, encoding.plain_result, [addends[seat] for seat in seats])
-            velocity = await outer_step(self._commits.state.results.get(step.call.key), content)
-        except AggregationAborted as error:  # it would fail again
-            await self.dismiss({peer: GiveUpSums([ticket], str(error)) for peer, ticket in step.calls.items()})
+            content = await offload(step.layout.nbytes, adding, b"mean" + state.version.to_bytes(8, "little"))
+            velocity = await outer_step(state.results.get(step.call.key), content)
+        except SumOverflow as error:
+            await self._refuse(step, dict.fromkeys(step.calls, error))
             raise
         return _Outcome(content, seats, velocity)
+
+    async def _drop_infinite(self, step: GroupStep, addends: dict[Peer, TreeAddend]) -> None:
+        members = list(addends)
+        finding = partial(unequal_infinities, step.layout, list(addends.values()), is_mean=step.call.is_mean)
+        unfit = {members[number]: name for number, name in (await offload(step.layout.nbytes, finding)).items()}
+        for peer in unfit:
+            del addends[peer]
+        if unfit:
+            await self._refuse(step, {peer: unequal_infinity(name) for peer, name in unfit.items()})
+
+    async def _refuse(self, step: GroupStep, errors: Mapping[Peer, P2pflError]) -> None:
+        """End calls without masks, whose values would fail again."""
+        await self.dismiss(
+            {peer: GiveUpSums([step.calls[peer]], str(error), is_invalid=True) for peer, error in errors.items()}
+        )
 
     async def _ask_stage(
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
     ) -> None:
         with spread_stage(self._commits.consensus.spreader, requests) as sent:
-            await self._ask(sent, take)
+            errors = await self._ask(sent, take)
+        is_masking = any(isinstance(request, Mask) for request in requests.values())
+        if is_masking and any(isinstance(error, RemoteError | AggregationAborted) for error in errors):
+            # It may have withdrawn because it has nearly all the weight, for which the others have rounded.
+            raise AggregationAborted("a member has withdrawn after the ranges were found")
 
     async def _ask(
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
-    ) -> None:
-        """See AskMembers. node/pace.py says how long a member is waited for, also the one on this node."""
+    ) -> list[Exception]:
+        """See AskMembers. Returns the members' errors.
+
+        node/pace.py says how long a member is waited for, also the one on this node.
+        """
+        errors: list[Exception] = []
         others = {peer: request for peer, request in requests.items() if peer is not self.own}
 
         async def use(peer: Peer, reply: Awaitable[ReplyT] | ReplyT) -> None:
             try:
                 await take(peer, await reply if isinstance(reply, Awaitable) else reply)
             except (P2pflError, ValueError) as error:
+                errors.append(error)
                 self._failures[peer.id] = f"{peer.name}: {error}"
 
         idle = max(0, len(self._commits.consensus.members()) + 1 - len(requests))
@@ -289,3 +343,4 @@ class StepMaker:
             self._failures[peer.id] = f"{peer.name}: no answer in time"
         for peer, error in replies.failed.items():
             self._failures[peer.id] = f"{peer.name}: {error}"
+        return [*errors, *replies.failed.values()]

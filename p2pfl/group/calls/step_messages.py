@@ -151,6 +151,8 @@ class GiveUpSums(Request[StateVersion], tag="group/lost", reveals=Reveals.NOTHIN
 
     sessions: list[str]
     reason: str
+    is_invalid: bool = False
+    """Whether the values are at fault, so that repeating them cannot help."""
 
 
 def bytes_spec(size: int) -> TensorSpec:

@@ -16,7 +16,7 @@ from p2pfl.group.calls.choice import CallChoice, LoopEntry, overtaken
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures, Grace
 from p2pfl.group.calls.step_maker import GroupStep, StepFailed, StepMaker
-from p2pfl.group.calls.step_messages import EndCall, GiveUpSums, RefuseTree, ReportStatus, RunRound, StateVersion
+from p2pfl.group.calls.step_messages import EndCall, RefuseTree, ReportStatus, RunRound, StateVersion
 from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
@@ -170,7 +170,7 @@ class StepLeader:
         """Finish or give up a sum whose masks had begun to come off. Returns whether there was one."""
         lost = self.maker.lost
         spent = {peer: sessions for peer, each in reports.items() if (sessions := [*lost.keys() & each.sessions])}
-        if await self.maker.dismiss({peer: GiveUpSums(each, lost[each[0]]) for peer, each in spent.items()}):
+        if await self.maker.dismiss({peer: replace(lost[each[0]], sessions=each) for peer, each in spent.items()}):
             return True
         for session in sorted({report.revealed for report in reports.values()}):
             callers = {peer: each for peer, each in reports.items() if session in each.sessions and each.status.call}
@@ -234,7 +234,7 @@ class StepLeader:
         if not trees:
             return "the others to end their round"
         choice = CallChoice(trees, state, self.maker.fewest)
-        if (step := self._step_of(choice.callers, choice.contributors(self.maker.retries.left_out))) is None:
+        if (step := self._step_of(choice.callers, choice.contributors(self.maker.retries.avoided))) is None:
             return ""
         encoded = step.layout.encoded
         refusals = {peer: RefuseTree(trees[peer].status.ticket, step.call, encoded) for peer in choice.mistaken}

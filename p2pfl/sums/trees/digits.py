@@ -12,7 +12,10 @@ import numpy as np
 
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["INTEGER_DIGITS", "MOST_MEMBERS", "integer_total", "real_total", "write_integers", "write_reals"]
+__all__ = [
+    "INTEGER_DIGITS", "MOST_MEMBERS", "integer_mean", "integer_total", "real_total", "resolution", "write_integers",
+    "write_reals",
+]  # fmt: skip
 
 MOST_MEMBERS = 128
 INTEGER_DIGITS = 3
@@ -22,20 +25,28 @@ _FIRST_BITS = 29  # the range bounds the sum of the first digits, so they need n
 
 def write_reals(digits: Vector, values: Vector, range_: float) -> None:
     """Write one row of `digits` after the other, the most significant first. `range_` bounds the sum of the values."""
-    rest = np.ldexp(values, _exponent(range_))
-    for row in digits:
-        whole = np.rint(rest)
-        row[:] = whole
-        rest = np.ldexp(rest - whole, _BITS)
+    rest = values * 2.0 ** _exponent(range_)
+    whole = np.empty_like(rest)
+    for row in digits[:-1]:
+        row[:] = np.rint(rest, out=whole)
+        rest -= whole
+        rest *= 1 << _BITS
+    digits[-1] = np.rint(rest, out=whole)
 
 
 def real_total(digits: Vector, range_: float, dtype: type[np.floating]) -> Vector:
     """The sum of the values, from the sum of their digits."""
-    total = np.zeros(digits.shape[1], dtype)
-    for row in digits[::-1]:
-        total = np.ldexp(total, -_BITS) + row
-    scaled: Vector = np.ldexp(total, -_exponent(range_))
-    return scaled
+    total = digits[0].astype(dtype)
+    for row in digits[1:]:
+        total *= 1 << _BITS
+        total += row
+    total *= resolution(range_, len(digits))
+    return total
+
+
+def resolution(range_: float, digits: int) -> float:
+    """The value of the last of so many digits."""
+    return math.ldexp(1.0, -_exponent(range_) - _BITS * (digits - 1))
 
 
 def _exponent(range_: float) -> int:
@@ -47,7 +58,8 @@ def write_integers(digits: Vector, values: Vector) -> None:
     is_negative = values < 0
     wrapped = values.astype(np.uint64)
     magnitudes = np.where(is_negative, -wrapped, wrapped)
-    for place, row in enumerate(digits):
+    digits[INTEGER_DIGITS:] = 0
+    for place, row in enumerate(digits[:INTEGER_DIGITS]):
         digit = (magnitudes >> np.uint64(place * _BITS) & np.uint64((1 << _BITS) - 1)).astype(np.int32)
         row[:] = np.where(is_negative, -digit, digit)
 
@@ -61,3 +73,13 @@ def integer_total(digits: Vector, dtype: np.dtype[np.generic]) -> Vector | None:
     estimate = sum(np.ldexp(row.astype(np.float64), place * _BITS) for place, row in enumerate(digits))
     half_of_wrap = 2.0 ** (8 * dtype.itemsize - 1)
     return total if (np.abs(total - estimate) < half_of_wrap).all() else None
+
+
+def integer_mean(digits: Vector, count: int) -> tuple[Vector, Vector]:
+    """The exact sum divided by `count`: the quotient modulo 2^64, rounded down, and the remainder."""
+    quotient = np.zeros(digits.shape[1], np.int64)
+    rest = np.zeros(digits.shape[1], np.int64)
+    for row in digits[INTEGER_DIGITS - 1 :: -1]:
+        digit, rest = np.divmod((rest << _BITS) + row, count)
+        quotient = (quotient << _BITS) + digit
+    return quotient, rest

@@ -1,69 +1,75 @@
 """Encodes a flat tree as integers that can be added under masks, and decodes their sum as a flat tree.
 
-A large tensor of floats takes one word for each entry, like the update of a course; see sums/encoding.py. In a mean, it
-is sent as its difference to the last result, the *base*. Without a base it takes three words, and so does every short
-tensor. That keeps the bits of a tensor that is equal everywhere. Doubles and integers have digits enough for all their
-bits; see digits.py.
+A mean is sent as its difference to the last result, the *base*. A large tensor of floats then takes one word for each
+entry, as it does in a sum. Short tensors, and all those of a first mean, take three or four; see leaves.py.
 
-    the large tensors | the weight | the other leaves, each digit by digit
+    the number of members | the weight | the leaves, each digit by digit
+
+The members first find the ranges of the sum, which fix the scale of each leaf; see protocols/ranges.py.
+
+    the weight | large leaves | other leaves | whether they are near the base | whether weights and leaves differ
 """
 
 from __future__ import annotations
 
+import hashlib
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.errors import AggregationAborted, InvalidTree, RemoteProtocolError
-from p2pfl.sums.encoding import (
-    Doubles,
-    Ring,
-    ScaledEncoding,
-    SumGrid,
-    TensorSpan,
-    Words,
-    WordSource,
-    unpacked_ranges,
+from p2pfl.errors import AggregationAborted, RemoteProtocolError
+from p2pfl.sums.encoding import Doubles, Ring, TensorSpan, Words, WordSource, unpacked_ranges
+from p2pfl.sums.protocols.ranges import Measurement, blur
+from p2pfl.sums.trees.digits import INTEGER_DIGITS, MOST_MEMBERS, real_total, write_reals
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, chunks_of
+from p2pfl.sums.trees.leaves import (
+    EqualLeaf,
+    IntegerLeaf,
+    LargeLeaf,
+    LeafCode,
+    OwnPart,
+    Totals,
+    TruthLeaf,
+    UnchangedLeaf,
+    WideLeaf,
 )
-from p2pfl.sums.trees.digits import INTEGER_DIGITS, MOST_MEMBERS, integer_total, real_total, write_integers, write_reals
-from p2pfl.sums.trees.large import LargeTensor, LargeTensors
-from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, chunks_of, stored, values_of
+from p2pfl.sums.trees.rounding import HALVES, Dither, half_type_of
+from p2pfl.sums.trees.values import TreeAddend, has_infinity, largest, largest_change, unequal_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
 
-__all__ = ["TreeAddend", "TreeEncoding", "check_values"]
+__all__ = ["TreeEncoding"]
 
 _FLOAT_DIGITS = 3
 _DOUBLE_DIGITS = 4
-_MAX_RANGES = 1024  # of the leaves with digits; further ones share theirs
+# So many fit into the head of a message; further leaves share theirs.
+_MAX_LARGE_RANGES = 2048
+_MAX_WIDE_RANGES = 1024
+_MAX_COMPARISONS = 4096
+_WIDE_BLUR_BITS = 16  # digits have bits to spare, and the range of a single number must not show that number
+_NEAR = 0.25  # of the base's largest entry; its units are too coarse for a leaf that all have made smaller
+_MOST_COARSE = 16.0  # the ranges' weight, in total weights, at which rounding would spoil short types
+_MOST_FINE = 4096.0  # the same for singles and doubles
 _LEAST_WORK = 1 << 10  # a leaf takes as long as so many entries, however short it is
-_LARGEST = 1e29  # of a weighted entry; the extents of a difference must stay below 2^100
-
-
-class TreeAddend(NamedTuple):
-    """One member's flat tree, with its weight."""
-
-    content: Vector
-    weight: float
+_SAMPLE = 1 << 10  # entries that stand for a leaf
+_FEWEST_TIED = 64  # entries; shorter leaves are equal by chance
 
 
 class _Place(NamedTuple):
-    """The way in which a leaf is encoded."""
+    """The words of a leaf, and the numbers of its ranges."""
 
     start: int
-    """Its first word; 0 for a large tensor."""
     digits: int
-    """0 for a large tensor."""
-    range: int | None
-    """The number of its range; None for a large tensor, and for integers in a sum, which need none."""
-
-    @property
-    def precision(self) -> type[np.floating]:
-        return np.longdouble if self.digits == _DOUBLE_DIGITS else np.float64
+    range: int | None = None
+    """None for truth values, and for integers in a sum."""
+    near: int | None = None
+    """Only for a leaf with digits that can use the base."""
+    comparison: int | None = None
+    """Only for a leaf with digits in a mean. It counts from the first comparison, which is that of the weights."""
 
     def rows(self, signed: Vector, size: int) -> Vector:
         return signed[self.start : self.start + self.digits * size].reshape(self.digits, size)
@@ -71,20 +77,39 @@ class _Place(NamedTuple):
     def read(self, total: WordSource, size: int, chunk: slice) -> Vector:
         """The columns of `rows` for some entries of a leaf of this size."""
         starts = range(self.start, self.start + self.digits * size, size)
-        return np.array([total[start + chunk.start : start + chunk.stop] for start in starts]).view("<i4")
+        rows = [total[start + chunk.start : start + chunk.stop] for start in starts]
+        return (rows[0][np.newaxis] if self.digits == 1 else np.array(rows)).view("<i4")
 
 
-def check_values(layout: TreeLayout, addend: TreeAddend) -> None:
-    """Raise InvalidTree, with the name of the leaf, unless all numbers can be added."""
-    for leaf, entries in layout.views(addend.content):
-        largest = _largest(entries, leaf)
-        if not math.isfinite(largest):
-            raise InvalidTree(f"{leaf.name} has NaN or infinite numbers; lower the learning rate, or leave it out")
-        if largest * addend.weight > _LARGEST:
-            raise InvalidTree(
-                f"{leaf.name} reaches {largest:.3g}, which times the weight is above {_LARGEST:g}; scale it down, or "
-                "leave it out"
-            )
+_WEIGHT = _Place(1, _DOUBLE_DIGITS, 0)
+
+
+class _Leaf(NamedTuple):
+    number: int
+    spec: TensorSpec
+    place: _Place
+    entries: Vector
+    before: Vector | None
+
+    @property
+    def sample(self) -> Vector:
+        return self.entries[:: max(1, len(self.entries) // _SAMPLE)]
+
+    def seed(self, secret: bytes, use: bytes) -> bytes:
+        """A secret of its own. Tied tensors get the same, so that they stay equal."""
+        name = self.sample.tobytes() if len(self.entries) >= _FEWEST_TIED else self.number.to_bytes(8, "little")
+        return hashlib.blake2b(name, key=secret, person=use, digest_size=32).digest()
+
+
+class _Slots:
+    """Gives out the numbers of ranges of one kind."""
+
+    def __init__(self, first: int, wanted: int, most: int) -> None:
+        self.stop = first + min(wanted, most)
+        self._numbers = iter([first + number % most for number in range(wanted)])
+
+    def take(self) -> int:
+        return next(self._numbers)
 
 
 @dataclass(frozen=True)
@@ -95,55 +120,59 @@ class TreeEncoding:
     is_mean: bool
     has_base: bool
 
-    def _is_large(self, leaf: TensorSpec) -> bool:
-        is_single = leaf.dtype in FLOATS and leaf.dtype != "f64"
-        is_short = TensorSpan.of((math.prod(leaf.shape),)).is_wide
-        return is_single and not is_short and (self.has_base or not self.is_mean)
+    def _digits(self, leaf: TensorSpec) -> int:
+        if leaf.dtype in FLOATS - {"f64"}:
+            is_short = TensorSpan.of((math.prod(leaf.shape),)).is_wide
+            return _FLOAT_DIGITS if is_short or (self.is_mean and not self.has_base) else 1
+        return _DOUBLE_DIGITS if self.is_mean or leaf.dtype in ("f64", "bool") else INTEGER_DIGITS
 
-    @cached_property
-    def _scaled(self) -> ScaledEncoding:
-        sizes = (math.prod(leaf.shape) for leaf in self.layout.leaves if self._is_large(leaf))
-        return ScaledEncoding(tuple(TensorSpan(size, is_wide=False) for size in sizes), MOST_MEMBERS)
+    def _is_wide(self, leaf: TensorSpec) -> bool:
+        has_range = leaf.dtype in FLOATS or (self.is_mean and leaf.dtype != "bool")
+        return has_range and self._digits(leaf) > 1
 
-    @cached_property
-    def _large_entries(self) -> int:
-        return sum(span.size for span in self._scaled.spans)
-
-    @property
-    def _weight_range(self) -> int:
-        return self._scaled.range_count
-
-    @cached_property
-    def _weight(self) -> _Place:
-        return _Place(self._scaled.size(self._large_entries), _DOUBLE_DIGITS, self._weight_range)
+    def _may_use_base(self, leaf: TensorSpec) -> bool:
+        """A single number does not, since it would have to tell whether it is near."""
+        return self.has_base and self._is_wide(leaf) and math.prod(leaf.shape) > 1
 
     @cached_property
     def _places(self) -> tuple[_Place, ...]:
+        leaves = self.layout.leaves
+        wide_count = sum(map(self._is_wide, leaves))
+        large = _Slots(1, sum(self._digits(leaf) == 1 for leaf in leaves), _MAX_LARGE_RANGES)
+        wide = _Slots(large.stop, wide_count, _MAX_WIDE_RANGES)
+        near = _Slots(wide.stop, sum(map(self._may_use_base, leaves)), _MAX_WIDE_RANGES)
+        comparisons = _Slots(1, wide_count, _MAX_COMPARISONS)
         places = []
-        word = self._weight.start + self._weight.digits
-        for number, leaf in enumerate(self.layout.leaves):
-            size = math.prod(leaf.shape)
-            if self._is_large(leaf):
-                places.append(_Place(0, 0, None))
-                continue
-            if leaf.dtype in FLOATS or self.is_mean:
-                digits = _FLOAT_DIGITS if leaf.dtype in FLOATS - {"f64"} else _DOUBLE_DIGITS
-                places.append(_Place(word, digits, self._weight_range + 1 + number % _MAX_RANGES))
-            else:
-                places.append(_Place(word, INTEGER_DIGITS, None))
-            word += places[-1].digits * size
+        word = _WEIGHT.start + _WEIGHT.digits
+        for leaf in leaves:
+            place = _Place(word, self._digits(leaf))
+            if place.digits == 1:
+                place = place._replace(range=large.take())
+            elif self._is_wide(leaf):
+                place = place._replace(range=wide.take(), comparison=comparisons.take() if self.is_mean else None)
+            if self._may_use_base(leaf):
+                place = place._replace(near=near.take())
+            places.append(place)
+            word += place.digits * math.prod(leaf.shape)
         return tuple(places)
 
     @cached_property
     def words(self) -> int:
         """The words of an encoded tree."""
-        leaves = zip(self.layout.leaves, self._places, strict=True)
-        digits = sum(place.digits * math.prod(leaf.shape) for leaf, place in leaves)
-        return self._weight.start + self._weight.digits + digits
+        digits = sum(self._digits(leaf) * math.prod(leaf.shape) for leaf in self.layout.leaves)
+        return _WEIGHT.start + _WEIGHT.digits + digits
 
-    @property
+    @cached_property
     def range_count(self) -> int:
-        return self._scaled.range_count + 1 + min(len(self.layout.leaves), _MAX_RANGES)
+        return 1 + max(max(place.near or 0, place.range or 0) for place in self._places)
+
+    @cached_property
+    def _comparison_count(self) -> int:
+        return 1 + max(place.comparison or 0 for place in self._places)
+
+    @cached_property
+    def _has_integers(self) -> bool:
+        return any(leaf.dtype not in FLOATS and leaf.dtype != "bool" for leaf in self.layout.leaves)
 
     def size(self, numel: int) -> int:
         return self.words
@@ -154,146 +183,139 @@ class TreeEncoding:
     def ring(self, most_clients: int) -> Ring:
         return Ring(32)
 
-    # -- a member ----------------------------------------------------------------------------------------------------
+    def _leaves(self, content: Vector, base: Vector | None) -> Iterator[_Leaf]:
+        befores = None if base is None else self.layout.views(base)
+        for number, (spec, entries) in enumerate(self.layout.views(content)):
+            yield _Leaf(number, spec, self._places[number], entries, None if befores is None else next(befores)[1])
 
-    def _large(self, addend: TreeAddend, base: Vector | None) -> LargeTensors:
-        leaves = self._leaves(addend.content, base)
-        tensors = [
-            LargeTensor(leaf.dtype, entries, before) for leaf, place, entries, before in leaves if not place.digits
-        ]
-        return LargeTensors.of(tensors, addend.weight)
+    # -- the ranges --------------------------------------------------------------------------------------------------
 
-    def extents(self, addend: TreeAddend, base: Vector | None) -> Doubles:
-        """A member's share of each range."""
+    def measurement(self, addend: TreeAddend, base: Vector | None, secret: bytes) -> Measurement:
+        """A member's part in the ranges. `secret` must be new for each. Raises InvalidTree."""
         extents = np.zeros(self.range_count)
-        extents[: self._scaled.range_count] = self._scaled.extents(self._large(addend, base))
-        extents[self._weight_range] = addend.weight
-        for leaf, place, entries, _ in self._leaves(addend.content, None):
-            if place.range is not None:
-                extent = addend.weight * _largest(entries, leaf)
-                extents[place.range] = max(extents[place.range], extent)
-        return extents
+        extents[0] = addend.weight
+        factors = blur(secret, self.range_count, _WIDE_BLUR_BITS)
+        factors[0] = blur(secret + b"weight", 1)[0]
+        hashes = [hashlib.blake2b(digest_size=16) for _ in range(self._comparison_count)]
+        if self._has_integers:
+            hashes[0].update(addend.weight.hex().encode())
+        for leaf in self._leaves(addend.content, base):
+            place = leaf.place
+            if place.range is None:
+                continue
+            reach = self._reach(leaf)
+            if reach < math.inf:
+                extents[place.range] = max(extents[place.range], addend.weight * reach)
+            bits = 1 if place.digits == 1 else _WIDE_BLUR_BITS
+            factors[place.range] = blur(leaf.seed(secret, b"blur"), 1, bits)[0]
+            if place.near is not None and leaf.before is not None and reach >= _NEAR * largest(leaf.before, leaf.spec):
+                extents[place.near] = 1.0
+            if place.comparison is not None:
+                hashes[place.comparison].update(leaf.entries.view(np.uint8).data)
+        return Measurement(extents, factors, [each.digest() for each in hashes])
+
+    def _reach(self, leaf: _Leaf) -> float:
+        """The largest number that a leaf sends. It is infinite only for one that may turn out equal everywhere."""
+        if leaf.place.digits == 1 and leaf.before is not None:
+            reach = largest_change(leaf.entries, leaf.before, leaf.spec)
+        else:
+            reach = largest(leaf.entries, leaf.spec)
+        if reach == math.inf and leaf.place.comparison is None:
+            raise unequal_infinity(leaf.spec.name)
+        return reach
 
     def ranges(self, packed: bytes) -> Doubles:
         """Unpack the ranges of a sum. Raises RemoteProtocolError if no sum can have them."""
         ranges = unpacked_ranges(packed)
-        if ranges.shape != (self.range_count,) or not (np.isfinite(ranges) & (ranges >= 0)).all():
+        fits = ranges.shape == (self.range_count + self._comparison_count,)
+        if not fits or not (np.isfinite(ranges) & (ranges >= 0)).all() or not ranges[0]:
             raise RemoteProtocolError("received ranges that do not fit the tensors of the sum")
         return ranges
 
-    def total_weight(self, ranges: Doubles) -> float:
-        """The sum of the members' weights, or up to a percent more."""
-        return self._grid(ranges).total_weight
+    def check(self, addend: TreeAddend, own: Measurement, ranges: Doubles) -> None:
+        """Raise InvalidTree or AggregationAborted unless a member's tree can be added with these ranges."""
+        if not (own.extents <= ranges[: self.range_count]).all():
+            raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
+        for leaf in self._leaves(addend.content, None):
+            differs = leaf.place.comparison is not None and not self._is_equal(leaf.place.comparison, ranges)
+            if differs and largest(leaf.entries, leaf.spec) == math.inf:
+                raise unequal_infinity(leaf.spec.name)
 
-    def encoding_steps(self, words: Words, addend: TreeAddend, base: Vector | None, ranges: Doubles) -> Iterator[int]:
-        """Write a member's integers into `words`, in short steps. Tied tensors get equal ones."""
-        large = self._large(addend, base)
-        yield from self._grid(ranges).encoding_steps(words[: self._weight.start], large, seed=None)
+    def _is_equal(self, comparison: int | None, ranges: Doubles) -> bool:
+        return comparison is not None and not ranges[self.range_count + comparison]
+
+    def _code(self, leaf: _Leaf, ranges: Doubles) -> LeafCode:
+        spec, place = leaf.spec, leaf.place
+        total_weight = float(ranges[0])
+        is_equal = self._is_equal(place.comparison, ranges)
+        if spec.dtype == "bool":
+            return TruthLeaf(total_weight, self.is_mean)
+        if place.range is None or (spec.dtype not in FLOATS and (is_equal or self._is_equal(0, ranges))):
+            return IntegerLeaf(spec, leaf.entries.dtype)
+        if is_equal:
+            return EqualLeaf(spec, leaf.entries.dtype)
+        range_ = float(ranges[place.range])
+        if place.digits == 1:
+            may_share_range = len(self.layout.leaves) > _MAX_LARGE_RANGES
+            is_fixed = may_share_range and leaf.before is not None and has_infinity(leaf.before, spec)
+            return UnchangedLeaf() if is_fixed or not range_ else LargeLeaf(spec, range_, total_weight)
+        largest_before = None
+        if leaf.before is not None and place.near is not None and ranges[place.near]:
+            largest_before = largest(leaf.before, spec)
+        return WideLeaf(spec, range_, total_weight, None if largest_before == math.inf else largest_before)
+
+    # -- the sum -----------------------------------------------------------------------------------------------------
+
+    def encoding_steps(
+        self, words: Words, addend: TreeAddend, base: Vector | None, ranges: Doubles, secret: bytes
+    ) -> Iterator[int]:
+        """Write a member's integers into `words`, in short steps. Each yields the number of leading final words."""
         signed = words.view("<i4")
-        write_reals(self._weight.rows(signed, 1), np.array([addend.weight]), ranges[self._weight_range])
+        signed[0] = 1
+        write_reals(_WEIGHT.rows(signed, 1), np.array([addend.weight]), ranges[0])
         since_pause = 0
-        for leaf, place, entries, _ in self._leaves(addend.content, None):
-            for chunk in chunks_of(len(entries) if place.digits else 0):
+        for leaf in self._leaves(addend.content, base):
+            code = self._code(leaf, ranges)
+            copied = half_type_of(leaf.sample, leaf.spec.dtype) if self.is_mean else None
+            own = OwnPart(addend.weight, Dither(leaf.seed(secret, b"round")), copied)
+            rows = leaf.place.rows(signed, len(leaf.entries))
+            for chunk in chunks_of(len(leaf.entries)):
                 since_pause += max(chunk.stop - chunk.start, _LEAST_WORK)
                 if since_pause >= CHUNK:
                     since_pause = 0
-                    yield place.start + chunk.start
-                digits = place.rows(signed, len(entries))[:, chunk]
-                values = values_of(entries[chunk], leaf.dtype)
-                if place.range is None:
-                    write_integers(digits, values)
-                else:
-                    write_reals(digits, values.astype(place.precision) * addend.weight, ranges[place.range])
-
-    # -- the result --------------------------------------------------------------------------------------------------
+                    yield leaf.place.start + chunk.start
+                code.write(rows[:, chunk], leaf.entries[chunk], _part(leaf.before, chunk), own)
 
     def result(self, total: WordSource, base: Vector | None, ranges: Doubles) -> Vector:
-        """The flat tree of the mean or the sum.
+        """The flat tree of the mean or the sum. Every processor makes the same bytes.
 
-        Raises RemoteProtocolError for a total that valid trees cannot have, and AggregationAborted if a sum does not
-        fit its type.
+        Raises RemoteProtocolError for a total that valid trees cannot have, SumOverflow if a sum does not fit its type,
+        and AggregationAborted if too much weight was lost since the ranges were found.
         """
-        weight = real_total(self._weight.read(total, 1, slice(0, 1)), ranges[self._weight_range], np.longdouble)[0]
-        if not 0 < weight <= ranges[self._weight_range]:
+        totals = self._totals(total, ranges)
+        content = self.layout.blank()
+        for leaf in self._leaves(content, base):
+            code = self._code(leaf, ranges)
+            for chunk in chunks_of(len(leaf.entries)):
+                rows = leaf.place.read(total, len(leaf.entries), chunk)
+                leaf.entries[chunk] = code.read(rows, _part(leaf.before, chunk), totals)
+        return content
+
+    def _totals(self, total: WordSource, ranges: Doubles) -> Totals:
+        members = int(total[0:1][0])
+        weight = float(real_total(_WEIGHT.read(total, 1, slice(0, 1)), ranges[0], np.float64)[0])
+        if not 0 < members <= MOST_MEMBERS or not 0 < weight <= ranges[0]:
             raise RemoteProtocolError("the weights of the sum exceed their range; a member has sent an invalid tree")
-        divisor = weight if self.is_mean else np.longdouble(1)
-        large = self._grid(ranges).totals(total)
-        content = self.layout.blank()
-        in_order_of_words = sorted(self._leaves(content, base), key=lambda each: each[1].start)
-        for leaf, place, entries, before in in_order_of_words:
-            for chunk in chunks_of(len(entries)):
-                if not place.digits:
-                    values = _moved(*next(large), float(divisor), None if before is None else before[chunk], leaf)
-                elif place.range is None:
-                    values = _fitting(integer_total(place.read(total, len(entries), chunk), entries.dtype), leaf)
-                else:
-                    values = real_total(place.read(total, len(entries), chunk), ranges[place.range], place.precision)
-                    values /= place.precision(divisor)
-                entries[chunk] = _storable(values, leaf)
-        return content
-
-    def plain_result(self, addends: Sequence[TreeAddend]) -> Vector:
-        """The result for trees that are not masked. Raises AggregationAborted if a sum does not fit its type."""
-        content = self.layout.blank()
-        weights = [addend.weight for addend in addends]
-        views = zip(self.layout.views(content), *(self.layout.views(each.content) for each in addends), strict=True)
-        for (leaf, entries), *given in views:
-            for chunk in chunks_of(len(entries)):
-                values = [values_of(each[chunk], leaf.dtype) for _, each in given]
-                entries[chunk] = _storable(self._plain_total(leaf, values, weights), leaf)
-        return content
-
-    def _plain_total(self, leaf: TensorSpec, values: list[Vector], weights: list[float]) -> Vector:
-        if leaf.dtype not in FLOATS and not self.is_mean:
-            digits = np.zeros((len(values), INTEGER_DIGITS, len(values[0])), np.int32)
-            for rows, each in zip(digits, values, strict=True):
-                write_integers(rows, each)
-            return _fitting(integer_total(digits.sum(axis=0), values[0].dtype), leaf)
-        precision: type[np.floating] = np.float64 if leaf.dtype in FLOATS - {"f64"} else np.longdouble
-        total = np.asarray(sum(each.astype(precision) * weight for each, weight in zip(values, weights, strict=True)))
-        return total / np.array(weights, precision).sum() if self.is_mean else total
-
-    def _grid(self, ranges: Doubles) -> SumGrid:
-        return SumGrid(self._scaled, ranges[: self._scaled.range_count])
-
-    def _leaves(
-        self, content: Vector, base: Vector | None
-    ) -> Iterator[tuple[TensorSpec, _Place, Vector, Vector | None]]:
-        """Each leaf with its place, its entries, and those of the base."""
-        befores = None if base is None else self.layout.views(base)
-        for (leaf, entries), place in zip(self.layout.views(content), self._places, strict=True):
-            yield leaf, place, entries, None if befores is None else next(befores)[1]
+        is_coarse = self._has_integers or any(leaf.dtype in HALVES for leaf in self.layout.leaves)
+        if ranges[0] > weight * (_MOST_COARSE if is_coarse else _MOST_FINE):
+            raise AggregationAborted(
+                "members with nearly all the weight were lost, so the rest is rounded too coarsely"
+            )
+        dither = Dither(hashlib.blake2b(ranges.astype("<f8").tobytes(), digest_size=32).digest())  # new by their blur
+        count = min(CHUNK, self.layout.numel)
+        doubles, singles = (dither.draw(count, np.dtype(kind)) for kind in (np.float64, np.float32))
+        return Totals(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles)
 
 
-def _largest(entries: Vector, leaf: TensorSpec) -> float:
-    """The largest magnitude; NaN if there is a NaN."""
-    ends = [0.0]
-    for chunk in chunks_of(len(entries)):
-        values = values_of(entries[chunk], leaf.dtype)
-        ends += float(values.max()), -float(values.min())
-    return float(np.max(ends))
-
-
-def _moved(total: Doubles, error: float, divisor: float, before: Vector | None, leaf: TensorSpec) -> Doubles:
-    """The entries of the base after the mean change. Rounding makes none negative, as they may be variances."""
-    total /= divisor
-    if before is None:
-        return total + 0.0  # -0.0 stands for no change, and this is no change of anything
-    base = values_of(before, leaf.dtype)
-    total += base
-    is_just_below = total < 0
-    is_just_below &= total >= -error / divisor
-    if is_just_below.any():
-        total[is_just_below & (base >= 0)] = 0.0
-    return total
-
-
-def _fitting(total: Vector | None, leaf: TensorSpec) -> Vector:
-    if total is None:
-        raise AggregationAborted(f"the sum of {leaf.name} is too large for its type, {leaf.dtype}; use a wider one")
-    return total
-
-
-def _storable(values: Vector, leaf: TensorSpec) -> Vector:
-    entries = stored(values, leaf.dtype)
-    return _fitting(entries if np.isfinite(values_of(entries, leaf.dtype)).all() else None, leaf)
+def _part(entries: Vector | None, chunk: slice) -> Vector | None:
+    return None if entries is None else entries[chunk]

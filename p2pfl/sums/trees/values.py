@@ -1,0 +1,87 @@
+"""A member's value in a sum of trees, and the numbers that it may hold."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.errors import InvalidTree
+from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, values_of
+from p2pfl.sums.vectors import Vector
+from p2pfl.wire.tensor import TensorSpec
+
+__all__ = ["TreeAddend", "check_values", "has_infinity", "largest", "largest_change", "unequal_infinity"]
+
+_LARGEST = 1e29  # of a weighted entry; the extents of a difference must stay below 2^100
+
+
+class TreeAddend(NamedTuple):
+    """One member's flat tree, with its weight."""
+
+    content: Vector
+    weight: float
+
+
+def check_values(layout: TreeLayout, addend: TreeAddend) -> None:
+    """Raise InvalidTree, with the name of the leaf, unless all numbers can be added.
+
+    Only the sum can tell whether a leaf with -inf is equal everywhere. It is not weighted, so any size will do.
+    """
+    for leaf, entries in layout.views(addend.content):
+        lowest, highest = _ends(entries, leaf)
+        if not highest < math.inf:
+            raise InvalidTree(f"{leaf.name} has NaN or infinite numbers; lower the learning rate, or leave it out")
+        if lowest > -math.inf and (reach := max(highest, -lowest)) * addend.weight > _LARGEST:
+            raise InvalidTree(
+                f"{leaf.name} reaches {reach:.3g}, which times the weight is above {_LARGEST:g}; scale it down, or "
+                "leave it out"
+            )
+
+
+def unequal_infinity(name: str) -> InvalidTree:
+    """The error for a leaf with -inf that cannot be added."""
+    return InvalidTree(
+        f"{name} has infinite numbers, which only a mean of tensors that are equal everywhere and do not change can "
+        "hold; lower the learning rate, or leave it out"
+    )
+
+
+def has_infinity(entries: Vector, leaf: TensorSpec) -> bool:
+    """Whether a leaf holds -inf."""
+    return leaf.dtype in FLOATS and _ends(entries, leaf)[0] == -math.inf
+
+
+def largest(entries: Vector, leaf: TensorSpec) -> float:
+    """The largest magnitude."""
+    lowest, highest = _ends(entries, leaf)
+    return max(highest, -lowest)
+
+
+def largest_change(entries: Vector, before: Vector, leaf: TensorSpec) -> float:
+    """The largest difference between floats; infinite if the leaf has changed, and holds -inf now or before."""
+    found = 0.0
+    for chunk in chunks_of(len(entries)):
+        with np.errstate(invalid="ignore", over="ignore"):
+            values = values_of(entries[chunk], leaf.dtype)
+            changes = np.subtract(values, values_of(before[chunk], leaf.dtype), dtype=np.float32)
+        change = float(max(changes.max(), -changes.min()))
+        if not math.isfinite(change):
+            return 0.0 if np.array_equal(entries, before) else math.inf
+        found = max(found, change)
+    return found
+
+
+def _ends(entries: Vector, leaf: TensorSpec) -> tuple[float, float]:
+    """The lowest and the highest of the entries and 0. Both are NaN if an entry is."""
+    lowest = highest = 0.0
+    for chunk in chunks_of(len(entries)):
+        values = values_of(entries[chunk], leaf.dtype)
+        if leaf.dtype == "f16":  # numpy compares those several times slower than it converts them
+            values = values.astype(np.float32)
+        if math.isnan(most := float(values.max())):
+            return most, most
+        lowest = min(lowest, float(values.min()))
+        highest = max(highest, most)
+    return lowest, highest

@@ -12,13 +12,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, combinations
 
-__all__ = ["PRIME", "SharesInconsistent", "combine", "correct", "evaluate", "split"]
+__all__ = ["PRIME", "SharesInconsistent", "combine", "correct", "evaluate", "recover", "split"]
 
 PRIME = 2**255 - 19
 """The field of the shares of 32-byte secrets."""
+_MAX_SUBSETS = 256  # of one size that are tried; enough for all of ten shares with a threshold of seven
 
 Draw = Callable[[], int]
 """Gives a secret, uniformly random element of the field, and never repeats one."""
@@ -81,6 +83,27 @@ def correct(shares: Mapping[int, int], threshold: int, prime: int = PRIME) -> tu
     if len(wrong) > most:
         raise SharesInconsistent(f"more than {most} of {len(places)} shares are wrong")
     return combine(agreeing, prime), wrong
+
+
+def recover(shares: Mapping[int, int], threshold: int, is_secret: Callable[[int], bool]) -> tuple[int, tuple[int, ...]]:
+    """`correct`, for a secret that can be recognised. Among few shares, `threshold` right ones are then enough.
+
+    >>> recover({1: 15, 2: 20, 3: 99}, threshold=2, is_secret=lambda secret: secret == 10)
+    (10, (3,))
+    """
+    with suppress(SharesInconsistent):
+        secret, wrong = correct(shares, threshold)
+        if is_secret(secret):
+            return secret, wrong
+    spare = len(shares) - threshold
+    for count in range(max(spare, 0) // 2 + 1, spare + 1):
+        if math.comb(len(shares), count) > _MAX_SUBSETS:
+            break
+        for wrong in combinations(shares, count):
+            secret = combine({x: y for x, y in shares.items() if x not in wrong})
+            if is_secret(secret):
+                return secret, wrong
+    raise SharesInconsistent(f"no {threshold} of the {len(shares)} shares were found that give the secret")
 
 
 def _belongs(shares: Mapping[int, int], threshold: int, prime: int) -> bool:

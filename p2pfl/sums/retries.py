@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Set
+from collections.abc import Hashable, Iterable, Set
 from typing import Generic, TypeVar
 
 __all__ = ["Retries"]
@@ -10,6 +10,7 @@ __all__ = ["Retries"]
 MemberT = TypeVar("MemberT", bound=Hashable)
 _FIRST_PAUSE_SECONDS = 0.25
 _LONG_SECONDS = 8.0
+_BARRED_SUMS = 64  # so a member that is not mended costs one sum in 65
 
 
 class Retries(Generic[MemberT]):
@@ -26,6 +27,7 @@ class Retries(Generic[MemberT]):
 
     def __init__(self, max_pause: float) -> None:
         self._max_pause = max_pause
+        self._barred: dict[MemberT, int] = {}  # the sums that are still to do without each
         self.reset()
 
     def reset(self) -> None:
@@ -34,6 +36,16 @@ class Retries(Generic[MemberT]):
         self.pause = 0.0
         """The seconds before the next attempt."""
         self.left_out: frozenset[MemberT] = frozenset()
+        self._barred = {member: sums - 1 for member, sums in self._barred.items() if sums > 1}
+
+    def bar(self, members: Iterable[MemberT]) -> None:
+        """Avoid members that have cost a whole sum, also after the next ones have succeeded."""
+        self._barred |= dict.fromkeys(members, _BARRED_SUMS)
+
+    @property
+    def avoided(self) -> frozenset[MemberT]:
+        """The members that the next attempt does without, if the rest are enough."""
+        return self.left_out.union(self._barred)
 
     @property
     def is_lasting(self) -> bool:

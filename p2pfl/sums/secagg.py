@@ -17,8 +17,9 @@ Deviations. The masks depend on the ranges, on the model that training began wit
 sends different ones to different clients learns only noise (D. Pasquini, D. Francati, G. Ateniese: "Eluding Secure
 Aggregation in Federated Learning via Model Inconsistency", CCS 2022, https://arxiv.org/abs/2111.07380). Each client
 computes neighbours and thresholds from the list itself, and does not rely on the server for them. With its shares, a
-client sends a hash of its own seed. It serves to check the seed that is recovered from the shares; wrong shares are
-corrected, and their senders named.
+client sends a hash of its own seed, to check the seed that is recovered from them. It also sends a hash of each share,
+which the holder checks before it masks. So a revealed share with another hash is the fault of its holder, and shares
+with the right hashes that give a wrong seed are the fault of their dealer.
 
 This module has the data and rules that both sides share. The sides are secagg_client.py and secagg_server.py, without
 I/O.
@@ -35,18 +36,24 @@ from itertools import pairwise
 
 import msgspec
 
-from p2pfl.crypto.masks import Binding, MaskCipher
+from p2pfl.crypto.aead import TAG_BYTES
+from p2pfl.crypto.masks import SCALAR_BYTES, Binding, MaskCipher
 from p2pfl.errors import AggregationAborted, ConfigError
 from p2pfl.sums.encoding import Ring, SumEncoding
 from p2pfl.sums.thresholds import Resilience, ThresholdPlan, plan
 
 __all__ = [
     "AdvertisedKeys", "AggregationSession", "Dealt", "Revealed", "SessionRoster", "SessionStage", "SessionTerms",
-    "digest_of",
+    "digest_of", "share_hash",
 ]  # fmt: skip
 
 _TAG = b"p2pfl secagg v1\0"
 KEY_BYTES = 32
+SEALED_BYTES = 2 * SCALAR_BYTES + TAG_BYTES
+"""The encrypted shares for one neighbour: of the own seed, and of the mask key."""
+SHARE_HASH_BYTES = 16  # a collision would help only a dealer and a holder that both cheat
+HASHED_BYTES = SEALED_BYTES + 2 * SHARE_HASH_BYTES
+"""The same, followed by the hashes of the two shares."""
 WITHOUT_AES = "-no-aes"
 """Ends the nonce of a session whose server has no AES instructions. It has to unmask, and may not be in the list."""
 Verifies = Callable[[str, bytes, str], bool]
@@ -154,7 +161,10 @@ class AdvertisedKeys:
 
 @dataclass(frozen=True, slots=True)
 class Dealt:
-    """A client's message in stage `share`: a hash of its own seed, and encrypted shares for each neighbour."""
+    """A client's message in stage `share`: a hash of its own seed, and encrypted shares for each neighbour.
+
+    The hashes of the two shares follow each ciphertext, unless the client or the server is older than 0.6.0.
+    """
 
     commitment: bytes
     sealed: Mapping[str, bytes]
@@ -309,6 +319,11 @@ class SessionRoster:
 
     def __repr__(self) -> str:
         return f"<Roster of {len(self)} clients, {self.plan.threshold} of {self.plan.degree + 1} shares>"
+
+
+def share_hash(share: bytes) -> bytes:
+    """Identifies a share, and does not reveal it."""
+    return hashlib.sha256(_TAG + b"share" + share).digest()[:SHARE_HASH_BYTES]
 
 
 def digest_of(peers: Collection[str]) -> bytes:

@@ -17,7 +17,7 @@ import torch
 
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Contribution
-from p2pfl.node.events import AggregationFailed, Event
+from p2pfl.node.events import AggregationFailed, Event, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
@@ -352,9 +352,15 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
             total = await state.total()
         finally:
             self._is_model_spent |= state.is_revealing
-            for peer_id, what in aggregator.culprits.items():
-                self._clients.missed(node, state.round, state.peers[peer_id], AggregationAborted(what), 0.0)
+            self._report_culprits(state)
         for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):
             self._clients.welcome(node, peer, state.round)
         self.recipe = state.recipe
         return await self._collected(state, total, aggregator.masked)
+
+    def _report_culprits(self, state: MaskedSum) -> None:
+        """Name the senders of wrong shares. If they have cost the sum, the next rounds do without them."""
+        for peer_id, what in state.aggregator.culprits.items():
+            if peer_id in state.seats:  # a lost dealer in another leader's sum may have no seat any more
+                missing = UpdateMissing(state.round + 1, state.name_of(peer_id), what, "failed")
+                self._clients.blame(state.node, state.seats[peer_id], missing, must_stay_out=state.is_spoilt)

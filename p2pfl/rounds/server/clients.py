@@ -467,6 +467,13 @@ class Clients:
         if rounds := self._attendance.failed(seat, round):
             node.emit(ClientExcluded(round + 1, peer.name, rounds, str(error)))
 
+    def blame(self, node: Node, seat: int, missing: UpdateMissing, *, must_stay_out: bool) -> None:
+        """`missed`, for a proven fault of any seat. `must_stay_out`: whether this one fault is enough to exclude it."""
+        self._report(node, seat, missing)
+        record = self._attendance.exclude if must_stay_out else self._attendance.failed
+        if rounds := record(seat, missing.round - 1):
+            node.emit(ClientExcluded(missing.round, missing.peer, rounds, missing.reason))
+
     def missed_own(self, node: Node, round: int, error: Exception) -> None:
         """`missed`, for the server's own client."""
         self._report(node, self.learner.seat, UpdateMissing.because(round + 1, node.name, error))

@@ -72,6 +72,14 @@ class Attendance:
         self._back[seat] = round + 1 + rounds
         return rounds
 
+    def exclude(self, seat: int, round: int) -> int:
+        """Exclude a client at once, for the longest time. Returns the number of rounds; 0 if it is out already."""
+        if not self._after or not self.admits(seat, round + _MAX_ROUNDS):
+            return 0
+        self._last_failed[seat] = round
+        self._back[seat] = round + 1 + _MAX_ROUNDS
+        return _MAX_ROUNDS
+
     def came(self, seat: int) -> bool:
         """Count a success. Returns whether the client had been excluded before."""
         self._failures.pop(seat, None)

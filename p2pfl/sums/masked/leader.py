@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
 from p2pfl.errors import AggregationAborted, P2pflError
+from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
@@ -35,13 +37,25 @@ from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicer import Addend
 from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.vectors import digest, hash_in, words_of
+from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["AskMembers", "MaskedSum", "SumSession"]
+__all__ = ["AskMembers", "MaskedSum", "SumSession", "WrongShares"]
 
 AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
 ReplyT = TypeVar("ReplyT", bound=Message)
 _EARLY_SECONDS = 2.0  # the longest wait for early confirmations; those that lack are asked for again
+
+
+@dataclass(frozen=True, slots=True)
+class WrongShares(Trouble):
+    """The leader of a secure sum has found wrong shares, and has had enough right ones to finish it."""
+
+    peer: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.peer} {self.reason}; the sum was finished with the other shares"
 
 
 class AskMembers(Protocol):
@@ -78,6 +92,10 @@ class SumSession(Generic[AggregatorT]):
         """These peers, ordered by seat."""
         return [self.peers[peer_id] for peer_id in sorted(peer_ids, key=self.seats.__getitem__)]
 
+    def name_of(self, peer_id: str) -> str:
+        """The name of a member, which may be the leader."""
+        return self.node.name if peer_id == self.node.id else self.node.peer(peer_id).name
+
     async def find_ranges(self, members: Collection[str], adverts: list[tuple[str, bytes, str]]) -> list[Peer]:
         """Put the ranges of the sum into its roster. Returns those of the members whose vectors they cover."""
         roster = self.aggregator.roster
@@ -108,6 +126,8 @@ class MaskedSum(SumSession[Aggregator]):
     """
 
     slicing: Slicing | None = None
+    is_spoilt = False
+    """Whether the sum is lost, and the aggregator's `culprits` have a part in that."""
 
     async def total(self) -> UnmaskedSum:
         """The sum, once the members' keys are in the aggregator. Raises AggregationAborted and RemoteProtocolError."""
@@ -123,8 +143,17 @@ class MaskedSum(SumSession[Aggregator]):
     async def unmasked(self) -> UnmaskedSum:
         """The last stage of `total`, for a sum that is closed."""
         await self._reveal()
-        self.aggregator.close_reveals()
-        await unhurried(self.aggregator.unmasking())
+        try:
+            self.aggregator.close_reveals()
+            await unhurried(self.aggregator.unmasking())
+        except AggregationAborted as error:
+            if not self.aggregator.culprits:
+                raise
+            self.is_spoilt = True
+            faults = [f"{self.name_of(peer_id)} {what}" for peer_id, what in self.aggregator.culprits.items()]
+            named = AggregationAborted(f"{error}: {some(faults)}")
+            named.culprits = tuple(self.aggregator.culprits)
+            raise named from error
         return self.aggregator.unmask()
 
     @property
@@ -133,7 +162,10 @@ class MaskedSum(SumSession[Aggregator]):
         slices = () if self.slicing is None else self.slicing.slices
         roster = self.aggregator.roster
         masks = tuple((mask.secret, mask.added) for mask in self.aggregator.removed)
-        return Recipe(slices, self.nonce, roster.session.model, roster.sum_id, masks, roster.ranges, roster.cipher)
+        return Recipe(
+            slices, self.nonce, roster.session.model, roster.sum_id, masks, roster.ranges, roster.cipher,
+            lost_seeds=tuple(self.aggregator.lost_seeds),
+        )  # fmt: skip
 
     @property
     def _needs_confirmations(self) -> bool:
@@ -154,7 +186,9 @@ class MaskedSum(SumSession[Aggregator]):
         if self.slicing is not None:
             seats = [self.seats[peer.id] for peer in members]
             plan = self.slicing.plan(self.node, self.nonce, seats, is_urgent=self._needs_confirmations)
-        request = Share(self.nonce, [(each.peer, each.keys, each.signature) for each in adverts], plan)
+        request = Share(
+            self.nonce, [(each.peer, each.keys, each.signature) for each in adverts], plan, with_hashes=True
+        )
         await self.ask(dict.fromkeys(members, request), take)
         return summands
 
@@ -237,4 +271,7 @@ class MaskedSum(SumSession[Aggregator]):
         await self.ask(dict.fromkeys(self.of(members), request), self._take_seeds)
 
     async def _take_seeds(self, peer: Peer, seeds: Seeds) -> None:
-        self.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))
+        try:
+            self.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))
+        except AggregationAborted:
+            self.aggregator.culprits[peer.id] = "has revealed shares that are malformed or not signed"

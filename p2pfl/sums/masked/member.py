@@ -180,7 +180,8 @@ class MaskingMember(SumMember[Client]):
     async def share(self, request: Share, peer: Peer) -> Shares | MeasuredShares:
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
-            dealt = pledge.client.share([AdvertisedKeys(*each) for each in request.adverts])
+            adverts = [AdvertisedKeys(*each) for each in request.adverts]
+            dealt = pledge.client.share(adverts, with_hashes=request.with_hashes)
             if self.slicer is not None and request.plan is not None:
                 self.slicer.follow(peer.node, request.plan)
             if not self._finds_ranges:

@@ -34,6 +34,8 @@ class Share(Request[Shares | MeasuredShares], reveals=Reveals.NOTHING, task="exc
     adverts: list[tuple[str, bytes, str]]
     plan: SlicePlan | None = None
     """For a sum by slices; see sums/sliced/head_start.py."""
+    with_hashes: bool = False
+    """Whether the hashes of the shares are to follow each ciphertext. Leaders before 0.6.0 would refuse them."""
 
 
 class MaskedExtents(Message, reveals=Reveals.MASKED_EXTENTS):

@@ -15,13 +15,24 @@ from typing import TypeVar
 import msgspec
 
 from p2pfl.crypto.masks import SCALAR_BYTES, agree, commitment, field_element, mask_key, open_sealed, public_of, seal
-from p2pfl.crypto.shares import split
+from p2pfl.crypto.shares import PRIME, split
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_masks import SeededMask
-from p2pfl.sums.secagg import KEY_BYTES, AdvertisedKeys, AggregationSession, Dealt, Revealed, SessionStage, digest_of
+from p2pfl.sums.secagg import (
+    HASHED_BYTES,
+    KEY_BYTES,
+    SEALED_BYTES,
+    AdvertisedKeys,
+    AggregationSession,
+    Dealt,
+    Revealed,
+    SessionStage,
+    digest_of,
+    share_hash,
+)
 
 __all__ = ["Client"]
 
@@ -38,6 +49,7 @@ class Client(ListedClient):
         self._share_key = bytearray(signer.draw(KEY_BYTES))
         self._mask_seed = bytearray(_drawn(signer))
         self._own_seed = bytearray(_drawn(signer))
+        self.commitment = commitment(_number(self._own_seed))
         self._mask_key = bytearray(mask_key(_number(self._mask_seed)))
         self._secrets: dict[str, bytearray] = {}  # keys that encrypt shares, by neighbour
         self._held: dict[str, bytearray] = {}  # shares of both seeds of our neighbours and ourselves, by owner
@@ -49,11 +61,12 @@ class Client(ListedClient):
 
     # -- the stages ------------------------------------------------------------------------------------------------
 
-    def share(self, adverts: Sequence[AdvertisedKeys]) -> Dealt:
+    def share(self, adverts: Sequence[AdvertisedKeys], *, with_hashes: bool = True) -> Dealt:
         """Check the whole list, and make shares of our seeds. Raises AggregationAborted."""
-        return self._once(SessionStage.SHARED, msgspec.json.encode(adverts), lambda: self._deal(adverts))
+        asked = msgspec.json.encode([adverts, with_hashes])
+        return self._once(SessionStage.SHARED, asked, lambda: self._deal(adverts, with_hashes=with_hashes))
 
-    def _deal(self, adverts: Sequence[AdvertisedKeys]) -> Dealt:
+    def _deal(self, adverts: Sequence[AdvertisedKeys], *, with_hashes: bool) -> Dealt:
         roster = self._accept(adverts)
         holders, threshold = roster.holders(self.me), roster.plan.threshold
         own, mask = (
@@ -69,7 +82,9 @@ class Client(ListedClient):
                 secret = agree(self._share_key, roster[holder].parts[0])
                 self._secrets[holder] = bytearray(secret)
                 sealed[holder] = seal(secret, roster.sid, self.me, holder, shares)
-        bare = Dealt(commitment(_number(self._own_seed)), sealed, "")
+                if with_hashes:
+                    sealed[holder] += _hashes(shares)
+        bare = Dealt(self.commitment, sealed, "")
         return Dealt(bare.commitment, sealed, self._sign("share", *bare.body))
 
     def receive(
@@ -92,12 +107,18 @@ class Client(ListedClient):
             raise AggregationAborted("the shares received are not exactly those of our neighbours that have shared")
         self._enough(self._sharers, "have shared")
         for peer in there:
+            has_hashes = len(sealed[peer]) == HASHED_BYTES
+            ciphertext = sealed[peer][:SEALED_BYTES] if has_hashes else sealed[peer]
             try:
-                shares = open_sealed(self._agreed(peer), roster.sid, peer, self.me, sealed[peer])
+                shares = open_sealed(self._agreed(peer), roster.sid, peer, self.me, ciphertext)
             except RemoteProtocolError as error:
                 raise AggregationAborted("sent us shares that cannot be decrypted", culprits=(peer,)) from error
             if len(shares) != _SHARES_BYTES:
                 raise AggregationAborted("sent us shares of the wrong size", culprits=(peer,))
+            if max(_number(shares[:SCALAR_BYTES]), _number(shares[SCALAR_BYTES:])) >= PRIME:
+                raise AggregationAborted("sent us shares that are not in the field", culprits=(peer,))
+            if has_hashes and sealed[peer][SEALED_BYTES:] != _hashes(shares):  # we would be blamed for revealing them
+                raise AggregationAborted("sent us shares that do not match their hashes", culprits=(peer,))
             self._held[peer] = bytearray(shares)
         agreed = [SeededMask(agree(self._mask_key, roster[peer].parts[1]), self.me < peer) for peer in there]
         return (SeededMask(bytes(self._own_seed), True), *agreed)
@@ -225,11 +246,15 @@ class Client(ListedClient):
         self._held.clear()
 
 
+def _hashes(shares: bytes) -> bytes:
+    return share_hash(shares[:SCALAR_BYTES]) + share_hash(shares[SCALAR_BYTES:])
+
+
 def _drawn(signer: Signer) -> bytes:
     return _octets(field_element(signer.draw(_FIELD_BYTES)))
 
 
-def _number(secret: bytearray) -> int:
+def _number(secret: bytes | bytearray) -> int:
     return int.from_bytes(secret, "little")
 
 

@@ -1,27 +1,40 @@
 """The server's side of a secure aggregation, without I/O. It holds a sum of masked vectors, never a single one.
 
 An invalid message of a client raises AggregationAborted, and the client counts as lost from then on. The whole session
-fails if too few clients are left, or if a seed cannot be recovered from its shares.
+fails if too few clients are left, or if a seed cannot be recovered from its shares. Whether it fails or not, `culprits`
+has those that dealt or revealed wrong shares.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import hashlib
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property, partial
 
 import numpy as np
 
-from p2pfl.crypto.aead import TAG_BYTES
 from p2pfl.crypto.masks import SCALAR_BYTES, agree, commitment, mask_key, public_of
-from p2pfl.crypto.shares import PRIME, SharesInconsistent, combine, correct
+from p2pfl.crypto.shares import PRIME, SharesInconsistent, combine, recover
 from p2pfl.errors import AggregationAborted
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.protocols.enlisting import ListKeeper
 from p2pfl.sums.protocols.secagg_masks import SeededMask, UnmaskedSum
-from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed, SessionStage, Verifies
+from p2pfl.sums.secagg import (
+    HASHED_BYTES,
+    SEALED_BYTES,
+    SHARE_HASH_BYTES,
+    AdvertisedKeys,
+    AggregationSession,
+    Dealt,
+    Revealed,
+    SessionStage,
+    Verifies,
+    share_hash,
+)
 
 __all__ = ["Aggregator"]
 
-_SEALED_BYTES = 2 * SCALAR_BYTES + TAG_BYTES
+_UPGRADE = "to tell who is at fault, upgrade p2pfl on all nodes"
 
 
 class Aggregator(ListKeeper):
@@ -31,9 +44,10 @@ class Aggregator(ListKeeper):
         """`size`: the length of a vector before it is encoded."""
         super().__init__(session, verifies)
         self.culprits: dict[str, str] = {}
-        """Peers that have broken the protocol without ending the session, and what they did."""
+        """The peers that have dealt or revealed wrong shares, and what they did."""
         self._stage = SessionStage.ADVERTISED
         self._dealt: dict[str, Dealt] = {}
+        self._checking: set[str] = set()  # the clients that have dealt hashes, and so check those that they get
         self._sharers: frozenset[str] = frozenset()
         self.commitments: dict[str, bytes] = {}
         """The hashes of the sharers' own seeds, by id."""
@@ -51,6 +65,8 @@ class Aggregator(ListKeeper):
         """The shares that have come so far, by sender."""
         self.removed: list[SeededMask] = []
         """The masks that undo those which are left in the sum; see `unmasking`."""
+        self.lost_seeds: list[bytes] = []
+        """The seeds of the lost clients' mask keys, in the order of their ids."""
 
     # -- advertise -------------------------------------------------------------------------------------------------
 
@@ -70,11 +86,14 @@ class Aggregator(ListKeeper):
         """Accept a client's encrypted shares for its neighbours."""
         self._expect(SessionStage.SHARED)
         self._signed(peer, "share", dealt.body, dealt.signature)
-        fits = all(len(sealed) == _SEALED_BYTES for sealed in dealt.sealed.values())
+        sizes = {len(sealed) for sealed in dealt.sealed.values()}
+        fits = sizes in ({SEALED_BYTES}, {HASHED_BYTES})
         if not fits or set(dealt.sealed) != set(self.roster.neighbours(peer)):
             raise AggregationAborted("has not sent shares to exactly its neighbours", culprits=(peer,))
         self._dealt[peer] = dealt
         self.commitments[peer] = dealt.commitment
+        if sizes == {HASHED_BYTES}:
+            self._checking.add(peer)
 
     def close_shares(self) -> list[int]:
         """The clients that have shared, by number in the list."""
@@ -85,10 +104,9 @@ class Aggregator(ListKeeper):
         return self.roster.indices(self._sharers)
 
     def sealed_for(self, peer: str) -> dict[str, bytes]:
-        """The encrypted shares that a client's neighbours have sent for it."""
-        return {
-            other: self._dealt[other].sealed[peer] for other in self.roster.neighbours(peer) if other in self._sharers
-        }
+        """The encrypted shares that a client's neighbours have sent for it. An older client gets no hashes."""
+        size = HASHED_BYTES if peer in self._checking else SEALED_BYTES
+        return {owner: self._dealt[owner].sealed[peer][:size] for owner in self._dealers(peer, self._sharers)}
 
     # -- mask ------------------------------------------------------------------------------------------------------
 
@@ -145,17 +163,19 @@ class Aggregator(ListKeeper):
         survivors: Sequence[int],
         hashes: Sequence[bytes],
         total: Words,
+        share_digests: Mapping[str, bytes] | None = None,
     ) -> None:
         """Go on from another server's `close_sum`. Raises AggregationAborted for a sum that it cannot have closed."""
         for advert in adverts:
             self.enlist(advert.peer, advert)
         self.close_list()
         self.commitments = dict(commitments)
+        self.share_digests = dict(share_digests or {})
         self._sharers = frozenset(commitments)
         self.survivors = self.roster.chosen(survivors)
         is_listed = all(peer in self.roster for peer in self._sharers)
         fits = len(hashes) == len(survivors) and self._fits(total)
-        if not is_listed or not self.survivors <= self._sharers or not fits:
+        if not is_listed or not self._sharers >= {*self.survivors, *self.share_digests} or not fits:
             raise AggregationAborted("the sum that is taken over does not fit its list of clients")
         self._sum = total
         self.masked = {self.roster.peers[index]: digest for index, digest in zip(survivors, hashes, strict=True)}
@@ -199,7 +219,7 @@ class Aggregator(ListKeeper):
         self.revealed[peer] = revealed
 
     def close_reveals(self) -> None:
-        """Raise AggregationAborted if too few have revealed. `unmask` would name a client that is not at fault."""
+        """Raise AggregationAborted if too few have revealed."""
         self._enough(self.revealed, "have helped to unmask")
 
     def unmask(self) -> UnmaskedSum:
@@ -224,35 +244,99 @@ class Aggregator(ListKeeper):
     def _left_over(self) -> Iterator[SeededMask]:
         """The masks that are still in the sum, to be removed."""
         for owner in sorted(self.survivors):
-            shares = {peer: each.own[owner] for peer, each in self.revealed.items() if owner in each.own}
-            seed = self._seed(owner, shares, commitment, self.commitments[owner])
-            yield SeededMask(seed.to_bytes(SCALAR_BYTES, "little"), added=False)
+            yield SeededMask(self._seed(owner).to_bytes(SCALAR_BYTES, "little"), added=False)
         for owner in sorted(self._sharers - self.survivors):
-            shares = {peer: each.mask[owner] for peer, each in self.revealed.items() if owner in each.mask}
-            seed = self._seed(owner, shares, lambda seed: public_of(mask_key(seed)), self.roster[owner].parts[1])
+            seed = self._seed(owner)
+            self.lost_seeds.append(seed.to_bytes(SCALAR_BYTES, "little"))
             private = mask_key(seed)
             for peer in self.roster.neighbours(owner):
                 if peer in self.survivors:
                     yield SeededMask(agree(private, self.roster[peer].parts[1]), added=peer > owner)
 
-    def _seed(self, owner: str, shares: Mapping[str, bytes], told_of: Callable[[int], bytes], told: bytes) -> int:
-        """Recover an owner's seed from its shares, and record clients that sent wrong ones.
-
-        `told` is what the owner published about its seed; `told_of` computes it from a seed.
-        """
-        places = {place: peer for peer, place in self.roster.holders(owner).items() if peer in shares}
-        values = {place: _number(shares[peer]) for place, peer in places.items()}
-        if told_of(seed := combine(values)) == told:  # no wrong shares: searching for them takes ten times as long
+    def _seed(self, owner: str) -> int:
+        """The own seed of a survivor, or the seed of a lost client's mask key. Records who has sent wrong shares."""
+        holders = {place: peer for peer, place in self.roster.holders(owner).items() if peer in self.revealed}
+        if self._is_seed(owner, seed := combine(self._shares(owner, holders))):
             return seed
-        try:
-            seed, wrong = correct(values, self.roster.plan.threshold)
+        threshold = self.roster.plan.threshold
+        trusted = {place: peer for place, peer in holders.items() if peer not in self._false_revealers}
+        has_enough = len(trusted) >= threshold
+        if has_enough and self._is_seed(owner, seed := combine(self._shares(owner, trusted))):
+            return seed
+        if has_enough and self.share_digests.keys() >= {owner, *trusted.values()}:  # all are as it has dealt them
+            self.culprits.setdefault(owner, "has sent wrong shares of its own seed")
+        try:  # a false revealer's share of this seed may be right
+            seed, wrong = recover(self._shares(owner, holders), threshold, partial(self._is_seed, owner))
         except SharesInconsistent as error:
-            raise AggregationAborted(f"cannot be unmasked: {error}", culprits=(owner,)) from error
-        if told_of(seed) != told:
-            raise AggregationAborted("has shared another seed than the one it committed to", culprits=(owner,))
-        for place in wrong:
-            self.culprits[places[place]] = "has revealed wrong shares"
+            raise self._lost(len(holders)) from error
+        self._suspect(owner, [trusted[place] for place in wrong if place in trusted])
         return seed
+
+    def _shares(self, owner: str, holders: Mapping[int, str]) -> dict[int, int]:
+        if owner in self.survivors:
+            return {place: _number(self.revealed[peer].own[owner]) for place, peer in holders.items()}
+        return {place: _number(self.revealed[peer].mask[owner]) for place, peer in holders.items()}
+
+    def _is_seed(self, owner: str, seed: int) -> bool:
+        if owner in self.survivors:
+            return commitment(seed) == self.commitments[owner]
+        return public_of(mask_key(seed)) == self.roster[owner].parts[1]
+
+    # -- wrong shares ----------------------------------------------------------------------------------------------
+
+    @cached_property
+    def share_digests(self) -> dict[str, bytes]:
+        """For each client that checks its shares, a hash of the hashes of those that it has to reveal.
+
+        Valid once the sum is closed. It leaves out the shares of dealers that have sent no hashes.
+        """
+        digests = {}
+        for holder in self._checking:
+            hashes = [self._dealt_hash(owner, holder) for owner in self._dealers(holder, self._checking)]
+            digests[holder] = hashlib.sha256(b"".join(hashes)).digest()
+        return digests
+
+    def _dealers(self, holder: str, among: Container[str]) -> list[str]:
+        return [owner for owner in self.roster.neighbours(holder) if owner in among]
+
+    def _dealt_hash(self, owner: str, holder: str) -> bytes:
+        hashes = self._dealt[owner].sealed[holder][SEALED_BYTES:]
+        return hashes[:SHARE_HASH_BYTES] if owner in self.survivors else hashes[SHARE_HASH_BYTES:]
+
+    @cached_property
+    def _false_revealers(self) -> set[str]:
+        """Those that have revealed other shares than they were dealt. They become culprits when this is first read."""
+        found = set()
+        for holder in sorted(self.revealed.keys() & self.share_digests.keys()):
+            shares = {**self.revealed[holder].own, **self.revealed[holder].mask}
+            hashes = [share_hash(shares[owner]) for owner in self._dealers(holder, self.share_digests)]
+            if hashlib.sha256(b"".join(hashes)).digest() != self.share_digests[holder]:
+                self.culprits[holder] = "has revealed wrong shares"
+                found.add(holder)
+        return found
+
+    def _suspect(self, owner: str, holders: Iterable[str]) -> None:
+        """Record shares that a search has left out. Of a dealer and a holder, only one without hashes is named.
+
+        A search proves nothing, because two wrong shares can cancel and make a right one look wrong.
+        """
+        for holder in holders:
+            if holder not in self.share_digests:
+                self.culprits.setdefault(holder, f"has revealed wrong shares, or was dealt them; {_UPGRADE}")
+                self._false_revealers.add(holder)  # saves the search for the other seeds
+            elif owner not in self.share_digests:
+                self.culprits.setdefault(owner, f"has dealt wrong shares, or their holder has changed them; {_UPGRADE}")
+
+    def _lost(self, count: int) -> AggregationAborted:
+        """The error for a seed that `count` shares do not give."""
+        threshold = self.roster.plan.threshold
+        if count < threshold:
+            return AggregationAborted(f"only {count} shares of a seed have come; {threshold} are needed")
+        if not self.culprits:
+            return AggregationAborted(f"a member has dealt or revealed wrong shares; {_UPGRADE}")
+        error = AggregationAborted("too few right shares are left")
+        error.culprits = tuple(self.culprits)  # their ids stay out of the text, where the leader puts their names
+        return error
 
     # -- shared by all stages --------------------------------------------------------------------------------------
 

@@ -76,6 +76,8 @@ class Recipe:
     cipher: MaskCipher = "chacha20"
     updates: tuple[Addend, ...] = ()
     """In place of slices: the compressed updates that each peer fetches whole."""
+    lost_seeds: tuple[bytes, ...] = ()
+    """Those of the mask keys of members that were lost before the sum was closed. They prove these members' masks."""
 
     def unmasked(self, total: Words, schema: str) -> UnmaskedSum:
         """The sum without its masks. `total` is only read. `schema`: that of the session's terms."""

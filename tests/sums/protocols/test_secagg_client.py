@@ -6,9 +6,11 @@ import numpy as np
 import pytest
 
 from p2pfl.crypto.masks import public_of
+from p2pfl.crypto.shares import PRIME
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols import secagg_client
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.protocols.secagg_masks import masking
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, SessionStage
@@ -275,6 +277,28 @@ def test_sealed_shares_that_do_not_open_name_their_sender() -> None:
             client.receive(session.sharers, {**session.server.sealed_for(client.me), liar: wrong})
         assert caught.value.culprits == (liar,)
         assert is_wiped(client)
+
+
+@pytest.mark.parametrize("byte", [80, 111])
+def test_a_share_with_another_hash_is_refused(byte: int) -> None:
+    session = play(5)
+    session.run("share")
+    client, liar = session.clients[signer(0).peer_id], signer(3).peer_id
+    sealed = session.server.sealed_for(client.me)
+    wrong = bytearray(sealed[liar])
+    wrong[byte] ^= 1
+    with pytest.raises(AggregationAborted, match="their hashes") as caught:
+        client.receive(session.sharers, {**sealed, liar: bytes(wrong)})
+    assert caught.value.culprits == (liar,)
+
+
+def test_a_share_outside_the_field_is_refused_since_its_holder_would_be_blamed(monkeypatch) -> None:
+    session = play(3)
+    monkeypatch.setattr(secagg_client, "split", lambda secret, threshold, at, draw: dict.fromkeys(at, PRIME))
+    session.run("share")
+    client = session.clients[signer(0).peer_id]
+    with pytest.raises(AggregationAborted, match="not in the field"):
+        client.receive(session.sharers, session.server.sealed_for(client.me))
 
 
 def test_shares_come_of_just_the_neighbours_who_have_shared() -> None:

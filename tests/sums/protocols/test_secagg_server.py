@@ -1,5 +1,6 @@
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from itertools import chain, combinations, combinations_with_replacement
 from random import Random
 
@@ -11,8 +12,11 @@ from hypothesis import strategies as st
 from p2pfl.crypto.masks import commitment
 from p2pfl.crypto.shares import PRIME
 from p2pfl.errors import AggregationAborted
+from p2pfl.sums.protocols import secagg_client, secagg_server
+from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import Dealt, Revealed
-from tests.sums.session import STAGES, digest, play
+from tests.sums.session import STAGES, digest, play, signer
+from tests.sums.wrong_shares import change_share, split_wrongly
 from tests.sweeps import scaled, slow
 
 
@@ -69,34 +73,108 @@ def test_a_sparse_graph_with_losses_at_every_stage() -> None:
     assert len(session.server.survivors) == 125
 
 
-def change(revealed: Revealed, owner: str, session, peer: str) -> Revealed:
-    """A client sends a wrong share of one owner's seed, with a valid signature."""
-    own = {**revealed.own, owner: bytes(31) + b"\1"}
-    bare = Revealed(own, revealed.mask, "")
-    client = session.clients[peer]
-    statement = session.session.statement("reveal", client.roster.sid, *bare.body)
-    return Revealed(own, revealed.mask, client._signer.sign(statement))
+REVEALED = "has revealed wrong shares"
 
 
-@pytest.mark.parametrize("liars", [0, 1, 2, 3])
-def test_who_reveals_wrong_shares_is_named(liars: int) -> None:
-    """Seven of nine shares are needed, so one wrong share can be corrected, but not two."""
-    session = play(9, active=True)
+def spoil(session, lies: dict[int, list[int]]) -> None:
+    """Run a session up to its last stage. `lies`: by seat, the owners whose shares it will reveal wrongly."""
     session.run("confirm")
-    owner = session.server.roster.peers[-1]
-    for index, peer in enumerate(session.server.roster.peers):
-        client = session.clients[peer]
-        client.decide(session.survivors, session.server.confirmations)
-        revealed = client.reveal()
-        session.server.reveal(peer, change(revealed, owner, session, peer) if index < liars else revealed)
-    if liars <= 1:
-        assert np.array_equal(session.server.unmask()[:], session.clear())
-        named = session.server.roster.peers[:liars]
-        assert session.server.culprits == dict.fromkeys(named, "has revealed wrong shares")
+    for seat, owners in lies.items():
+        for owner in owners:
+            change_share(session.clients[signer(seat).peer_id], signer(owner).peer_id)
+
+
+def ids(*seats: int) -> list[str]:
+    return [signer(seat).peer_id for seat in seats]
+
+
+@pytest.mark.parametrize(("n", "liars"), [(3, 1), (4, 1), (4, 2), (5, 1), (5, 2), (9, 0), (9, 1), (9, 2), (9, 3)])
+def test_who_reveals_wrong_shares_is_named_and_a_threshold_of_right_ones_is_enough(n: int, liars: int) -> None:
+    session = play(n, active=False, dropouts=0.1)
+    spoil(session, {seat: [n - 1] for seat in range(liars)})
+    if n - liars >= session.server.roster.plan.threshold:
+        assert np.array_equal(session.reveal(), session.clear())
     else:
         with pytest.raises(AggregationAborted) as caught:
-            session.server.unmask()
-        assert caught.value.culprits == (owner,)
+            session.reveal()
+        assert list(caught.value.culprits) == ids(*range(liars))
+    assert session.server.culprits == dict.fromkeys(ids(*range(liars)), REVEALED)
+
+
+@pytest.mark.parametrize(
+    ("n", "lost", "lies"),
+    [(4, [], {0: [0]}), (4, [], {0: [2], 1: [3]}), (9, [8], {0: [8]})],
+    ids=["its own seed", "each seed has three right shares", "a mask key"],
+)
+def test_any_share_may_be_the_wrong_one(n: int, lost: list[int], lies: dict[int, list[int]]) -> None:
+    session = play(n, {"mask": lost}, active=False, dropouts=0.1)
+    spoil(session, lies)
+    assert np.array_equal(session.reveal(), session.clear())
+    assert list(session.server.culprits) == ids(*lies)
+
+
+def test_wrong_shares_that_cancel_do_not_frame_the_member_whose_share_is_left_out() -> None:
+    """At the places 1 to 4, Lagrange's weights are 4, -6, 4 and -1. The share at 5 is the owner's."""
+    session = play(5, active=False, dropouts=0.1)
+    session.run("confirm")
+    for liar, error in zip(ids(0, 2), (1, -1), strict=True):
+        held = session.clients[liar]._held[signer(4).peer_id]
+        held[:32] = (int.from_bytes(held[:32], "little") + error).to_bytes(32, "little")
+    assert np.array_equal(session.reveal(), session.clear())
+    assert list(session.server.culprits) == ids(0, 2)
+
+
+def test_many_wrong_shares_in_a_sparse_graph_need_no_search(monkeypatch) -> None:
+    monkeypatch.setattr(secagg_server, "recover", None)
+    session = play(110, adversaries=0.05, dropouts=0.1)
+    session.run("confirm")
+    for liar in ids(0, 1, 2):
+        for owner in session.server.roster.neighbours(liar):
+            change_share(session.clients[liar], owner)
+    assert np.array_equal(session.reveal(), session.clear())
+    assert session.server.culprits == dict.fromkeys(ids(0, 1, 2), REVEALED)
+
+
+def dealing(session, monkeypatch, older: list[int], cheat: int | None = None) -> None:
+    """Some seats send no hashes. The seat `cheat` deals a wrong share to the first of the list."""
+
+    def share(client, adverts):
+        with monkeypatch.context() as patch:
+            if cheat is not None and client.me == signer(cheat).peer_id:
+                patch.setattr(secagg_client, "split", split_wrongly)
+            return Client.share(client, adverts, with_hashes=client.me not in ids(*older))
+
+    for client in session.clients.values():
+        client.share = partial(share, client)
+
+
+@pytest.mark.parametrize("n", [3, 4, 9])
+@pytest.mark.parametrize("older", [[], [2]])
+def test_who_is_dealt_a_wrong_share_is_not_blamed_for_it(monkeypatch, n: int, older: list[int]) -> None:
+    session = play(n, active=False, dropouts=0.1)
+    dealing(session, monkeypatch, older, cheat=2)
+    if n > 3:
+        assert np.array_equal(session.run(), session.clear())
+    else:
+        with pytest.raises(AggregationAborted, match="upgrade" if older else "too few right"):
+            session.run()
+    assert list(session.server.culprits) == ([] if older and n == 3 else ids(2))
+
+
+@pytest.mark.parametrize("liar", [None, 0, 1])
+def test_an_older_client_gets_no_hashes_and_the_sum_is_finished(monkeypatch, liar: int | None) -> None:
+    session = play(4, active=False, dropouts=0.1)
+    dealing(session, monkeypatch, older=[0])
+    spoil(session, {} if liar is None else {liar: [0, 1, 2, 3]})
+    assert {len(each) for each in session.server.sealed_for(signer(0).peer_id).values()} == {80}
+    assert np.array_equal(session.reveal(), session.clear())
+    assert list(session.server.culprits) == ([] if liar is None else ids(liar))
+
+
+def test_nobody_is_blamed_for_shares_that_have_not_come() -> None:
+    with pytest.raises(AggregationAborted, match="only 3 shares") as caught:
+        play(5, {"reveal": [0, 1]}, active=False, dropouts=0.1).run()
+    assert not caught.value.culprits
 
 
 @pytest.mark.parametrize("what", ["own", "mask"])
@@ -120,8 +198,9 @@ def test_who_deals_shares_of_another_seed_is_named(what: str) -> None:
     session.sharers = session.server.close_shares()
     session.mask()
     session.confirm()
-    with pytest.raises(AggregationAborted, match="another seed than") as caught:
+    with pytest.raises(AggregationAborted) as caught:
         session.reveal()
+    assert "of its own seed" in session.server.culprits[liar]
     assert caught.value.culprits == (liar,)
 
 

@@ -17,7 +17,7 @@ from p2pfl.rounds.secure.masked_server import SecureAggregation
 from p2pfl.rounds.server.clients import Cohort
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.sums.encoding import Ring
-from p2pfl.sums.masked.leader import SumSession
+from p2pfl.sums.masked.leader import SumSession, WrongShares
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.additive import MAX_CLIENTS, Adder, sealed_bytes
@@ -84,6 +84,8 @@ class ShareAggregation(SecureAggregation[Adder]):
         for peer in state.of(state.aggregator.added):
             self._clients.welcome(node, peer, request.round)
         await unhurried(state.aggregator.totalling())
+        for peer in state.of(adder.passed_over):  # it may be innocent, so it is not excluded
+            node.emit(WrongShares(state.name_of(peer.id), "has added its shares wrongly, or was dealt a wrong one"))
         return await self._collected(state, state.aggregator.total(), state.aggregator.added)
 
     async def _split(self, state: SumSession[Adder]) -> None:

@@ -120,6 +120,8 @@ class Adder(Collector):
         super().__init__(session, size, verifies)
         self._sealed: dict[str, dict[str, memoryview]] = {}  # by receiver and sender
         self._dealt: set[str] = set()
+        self.passed_over: set[str] = set()
+        """The clients whose sums of shares were found wrong by `totalling`. Here none can be found."""
 
     def deal(self, peer: str, sealed: Sequence[memoryview]) -> None:
         """Accept a client's encrypted shares, one for each other client, sorted by id."""

@@ -10,6 +10,9 @@ Goldwasser, A. Wigderson: "Completeness Theorems for Non-Cryptographic Fault-Tol
 This module extends additive.py to clients that drop out. The vector of a client that is lost before it has shared is
 left out; afterwards it is part of the sum. Each client adds up shares only once, for one set of clients, and the
 threshold is more than half of all. So the server cannot learn two different sums.
+
+Among more sums of shares than the threshold, a wrong one is noticed, and up to half of the surplus is corrected. Nobody
+can tell whether its sender has added wrongly, or was dealt a wrong share.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.crypto.masks import seal
-from p2pfl.crypto.shares import combine
+from p2pfl.crypto.shares import SharesInconsistent, combine, correct
 from p2pfl.errors import AggregationAborted
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.protocols.additive import Adder, Splitter
@@ -30,6 +33,7 @@ __all__ = ["FIELD", "Interpolator", "Sharer"]
 FIELD = 2**31 - 1
 """The prime modulus of shares. Its upper half stands for the negative numbers."""
 _CHUNK = 1 << 16  # entries that are computed at once
+_CONTRADICTION = "the sums of shares contradict each other; at least one client sent a wrong one"
 
 Numbers = npt.NDArray[np.uint64]
 
@@ -85,23 +89,40 @@ class Interpolator(Adder):
     def totalling(self) -> Iterator[None]:
         """Compute the sum, in steps of a few milliseconds.
 
-        Raises AggregationAborted if shares contradict each other.
+        Raises AggregationAborted if shares contradict each other, and too few are left to find the wrong ones.
         """
         self._enough(self._sums, "have added up")
-        threshold, peers = self.roster.plan.threshold, sorted(self._sums)
         for start in range(0, self.size, _CHUNK):
             part = slice(start, start + _CHUNK)
-            total = self._interpolated(peers[:threshold], part)
-            if not np.array_equal(total, self._interpolated(peers[-threshold:], part)):
-                raise AggregationAborted(
-                    "the sums of shares contradict each other; at least one client sent a wrong one"
-                )
+            total = self._agreed_total(part)
             self._sum[part] = np.where(total > FIELD // 2, total + (2**32 - FIELD), total)
             yield
 
     def total(self) -> Words:
         """The sum of the vectors of all clients that have shared. Valid after `totalling`."""
         return self._sum
+
+    def _agreed_total(self, part: slice) -> Numbers:
+        """The total on which all sums agree that are not in `passed_over`. Adds to these until they do."""
+        threshold = self.roster.plan.threshold
+        while True:
+            peers = sorted(self._sums.keys() - self.passed_over)
+            total = self._interpolated(peers[:threshold], part)
+            differing = np.flatnonzero(total != self._interpolated(peers[-threshold:], part))
+            if not len(differing):
+                return total
+            self.passed_over |= self._wrong_at(part.start + int(differing[0]))
+            if 2 * len(self.passed_over) > len(self._sums) - threshold:
+                raise AggregationAborted(_CONTRADICTION)
+
+    def _wrong_at(self, entry: int) -> set[str]:
+        """The clients whose sums are wrong in one entry."""
+        shares = {self.roster.place(peer): int(words[entry]) % FIELD for peer, words in self._sums.items()}
+        try:
+            _, places = correct(shares, self.roster.plan.threshold, FIELD)
+        except SharesInconsistent as error:
+            raise AggregationAborted(_CONTRADICTION) from error
+        return {peer for peer in self._sums if self.roster.place(peer) in places}
 
     def _interpolated(self, peers: Sequence[str], part: slice) -> Numbers:
         """The values of the polynomials at 0."""

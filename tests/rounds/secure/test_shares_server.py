@@ -14,9 +14,11 @@ from p2pfl.rounds.secure.shares_server import AddShares, Split, SplitShares, agr
 from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.attempts import RoundRetried
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.masked.leader import WrongShares
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.additive import RING, sealed_bytes
+from p2pfl.sums.protocols.threshold_shares import Sharer
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 
@@ -106,3 +108,12 @@ def test_more_than_sixteen_are_refused() -> None:
 def test_shares_come_in_just_the_ways_that_are_agreed() -> None:
     assert packed([memoryview(bytes(sealed_bytes(5)))] * 4).schema in agreed(5, RING)
     assert packed([memoryview(bytes(sealed_bytes(6)))] * 4).schema not in agreed(5, RING)
+
+
+def test_a_wrong_sum_of_shares_is_passed_over_with_a_warning(monkeypatch) -> None:
+    reference = fedavg(8, privacy="threshold").play()
+    total = Sharer.total
+    monkeypatch.setattr(Sharer, "total", lambda client: total(client) + (client.me == client.roster.peers[2]))
+    played = fedavg(8, privacy="threshold").play()
+    assert torch.equal(played.params[0], reference.params[0])
+    assert len(played.told(WrongShares)) == 2 and not played.missing

@@ -143,3 +143,19 @@ def test_a_wrong_sum_is_noticed_where_there_are_more_than_it_takes() -> None:
         table.add(seat, words + np.uint32(seat == 5))
     with pytest.raises(AggregationAborted, match="contradict each other"):
         table.total()
+
+
+@pytest.mark.parametrize(("n", "wrong"), [(7, [0]), (7, [3]), (7, [6]), (16, [2, 9]), (7, [1, 5]), (16, [0, 7, 15])])
+def test_half_of_the_spare_sums_may_be_wrong(n: int, wrong: list[int]) -> None:
+    table = Table(n, size=16)
+    table.share()
+    for seat in range(n):
+        words = table.summed(seat)
+        words[seat] += np.uint32(seat in wrong)
+        table.add(seat, words)
+    if 2 * len(wrong) <= n - plan(n, RESILIENCE).threshold:
+        assert np.array_equal(table.total(), table.clear())
+        assert table.server.passed_over == {table.clients[seat].me for seat in wrong}
+    else:
+        with pytest.raises(AggregationAborted, match="contradict each other"):
+            table.total()

@@ -76,7 +76,7 @@ class GroupMember:
         """The point at which its program has ended before."""
         self.began = asyncio.get_running_loop().time()
         first = run.inherited_state() if seat.seat == FOUNDER else GroupState()
-        self.commits = Commits(seat.run, seat.seat, run.journal(seat.run), first)
+        self.commits = Commits(seat.run, seat.seat, run.journal(seat.run), first, is_masked=is_masked)
         pledges = Pledges(run.journal_of_pledges(seat.run), site.minimums, is_endless=True, reads_given=False)
         self.caller = GroupCaller(self.node, self.commits, pledges, site.minimums, str(run), is_masked=is_masked)
         self._admitter = admitter

@@ -12,6 +12,8 @@ from p2pfl.errors import JournalError
 
 __all__ = ["Certificate", "Contribution"]
 
+_OPTIONAL = ("state", "voters", "seats", "witnesses")
+
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
@@ -43,6 +45,7 @@ class Certificate:
     state: str = ""  # with an elected server: the hash of the server's whole state after the round
     voters: dict[str, int] = field(default_factory=dict)  # in an open course: the ids and seats that vote next
     seats: dict[str, int] = field(default_factory=dict)  # the seats that leaders have given so far, by id
+    witnesses: dict[str, str] = field(default_factory=dict)  # after a masked sum; see group/agreement/witnesses.py
 
     @property
     def statement(self) -> bytes:
@@ -61,7 +64,7 @@ class Certificate:
     def plain(self) -> dict[str, Any]:
         """Convert the certificate to JSON values. Fields that releases lack are left out if empty, as they sign it."""
         found: dict[str, Any] = msgspec.to_builtins(self)
-        return {name: value for name, value in found.items() if value or name not in ("state", "voters", "seats")}
+        return {name: value for name, value in found.items() if value or name not in _OPTIONAL}
 
     @classmethod
     def of(cls, plain: object) -> Certificate:

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -289,9 +289,17 @@ class Consensus:
         """Take a round that a member reports as committed. It is ignored unless a quorum has signed it."""
         self._steps.append((ticket, self._learn(source, certificate)))
 
-    def propose(self, ticket: Ticket, aggregate_hash: str, state: str, contributions: Iterable[Contribution]) -> None:
+    def propose(
+        self,
+        ticket: Ticket,
+        aggregate_hash: str,
+        state: str,
+        contributions: Iterable[Contribution],
+        witnesses: Mapping[str, str] | None = None,
+    ) -> None:
         """Commit the next round, with the changes of seats and voters that are due; see `certify`."""
         content = Certificate(self.voter.run, 0, 0, aggregate_hash, tuple(contributions), state=state)
+        content = replace(content, witnesses=dict(witnesses or {}))
         self._steps.append((ticket, self._propose_next(ticket, self._tenure, content)))
 
     def certify(self, ticket: Ticket, certificate: Certificate) -> None:

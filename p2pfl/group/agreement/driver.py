@@ -163,6 +163,11 @@ class ConsensusDriver:
         """Wait until `run` has begun. Before that, this role does not know its node."""
         await self._begun.wait()
 
+    @property
+    def node(self) -> Node:
+        """That of this role, once `run` has begun."""
+        return self._node
+
     def adjourn(self) -> None:
         """End `run` and our leadership, because the course is over. The node still answers other voters."""
         self._is_adjourned = True
@@ -353,10 +358,15 @@ class ConsensusDriver:
         return cast(AnswerT, await self._former.get(peer.id, peer.ask)(request))
 
     async def propose(
-        self, node: Node, aggregate_hash: str, state: str, contributions: Iterable[Contribution] = ()
+        self,
+        node: Node,
+        aggregate_hash: str,
+        state: str,
+        contributions: Iterable[Contribution] = (),
+        witnesses: Mapping[str, str] | None = None,
     ) -> Certificate:
         """Commit the next round, with the changes of seats and voters that are due; see `certify`."""
-        return await self._commit(self._machine.propose, aggregate_hash, state, contributions)
+        return await self._commit(self._machine.propose, aggregate_hash, state, contributions, witnesses)
 
     async def certify(self, node: Node, certificate: Certificate) -> Certificate:
         """Commit this certificate of the next round, and return it with the signatures of a quorum.

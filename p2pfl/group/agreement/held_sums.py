@@ -5,29 +5,33 @@ next leader can fetch that sum from it, and ask the same members for the same sh
 
 The leader's own shares travel with the sum, because among three or four members every share is needed. They are those
 that it would give to any other leader of the same sum.
+
+A member also makes the result from the sum that it holds. So it takes a sum only before it reveals: afterwards the
+leader may know the masks, and could make up a total for any result.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from p2pfl.errors import AggregationAborted
-from p2pfl.node.node import Node
+from p2pfl.group.agreement.recipe_checks import wrong_in_recipe
 from p2pfl.node.peer import Peer
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.masked.messages import Reveal, Seeds
-from p2pfl.sums.secagg import AdvertisedKeys, Revealed
-from p2pfl.sums.sliced.recipe import Slice
+from p2pfl.sums.secagg import AdvertisedKeys, Revealed, SessionStage
+from p2pfl.sums.sliced.recipe import Recipe, Slice
 from p2pfl.sums.vectors import tensors_of, words_of, words_schema
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["ClosedSum", "FetchClosedSum", "FinishableSum", "HoldAndReveal", "HoldingMember", "SumClosing"]
+__all__ = ["ClosedSum", "FetchClosedSum", "FinishableSum", "HeldTotal", "HoldAndReveal", "HoldingMember", "SumClosing"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +43,11 @@ class SumClosing:
     commitments: dict[str, bytes]
     confirmations: dict[str, str]
     revealed: dict[str, Revealed]  # the leader's own shares, if it is among the survivors
+    share_digests: dict[str, bytes] = field(default_factory=dict)  # see Aggregator; none from leaders before 0.6.0
 
 
 class HoldAndReveal(Request[Seeds], tag="group/reveal", reveals=Reveals.MASKED_SUM, task="help to unmask the sum"):
-    """Keep this closed sum, and then answer as to `Reveal`. It comes as `total`, or else by these slices."""
+    """Keep this closed sum, and then answer as to `Reveal`. It comes as `total`, by these slices, or has come."""
 
     session: str
     closing: SumClosing
@@ -65,10 +70,22 @@ class FetchClosedSum(Request[ClosedSum], tag="group/finish", reveals=Reveals.NOT
     session: str
 
 
+class HeldTotal(NamedTuple):
+    """A masked sum as one of its members holds it."""
+
+    round: int
+    words: Words
+    members: frozenset[str]
+    """Their ids."""
+    wrong: list[str]
+    """The parts of the leader's recipe that do not belong to this sum."""
+
+
 class FinishableSum(MaskedSum):
     """The leader's side."""
 
-    _inherited: dict[str, Revealed] | None = None  # the shares of the last leader, once its sum is taken over
+    _inherited: SumClosing | None = None  # with the shares of the last leader, once its sum is taken over
+    _holders: Collection[str] = ()  # the ids of the members that have revealed to the last leader
 
     async def take_over(self, holders: Sequence[Peer]) -> None:
         """Fetch another leader's closed sum from the first that has it, for `unmasked`. Raises AggregationAborted."""
@@ -77,6 +94,7 @@ class FinishableSum(MaskedSum):
             self._adopt(closed)
 
         self.is_revealing = True
+        self._holders = {holder.id for holder in holders}
         self.node.expect(*words_schema(self.aggregator.session.terms.ring, self.aggregator.size))
         for holder in holders:
             if self._inherited is None:
@@ -87,30 +105,42 @@ class FinishableSum(MaskedSum):
     def _adopt(self, closed: ClosedSum) -> None:
         aggregator, closing = self.aggregator, closed.closing
         total = words_of(closed.total, aggregator.session.terms.ring, aggregator.size)
-        aggregator.take_over(closed.adverts, closing.commitments, closing.survivors, closing.hashes, total)
+        aggregator.take_over(
+            closed.adverts, closing.commitments, closing.survivors, closing.hashes, total, closing.share_digests
+        )
         aggregator.roster.ranges = closed.ranges
         for peer_id, signature in closing.confirmations.items():
             aggregator.confirm(peer_id, signature)
         self.survivors = closing.survivors
-        self._inherited = closing.revealed
+        self._inherited = closing
 
     async def _ask_to_reveal(self, members: Collection[str]) -> None:
         if (inherited := self._inherited) is not None:
-            for peer_id, revealed in inherited.items():
-                self.aggregator.reveal(peer_id, revealed)
-            there = (each for each in members if each == self.node.id or self.peers[each].connected)
-            await super()._ask_to_reveal([each for each in there if each not in inherited])
+            await self._ask_again(members, inherited)
             return
         if self.node.id in members:
             await self.ask({self.peers[self.node.id]: self._hold_request()}, self._take_seeds)
         others = self.of(each for each in members if each != self.node.id)
         await self.ask(dict.fromkeys(others, self._hold_request()), self._take_seeds)
 
+    async def _ask_again(self, members: Collection[str], closing: SumClosing) -> None:
+        """Ask for the shares of a sum that is taken over. Members that have not revealed yet get the sum first."""
+        for peer_id, revealed in closing.revealed.items():
+            self.aggregator.reveal(peer_id, revealed)
+        there = (each for each in members if each == self.node.id or self.peers[each].connected)
+        asked = self.of(each for each in there if each not in closing.revealed)
+        without_total = HoldAndReveal(self.nonce, closing, None, ())
+        with_total = replace(without_total, total=tensors_of(self.aggregator.masked_total))
+        requests = {peer: without_total if peer.id in self._holders else with_total for peer in asked}
+        await self.ask(requests, self._take_seeds)
+
     def _hold_request(self) -> HoldAndReveal:
         aggregator = self.aggregator
         hashes = [aggregator.masked[aggregator.roster.peers[index]] for index in self.survivors]
         revealed = dict(aggregator.revealed)
-        closing = SumClosing(self.survivors, hashes, aggregator.commitments, aggregator.confirmations, revealed)
+        closing = SumClosing(
+            self.survivors, hashes, aggregator.commitments, aggregator.confirmations, revealed, aggregator.share_digests
+        )
         if self.slicing is not None:
             return HoldAndReveal(self.nonce, closing, None, self.slicing.slices)
         return HoldAndReveal(self.nonce, closing, tensors_of(aggregator.masked_total), ())
@@ -125,28 +155,44 @@ class HoldingMember(MaskingMember, ABC):
     async def obey(self, peer: Peer) -> None:
         """Wait until this peer leads. Raises a P2pflError if it does not."""
 
-    def held_total(self, session: str, size: int) -> Words | None:
-        """The masked sum of a session, if this member has helped to reveal it. Raises RemoteProtocolError."""
-        if self._closed is None or self._pledge is None or self._pledge.client.session.nonce != session:
+    @property
+    def holds_sum(self) -> bool:
+        """Whether this member holds the sum of its last session."""
+        return self._closed is not None
+
+    def held_total(self, recipe: Recipe, size: int) -> HeldTotal | None:
+        """The masked sum that a recipe names, if this member has helped to reveal it. Raises RemoteProtocolError."""
+        if self._closed is None or self._pledge is None or self._pledge.client.session.nonce != recipe.nonce:
             return None
-        return words_of(self._closed.total, self._pledge.client.session.terms.ring, size)
+        client = self._pledge.client
+        closing = self._closed.closing
+        members = client.roster.chosen(closing.survivors)
+        words = words_of(self._closed.total, client.session.terms.ring, size)
+        wrong = wrong_in_recipe(recipe, client.roster, members, closing.commitments)
+        return HeldTotal(client.session.round, words, members, wrong)
 
     @HoldAndReveal.handler
     async def hold_and_reveal(self, request: HoldAndReveal, peer: Peer) -> Seeds:
-        self._asked(peer, request.session)
-        total = request.total or await self._sliced_total(peer.node, request.slices)
-        roster = self._asked(peer, request.session).client.roster
+        closing = request.closing
+        total = None
+        if self._asked(peer, request.session).client.stage < SessionStage.DECIDED:
+            total = request.total or await self._sliced_total(peer, request.slices)
+        client = self._asked(peer, request.session).client
         if self.slicer is not None:
             self.slicer.close_sum()
-        closing = request.closing
-        if total is not None:  # otherwise the owner of a slice has died, and the leader has the sum
-            self._closed = ClosedSum(list(roster.adverts), roster.ranges, closing, total)
+        with self._watched(peer.node, client.session.round):
+            if closing.commitments.get(client.me) != client.commitment:
+                raise AggregationAborted("the closed sum has another commitment than this member has made")
+        if total is not None and client.stage < SessionStage.DECIDED:
+            self._closed = ClosedSum(list(client.roster.adverts), client.roster.ranges, closing, total)
         return await self.reveal(Reveal(request.session, closing.survivors, closing.confirmations), peer)
 
-    async def _sliced_total(self, node: Node, slices: tuple[Slice, ...]) -> Tensors | None:
+    async def _sliced_total(self, leader: Peer, slices: tuple[Slice, ...]) -> Tensors | None:
+        if not slices:
+            return None
         if self.slicer is None:
             raise AggregationAborted("this sum is not added by slices")
-        whole = await self.slicer.whole(node, slices)
+        whole = await self.slicer.whole(leader.node, slices, leader)
         return None if isinstance(whole, list) else tensors_of(whole)
 
     @FetchClosedSum.handler

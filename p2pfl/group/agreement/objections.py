@@ -15,7 +15,7 @@ __all__ = ["LeaderRefused", "StateDiffers", "StateRefused", "StateRepaired", "St
 
 
 class StateRefused(CourseError):
-    """The leader's state is not finite, or differs by more than rounding from the one that this member has made."""
+    """The leader's state does not follow from the committed one, or this member cannot check that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +28,8 @@ class StateDiffers(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this node refuses round {self.round} of {self.peer}, which is not finite or differs from its "
-            f"own result in {self.names}; if most peers do, another one leads"
+            f"WARNING: this node refuses round {self.round} of {self.peer}, which is wrong or unproven in "
+            f"{self.names}; if most peers do, another one leads"
         )
 
 

@@ -3,7 +3,8 @@
 A state is named by the hash of its manifest, which has its plain values and the hash of each tensor. A peer that lacks
 a state fetches the manifest, repeats the round's step from the state before, and fetches only the tensors whose hashes
 still differ. They do after a missed round, on another kind of CPU, or if one of the two computes wrongly. A state that
-differs by more than rounding is not signed; see objections.py. It is taken only once a quorum has committed it.
+does not follow from the committed one is not signed; see objections.py and witnesses.py. It is taken only once a quorum
+has committed it.
 """
 
 from __future__ import annotations
@@ -11,10 +12,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import msgspec
 import numpy as np
@@ -22,13 +23,16 @@ import numpy as np
 from p2pfl.errors import ImpossibleValue, LinkClosed, LinkError, RemoteError, RemoteProtocolError, RequestOutdated
 from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.group.agreement.objections import StateDiffers, StateRefused, StateRepaired, StateTaken
+from p2pfl.group.agreement.quorums import same_round
+from p2pfl.group.agreement.witnesses import Testify, Testimony, Witnessed, collect_witnesses
 from p2pfl.journal.certificate import Certificate
-from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.spread.pieces import SpreadNotice
+from p2pfl.node.waiting import waiting_for_others
 from p2pfl.offload import offload
+from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.vectors import Vector, hash_of, vector_hash
 from p2pfl.wire.message import Message, Request
@@ -36,8 +40,8 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
 __all__ = [
-    "Fetched", "HeldState", "Keeper", "Manifest", "Replica", "RoundStep", "Snapshot", "StateArrays", "StateDiffers",
-    "TensorHash", "saved_snapshot",
+    "Derivation", "Fetched", "HeldState", "Keeper", "Manifest", "ProposedState", "Replay", "Replica", "RoundStep",
+    "Snapshot", "StateArrays", "StateDiffers", "TensorHash", "saved_snapshot",
 ]  # fmt: skip
 
 _HUGE_BYTES = 1 << 22  # smaller states stay a round longer, since slow peers often lag behind their quick rounds
@@ -72,7 +76,7 @@ class StateArrays(Protocol):
         """The array with these bytes. Raises RemoteProtocolError for a type that no state has."""
 
     def wrong_in(self, state: HeldState, own: HeldState) -> list[str]:
-        """The arrays of a state that differ from those in `own` by more than rounding, and `params` unless finite."""
+        """Words for the arrays of a state that differ from those in `own` by more than two CPUs may."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +172,62 @@ class Snapshot:
         return {**self.manifest.values, **{name: self.tensors[each] for name, each in self.manifest.tensors.items()}}
 
 
+@dataclass(frozen=True, slots=True)
+class Derivation:
+    """The way in which this node has arrived at a peer's state. The default is that it has only fetched it."""
+
+    source: str = ""
+    """The id of the peer."""
+    step: RoundStep | None = None
+    """As the peer has named it."""
+    is_replayed: bool = False
+    """Whether this node has repeated the step."""
+    is_from_sum: bool = False
+    """Whether it has made the step's mean itself."""
+    members: frozenset[str] = frozenset()
+    """The ids in the masked sum, if this node has held that sum before its masks came off."""
+    purpose: object = None
+    """What that sum was for, in the keeper's terms."""
+    wrong: tuple[str, ...] = ()
+    """Words for the parts of the step or the state that differ from its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """The part of the next state that follows from a step, and the mean. The replica completes `derivation`."""
+
+    state: HeldState
+    mean: Any = None
+    derivation: Derivation = field(default_factory=Derivation)
+
+
+@dataclass(frozen=True, slots=True)
+class ProposedState:
+    """A state that this node is asked to sign, and the peer that has it, if any is linked."""
+
+    round: int
+    snapshot: Snapshot
+    base: Snapshot | None
+    """The committed state. In round 0 it is the one that the step names, if this node has that."""
+    derivation: Derivation
+    node: Node
+    peer: Peer | None
+
+    def wrong_in_masked_sum(
+        self, certificate: Certificate, members: Collection[str], is_member: Callable[[str], bool]
+    ) -> list[str]:
+        """Empty if this node or enough witnesses have derived the state from a masked sum of these members."""
+        base = "" if self.base is None else self.base.manifest.hash
+        testimony = Testimony(certificate.run, self.round, base, self.snapshot.manifest.hash, members)
+        if own := self.derivation.members:
+            if own != set(members):
+                return ["the members"]
+            is_witnessed = len(certificate.witnesses) >= testimony.needed
+        else:
+            is_witnessed = testimony.is_signed(self.node, certificate.witnesses, is_member)
+        return [] if is_witnessed else ["the signatures of the sum's members"]
+
+
 class Keeper(Protocol):
     """The owner of a replica, which knows what its states mean."""
 
@@ -175,8 +235,18 @@ class Keeper(Protocol):
     def most_bytes(self) -> float:
         """The largest tensor that a peer's manifest can make this node accept."""
 
-    async def replay(self, base: HeldState, step: RoundStep, peer: Peer) -> tuple[HeldState, Any]:
-        """Repeat a peer's step from a state. Returns the part of the next state that follows from it, and the mean."""
+    @property
+    def holds_sum(self) -> bool:
+        """Whether this node holds a masked sum that it has helped to reveal."""
+
+    async def replay(self, base: HeldState, step: RoundStep, peer: Peer) -> Replay:
+        """Repeat a peer's step from a state."""
+
+    async def wrong_in(self, proposed: ProposedState, certificate: Certificate | None) -> list[str]:
+        """Words for all else that keeps this node from signing a state. A witness has no certificate yet.
+
+        Raises StateRefused to refuse without a warning.
+        """
 
     def check(self, state: HeldState) -> None:
         """Raise RemoteProtocolError for a state that this run cannot have."""
@@ -193,14 +263,6 @@ def saved_snapshot(journal: Journal, arrays: StateArrays, digest: str) -> Snapsh
     """The state with this hash that a replica has left in a journal; None if it is missing or damaged."""
     snapshots = (Snapshot.of(arrays, state) for state in journal.held.states().values())
     return next((snapshot for snapshot in snapshots if snapshot.manifest.hash == digest), None)
-
-
-class _Doubt(NamedTuple):
-    """The parts of a state that do not follow from its step, and the peer that has given it."""
-
-    names: str
-    peer: Peer
-    is_told: bool = False
 
 
 def _is_huge(snapshot: Snapshot) -> bool:
@@ -227,7 +289,9 @@ class Replica:
         self._coming: dict[str, asyncio.Task[None]] = {}
         self._settled = ""  # the hash of the last state that `settle` has seen committed
         self._fetched: set[str] = set()  # the hashes of held states that a peer has begun to fetch
-        self._doubts: dict[str, _Doubt] = {}  # about held states, by hash
+        self._derivations: dict[str, Derivation] = {}  # of the held states that peers have given, by hash
+        self._refused: set[str] = set()  # the hashes of held states that this node has warned of
+        self._offered = ""  # the hash of the last state that this node has made as the leader
         self._saving = asyncio.Lock()
         self._last_offer = ExitStack()  # keeps its pieces for members that lack one
         for file, state in () if journal is None else journal.held.states().items():
@@ -286,12 +350,15 @@ class Replica:
 
     def _forget(self, digest: str) -> None:
         self._held.pop(digest, None)
-        self._doubts.pop(digest, None)
+        self._derivations.pop(digest, None)
+        self._refused.discard(digest)
         self._fetched.discard(digest)
 
     def offer(self, node: Node, snapshot: Snapshot) -> None:
         """Keep a state that this node is about to propose, and tell the members the step that leads to it."""
         self.add(snapshot)
+        self._offered = snapshot.manifest.hash
+        self._derivations.pop(self._offered, None)
         if snapshot.step is None:
             return
         consensus = self._keeper.consensus
@@ -301,20 +368,41 @@ class Replica:
         notice = next(iter(notices.values()), None)  # all members are linked, so all or none have it
         node.spawn(node.tell_all(consensus.members(), offer if notice is None else SpreadOffer(notice)))
 
+    async def witnesses(self, node: Node, snapshot: Snapshot, base: str, members: Collection[str]) -> dict[str, str]:
+        """The signatures of a masked sum's members for the offered state, which this node saves meanwhile.
+
+        `base`: the hash of the state before it. Raises TooFewWitnesses, Deposed and JournalError.
+        """
+        consensus = self._keeper.consensus
+        testimony = Testimony(consensus.voter.run, consensus.voter.rounds, base, snapshot.manifest.hash, members)
+        nbytes = sum(tensor.nbytes for tensor in snapshot.tensors.values())
+        collecting = asyncio.create_task(collect_witnesses(node, consensus, testimony, nbytes))
+        collecting.add_done_callback(lambda task: task.cancelled() or task.exception())
+        try:
+            await self._save(snapshot)
+            with waiting_for_others():
+                return await collecting
+        finally:
+            collecting.cancel()
+
     async def hold(self, certificate: Certificate, peer: Peer | None) -> None:
         """Save the state of a certificate; see driver.Hold."""
         digest = self._keeper.hash_in(certificate)
-        if digest in self._doubts and peer is not None and not certificate.signatures:
-            await self._obtain(digest, peer)  # this node's own fault may have passed
+        if not certificate.signatures and not self._is_checked(certificate):
+            await self._judge(certificate, peer)
         snapshot = await self.obtain(digest, peer)
-        self._judge(digest, certificate)
+        if certificate.signatures and (derivation := self._derivations.pop(digest, None)) and derivation.wrong:
+            self._keeper.consensus.node.emit(StateTaken(certificate.round + 1, ", ".join(derivation.wrong)))
         if snapshot.manifest.tensors["params"].hash != certificate.aggregate_hash:
             raise RemoteProtocolError("the state of a certificate has another model than it names")
         self.add(snapshot)
-        if self._journal is not None:
-            await self._save(self._journal.held, digest, snapshot)
+        await self._save(snapshot)
 
-    async def _save(self, files: HeldFiles, digest: str, snapshot: Snapshot) -> None:
+    async def _save(self, snapshot: Snapshot) -> None:
+        if self._journal is None:
+            return
+        files = self._journal.held
+        digest = snapshot.manifest.hash
         async with self._saving:
             if digest in self._files and files.is_synced(self._files[digest]):
                 return
@@ -322,18 +410,47 @@ class Replica:
             hashes = {name: entry.hash for name, entry in snapshot.manifest.tensors.items()}
             self._files[digest] = await files.save(snapshot.state, hashes, list(self._files.values()))
 
-    def _judge(self, digest: str, certificate: Certificate) -> None:
-        """Raise StateRefused for a doubtful state, unless a quorum has signed it."""
-        if (doubt := self._doubts.get(digest)) is None:
-            return
-        if certificate.signatures:
-            del self._doubts[digest]
-            doubt.peer.node.emit(StateTaken(certificate.round + 1, doubt.names))
-            return
-        if not doubt.is_told:
-            self._doubts[digest] = doubt._replace(is_told=True)
-            doubt.peer.node.emit(StateDiffers(certificate.round + 1, doubt.peer.name, doubt.names))
-        raise StateRefused(f"its state does not follow from the sum in {doubt.names}")
+    def _is_checked(self, certificate: Certificate) -> bool:
+        """Whether this node proposes a state of its own, or has endorsed the same round before."""
+        consensus = self._keeper.consensus
+        if consensus.leads and self._keeper.hash_in(certificate) == self._offered:
+            return True
+        return consensus.endorsed is not None and same_round(consensus.endorsed, certificate)
+
+    async def _judge(self, certificate: Certificate, peer: Peer | None) -> None:
+        """Raise StateRefused unless the state of a proposed certificate follows from the committed one."""
+        consensus = self._keeper.consensus
+        base = None
+        if consensus.committed is not None:
+            base = await self.obtain(self._keeper.hash_in(consensus.committed), peer)
+        proposed = await self._proposed(
+            certificate.round, self._keeper.hash_in(certificate), base, consensus.node, peer
+        )
+        if wrong := [*proposed.derivation.wrong] or await self._keeper.wrong_in(proposed, certificate):
+            self._warn(proposed, wrong)
+            raise StateRefused(f"its state does not follow from the sum in {', '.join(wrong)}")
+
+    async def _proposed(
+        self, round: int, digest: str, base: Snapshot | None, node: Node, peer: Peer | None
+    ) -> ProposedState:
+        if base is not None and digest == base.manifest.hash:
+            return ProposedState(round, base, base, Derivation(), node, peer)
+        snapshot = await self.obtain(digest, peer)
+        is_from_peer = peer is not None and self._derivations.get(digest, Derivation()).source == peer.id
+        if peer is not None and (digest in self._refused or not is_from_peer):
+            await self._obtain(digest, peer)  # a fault may have passed, or have been in another leader's step
+        derivation = self._derivations.get(digest, Derivation())
+        snapshot = self._held.get(digest, snapshot)
+        if base is None and derivation.step is not None:
+            base = self._held.get(derivation.step.base)
+        return ProposedState(round, snapshot, base, derivation, node, peer)
+
+    def _warn(self, proposed: ProposedState, wrong: list[str]) -> None:
+        digest = proposed.snapshot.manifest.hash
+        if digest not in self._refused:
+            self._refused.add(digest)
+            name = "an earlier leader" if proposed.peer is None else proposed.peer.name
+            proposed.node.emit(StateDiffers(proposed.round + 1, name, ", ".join(wrong)))
 
     async def repair(self, digest: str, peer: Peer) -> bool:
         """Fetch the tensors of a held state again that have changed in memory. Returns whether there were any."""
@@ -371,42 +488,48 @@ class Replica:
         if manifest.hash != digest:
             raise RemoteProtocolError("received another state than requested")
         base = None if step is None or step.base not in self._held else step.base
-        snapshot, wrong = await self._remade(manifest, step, peer)
-        if wrong and base is not None and await self.repair(base, peer):
-            snapshot, wrong = await self._remade(manifest, step, peer)
+        snapshot, derivation = await self._remade(manifest, step, peer)
+        if derivation.wrong and base is not None and await self.repair(base, peer):
+            snapshot, derivation = await self._remade(manifest, step, peer)
         self.add(snapshot)
-        if wrong:
-            self._doubts.setdefault(digest, _Doubt(", ".join(wrong), peer))
-        elif base is not None and snapshot.step is not None:  # a peer cannot end a doubt by leaving its step out
-            self._doubts.pop(digest, None)
+        earlier = self._derivations.get(digest)
+        if derivation.is_replayed or earlier is None or not earlier.is_replayed:  # leaving a step out ends no doubt
+            self._derivations[digest] = derivation
 
-    async def _remade(self, manifest: Manifest, step: RoundStep | None, peer: Peer) -> tuple[Snapshot, list[str]]:
-        """A peer's state, and the names of its parts that do not follow from the step."""
-        known, own = self._tensors(), Snapshot.of(self._arrays, {})
-        if step is not None and step.base in self._held:
-            own = await self._replayed(step, peer)
-            known |= own.tensors
+    async def _remade(self, manifest: Manifest, step: RoundStep | None, peer: Peer) -> tuple[Snapshot, Derivation]:
+        """A peer's state, and the way to it."""
+        known = self._tensors()
+        replay = await self._replayed(step, peer)
+        own = await self.snapshot(replay.state, replay.mean)
+        known |= own.tensors
         for entry in manifest.tensors.values():
             known[entry] = known[entry] if entry in known else await self.fetch(entry, peer)
         is_same_mean = step is not None and step.mean == own.mean
         kept = filter(None, (*manifest.tensors.values(), own.mean if is_same_mean else None))
         snapshot = Snapshot(manifest, {entry: known[entry] for entry in kept}, step=step if is_same_mean else None)
         self._keeper.check(snapshot.state)
-        arrays = {name: own.tensors[entry] for name, entry in own.manifest.tensors.items()}
-        wrong = await offload(math.prod(snapshot.state["params"].shape), self._arrays.wrong_in, snapshot.state, arrays)
-        wrong += [
-            name for name, value in own.manifest.values.items() if not _is_close(value, manifest.values.get(name))
-        ]
-        return snapshot, wrong
+        wrong = (*replay.derivation.wrong, *await self.differences(snapshot, own))
+        return snapshot, replace(
+            replay.derivation, source=peer.id, step=step, is_replayed=bool(replay.state), wrong=wrong
+        )
 
-    async def _replayed(self, step: RoundStep, peer: Peer) -> Snapshot:
-        """The part of a state that follows from a step. Empty if the peer no longer gives its mean."""
+    async def _replayed(self, step: RoundStep | None, peer: Peer) -> Replay:
+        """Empty if this node lacks the state before the step, or the peer no longer gives its mean."""
+        if step is None or step.base not in self._held:
+            return Replay({})
         try:
-            return await self.snapshot(*await self._keeper.replay(self._held[step.base].state, step, peer))
+            return await self._keeper.replay(self._held[step.base].state, step, peer)
         except RemoteError as error:
             if error.request != Fetch.tag:
                 raise
-            return Snapshot.of(self._arrays, {})
+            return Replay({})
+
+    async def differences(self, snapshot: Snapshot, own: Snapshot) -> list[str]:
+        """Words for the parts of a state that differ from those which this node has made."""
+        arrays = {name: own.tensors[entry] for name, entry in own.manifest.tensors.items()}
+        wrong = await offload(math.prod(snapshot.state["params"].shape), self._arrays.wrong_in, snapshot.state, arrays)
+        values = snapshot.manifest.values
+        return wrong + [name for name, value in own.manifest.values.items() if not _is_close(value, values.get(name))]
 
     async def fetch(self, entry: TensorHash, peer: Peer) -> Any:
         """A peer's tensor. Raises a P2pflError."""
@@ -434,6 +557,31 @@ class Replica:
     async def take_spread_offer(self, offer: SpreadOffer, peer: Peer) -> None:
         with suppress(LinkError, RemoteError, RequestOutdated):  # the member then asks for the state that it needs
             self.take_offer(await self._keeper.consensus.spreader.gather(StateOffered, offer.notice, peer), peer)
+
+    @Testify.handler
+    async def witness(self, request: Testify, peer: Peer) -> Witnessed:
+        consensus = self._keeper.consensus
+        await consensus.spreader.catch_up(peer)  # the offer may still be in pieces
+        await consensus.obey(peer)
+        self._require_sum()
+        proposed = await self._proposed(request.round, request.state, None, peer.node, peer)
+        derivation = proposed.derivation
+        has_base = proposed.base is not None or request.round == 0
+        if derivation.step is None or not derivation.members or not has_base:
+            self._require_sum()
+            self._warn(proposed, [*derivation.wrong] or ["the sum"])
+            return Witnessed("")
+        if wrong := [*derivation.wrong] or await self._keeper.wrong_in(proposed, None):
+            self._warn(proposed, wrong)
+            return Witnessed("")
+        base = derivation.step.base
+        testimony = Testimony(consensus.voter.run, request.round, base, request.state, derivation.members)
+        return Witnessed(signer_of(peer.node).sign(testimony.statement))
+
+    def _require_sum(self) -> None:
+        """A member that has lost the sum, as in a restart, can say nothing for or against a state."""
+        if not self._keeper.holds_sum:
+            raise RequestOutdated("this node does not hold that sum")
 
     @DescribeState.handler
     async def describe(self, request: DescribeState, peer: Peer) -> StateDescribed:

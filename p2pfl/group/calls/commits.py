@@ -3,23 +3,35 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import Protocol
 
-from p2pfl.errors import JournalError, P2pflError
+from p2pfl.errors import AggregationAborted, JournalError, P2pflError
 from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.replica import HeldState, Replica, RoundStep, Snapshot, saved_snapshot
+from p2pfl.group.agreement.held_sums import HeldTotal
+from p2pfl.group.agreement.replica import (
+    Derivation,
+    HeldState,
+    ProposedState,
+    Replay,
+    Replica,
+    RoundStep,
+    Snapshot,
+    saved_snapshot,
+)
 from p2pfl.group.agreement.voter import VOTE, Voter
 from p2pfl.group.calls.byte_arrays import ByteArrays
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import GroupState, StepResult, velocity_name
+from p2pfl.group.calls.succession import has_nan, new_result, successor, wrong_in_facts
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload, on_thread_if
-from p2pfl.sums.encoding import Words, WordSource
+from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicer import Slicer
@@ -56,17 +68,30 @@ class TreeSum:
         return await on_thread_if(self.is_long, self.encoding.result, total, self.base, self.encoding.ranges(ranges))
 
 
+class SumHolder(Protocol):
+    """The role that takes part in masked sums on this node; see GroupCaller."""
+
+    @property
+    def holds_sum(self) -> bool: ...
+
+    @property
+    def revealed_call(self) -> CallId | None: ...
+
+    def held_total(self, recipe: Recipe, size: int) -> HeldTotal | None: ...
+
+
 class Commits:
     """Follows the consensus, and proposes for the leader. It is the keeper of its replica."""
 
     most_bytes = math.inf  # a newcomer does not know the trees yet; the node refuses what does not fit into memory
 
-    def __init__(self, run: str, seat: int, journal: Journal | None, first: GroupState) -> None:
+    def __init__(self, run: str, seat: int, journal: Journal | None, first: GroupState, *, is_masked: bool) -> None:
         """`first`: the state before the run's first round. Raises JournalError if the saved vote is damaged."""
         self.run_name = run
         self.state = first
-        self.held_total: Callable[[str, int], Words | None] = lambda session, size: None
-        """See HoldingMember.held_total."""
+        self.holder: SumHolder | None = None
+        """It needs this object, and so comes later."""
+        self._is_masked = is_masked
         self._journal = journal
         self._sum: TreeSum | None = None
         snapshot = Snapshot.of(ByteArrays(), first.held())
@@ -133,17 +158,27 @@ class Commits:
     async def propose(self, node: Node, state: GroupState, recipe: Recipe | None = None) -> None:
         """Let a quorum commit a state, with the changes of members that are due. Raises Deposed and JournalError.
 
-        `recipe`: lets the members make the newest result themselves, so that they need not fetch it from the leader.
+        `recipe`: that of a masked sum, from which its members make the newest result themselves. Raises
+        TooFewWitnesses if too few of them are left.
         """
         held = state.held()
         snapshot = await self.replica.snapshot(held, held["params"])
-        if recipe is not None and snapshot.mean is not None and state.newest is not None:
+        witnesses: dict[str, str] = {}
+        if recipe is None or snapshot.mean is None or state.newest is None:
+            self.replica.offer(node, snapshot)
+        else:
             count = len(state.newest.seats)
             step = RoundStep(self._hash, self.state.step, snapshot.mean, count, 0, count, recipe=recipe)
             snapshot = replace(snapshot, step=step)
-        self.replica.offer(node, snapshot)
-        await self.consensus.propose(node, snapshot.manifest.tensors["params"].hash, snapshot.manifest.hash)
+            self.replica.offer(node, snapshot)
+            witnesses = await self.replica.witnesses(node, snapshot, self._hash, self._ids_in(state.newest))
+        manifest = snapshot.manifest
+        await self.consensus.propose(node, manifest.tensors["params"].hash, manifest.hash, witnesses=witnesses)
         await self.catch_up(node)
+
+    def _ids_in(self, result: StepResult) -> set[str]:
+        seats = set(result.seats)
+        return {peer_id for peer_id, seat in self.consensus.seats.items() if seat in seats}
 
     # -- for the replica; see Keeper ---------------------------------------------------------------------------------
 
@@ -153,23 +188,70 @@ class Commits:
     def check(self, state: HeldState) -> None:
         GroupState.of(state)
 
-    async def replay(self, base: HeldState, step: RoundStep, peer: Peer) -> tuple[HeldState, Vector | None]:
-        """Make the result from its masked sum. A member that was not in the sum has to fetch it."""
+    @property
+    def holds_sum(self) -> bool:
+        return self.holder is not None and self.holder.holds_sum
+
+    async def replay(self, base: HeldState, step: RoundStep, peer: Peer) -> Replay:
+        """Make the result from its masked sum. A member that does not hold the sum has to fetch the result."""
         recipe = step.recipe
         last = self._sum
-        if recipe is None or last is None or last.session.nonce != recipe.nonce:
-            return {}, None
-        if recipe.slices:
-            total: Words | list[int] | None = await self.slicer.whole(peer.node, recipe.slices)
-        else:
-            total = self.held_total(recipe.nonce, last.encoding.words)
-        if total is None or isinstance(total, list):
-            return {}, None
-        content = await last.result(recipe.unmasked(total, last.session.terms.schema), recipe.ranges)
-        velocity = await outer_step(GroupState.of(base).results.get(last.call.key), content)
-        if velocity is None:
-            return {"params": content}, content
-        return {"params": content, velocity_name(last.call.key): velocity}, content
+        if recipe is None or last is None or self.holder is None or last.session.nonce != recipe.nonce:
+            return Replay({})
+        if (held := self.holder.held_total(recipe, last.encoding.words)) is None:
+            return Replay({})
+        wrong = held.wrong if step.base == last.session.model else ["the state before it"]
+        if wrong:
+            return Replay({}, derivation=Derivation(wrong=tuple(wrong)))
+        try:
+            content = await last.result(recipe.unmasked(held.words, last.session.terms.schema), recipe.ranges)
+            velocity = await outer_step(GroupState.of(base).results.get(last.call.key), content)
+        except AggregationAborted:
+            return Replay({}, derivation=Derivation(wrong=("the result",)))
+        state = {"params": content} if velocity is None else {"params": content, velocity_name(last.call.key): velocity}
+        return Replay(state, content, Derivation(is_from_sum=True, members=held.members, purpose=last.call))
+
+    async def wrong_in(self, proposed: ProposedState, certificate: Certificate | None) -> list[str]:
+        if proposed.base is None:  # only the founder votes on round 0
+            return []
+        manifest = proposed.snapshot.manifest
+        base = proposed.base.manifest
+        if manifest == base and certificate is not None:
+            return []
+        if "format" not in base.values and "format" not in manifest.values:  # 0.5.0 has proposed it before an upgrade
+            return []
+        step = proposed.derivation.step
+        if step is not None and step.base != base.hash:
+            return ["the state before it"]
+        before = GroupState.of(proposed.base.state)
+        state = GroupState.of(proposed.snapshot.state)
+        result = new_result(before, state)
+        wrong = [] if result is None else wrong_in_facts(before, result, self.run_name, manifest.tensors["params"].hash)
+        if wrong:
+            return wrong
+        if (await self.replica.snapshot(successor(before, state).held())).manifest != manifest:
+            return ["the step or the stored results"]
+        if result is None:
+            return [] if certificate is not None else ["the result"]
+        return await self._wrong_in_result(result, proposed, certificate)
+
+    async def _wrong_in_result(
+        self, result: StepResult, proposed: ProposedState, certificate: Certificate | None
+    ) -> list[str]:
+        members = self._ids_in(result)
+        derivation = proposed.derivation
+        if len(members) != len(result.seats) or (derivation.members and derivation.members != members):
+            return ["the members"]
+        if derivation.members and derivation.purpose != result.call:
+            return ["the call"]
+        if result.call.is_start:
+            awaited = None if self.holder is None else self.holder.revealed_call
+            return ["the call"] if awaited is not None and awaited.key == result.call.key else []
+        if not self._is_masked:
+            return ["the result"] if await offload(len(result.content), has_nan, result) else []
+        if certificate is None:
+            return []
+        return proposed.wrong_in_masked_sum(certificate, members, self.consensus.seats.__contains__)
 
 
 async def outer_step(before: StepResult | None, mean: Vector) -> Vector | None:
@@ -177,7 +259,7 @@ async def outer_step(before: StepResult | None, mean: Vector) -> Vector | None:
     momentum = None if before is None else before.momentum
     if before is None or momentum is None:
         return None
-    return await offload(len(mean), momentum.step, mean, before.content, before.velocity)
+    return await offload(len(mean), momentum.step, mean, before.content, before.velocity, before.version)
 
 
 def stored_state(journal: Journal) -> GroupState | None:

@@ -7,16 +7,16 @@ Whoever had seen both could subtract them. group/agreement/held_sums.py has the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 import torch
-from torch import Tensor
 
 from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.group.agreement.held_sums import FinishableSum, HoldingMember
+from p2pfl.group.agreement.replica import RoundStep
 from p2pfl.group.agreement.spread_sums import spread_stage
 from p2pfl.node.events import Event
 from p2pfl.node.node import Node
@@ -87,9 +87,13 @@ class PeerMasks(MaskedAggregation):
 
     session_type = FinishableSum
 
-    def __init__(self, secrecy: SecAggContext, consensus: ConsensusDriver, clients: Clients) -> None:
+    def __init__(
+        self, secrecy: SecAggContext, consensus: ConsensusDriver, given_up: Container[str], clients: Clients
+    ) -> None:
+        """`given_up`: the sessions that must not be finished again."""
         super().__init__(secrecy, clients)
         self._consensus = consensus
+        self._given_up = given_up
         self._holders: dict[HeldSum, list[Peer]] | None = None  # None until the members have been asked
 
     async def collect(
@@ -101,14 +105,15 @@ class PeerMasks(MaskedAggregation):
             self.recipe = None
         return found
 
-    async def mean(self, recipe: Recipe, total: Vector, request: Train, count: int) -> Tensor:
+    async def mean(self, step: RoundStep, recipe: Recipe, total: Vector, request: Train) -> Collected:
         """The mean of another leader's round, from its masked sum. Raises RemoteProtocolError."""
         secrecy = self._secrecy
         words = recipe.unmasked(total, secrecy.terms.schema)
         session = AggregationSession(secrecy.run, request.round, recipe.nonce, recipe.model, secrecy.terms)
         base = secrecy.strategy.reference(secrecy.strategy.down.vector(request.params))
-        mean = await secrecy.mean(words, count, session, recipe.ranges, base)
-        return torch.from_numpy(mean.vector)
+        mean = await secrecy.mean(words, step.count, session, recipe.ranges, base)
+        examples = round(mean.weight) if secrecy.terms.most_examples else 0
+        return Collected(torch.from_numpy(mean.vector), step.count, examples, mean.loss)
 
     async def _ask(
         self,
@@ -134,7 +139,7 @@ class PeerMasks(MaskedAggregation):
                     answers[peer] = held
         holders: dict[HeldSum, list[Peer]] = {}
         for peer, held in answers.items():
-            if held.session:
+            if held.session and held.session not in self._given_up:
                 holders.setdefault(held, []).append(peer)
         return holders
 
@@ -158,8 +163,11 @@ class PeerMasks(MaskedAggregation):
         state.seats = seats
         self._is_model_spent = True
         await state.take_over(holders)
-        total = await state.unmasked()
-        self.recipe = None
+        try:
+            total = await state.unmasked()
+        finally:
+            self._report_culprits(state)
+        self.recipe = state.recipe
         node.emit(SumTakenOver(round + 1))
         return await self._collected(state, total, aggregator.masked)
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import torch
 from torch import Tensor
 
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.group.agreement.driver import ConsensusDriver
+from p2pfl.group.agreement.replica import RoundStep
 from p2pfl.learn.params import from_buffer
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import weighted_mean
@@ -75,14 +76,21 @@ class SlicedMean(PlainAggregation):
         """The way to the last mean."""
         return Recipe(self._slicing.slices)
 
-    async def mean(self, recipe: Recipe, total: Vector, request: Train, count: int) -> Tensor:
+    async def mean(self, step: RoundStep, recipe: Recipe, total: Vector, request: Train) -> Collected:
         """The mean of another leader's round, from the sum of its slices."""
-        return torch.from_numpy(total)
+        return Collected(torch.from_numpy(total), step.count, step.num_examples, step.loss)
 
 
 class SlicedMasks(PeerMasks):
     """Each peer adds one slice of the masked updates, and takes the masks off the whole sum itself."""
 
-    def __init__(self, secrecy: SecAggContext, consensus: ConsensusDriver, slicer: Slicer, clients: Clients) -> None:
-        super().__init__(secrecy, consensus, clients)
+    def __init__(
+        self,
+        secrecy: SecAggContext,
+        consensus: ConsensusDriver,
+        given_up: Container[str],
+        slicer: Slicer,
+        clients: Clients,
+    ) -> None:
+        super().__init__(secrecy, consensus, given_up, clients)
         self._slicing = Slicing(slicer)

@@ -157,15 +157,16 @@ class TermLeader(Leader):
         await self._round_model()
         return await super()._ask(round)
 
-    async def mean(self, step: RoundStep, recipe: Recipe, total: Vector, request: Train) -> Tensor:
+    async def mean(self, step: RoundStep, recipe: Recipe, total: Vector, request: Train) -> Collected:
         """The mean of a step, from its sum."""
         assert isinstance(self._aggregation, SlicedMean | PeerMasks), "only these have recipes"
-        return await self._aggregation.mean(recipe, total, request, step.count)
+        return await self._aggregation.mean(step, recipe, total, request)
 
-    async def repeat(self, step: RoundStep, mean: Tensor) -> RoleState:
-        """Apply the mean of the round of `request`. Returns the part of the state that follows from it."""
-        await self._resize(step.clients)
-        await self._absorb(Collected(mean, step.count, step.num_examples, step.loss), step.round)
+    async def repeat(self, round: int, collected: Collected, clients: int) -> RoleState:
+        """Apply the mean of the round of `request`, if any. Returns the part of the state that follows from it."""
+        if collected.mean is not None:
+            await self._resize(clients)
+            await self._absorb(collected, round)
         await self._round_model()
         return {name: value for name, value in self.state().items() if name == "params" or name.startswith(CENTRAL)}
 

@@ -28,11 +28,22 @@ from p2pfl.group.agreement.ending import Conclude, Concluded, tell_end
 from p2pfl.group.agreement.held_sums import HoldingMember
 from p2pfl.group.agreement.objections import StateDiffers, StateRefused
 from p2pfl.group.agreement.progress import ProgressWatch
-from p2pfl.group.agreement.replica import Fetched, Manifest, Replica, RoundStep, Snapshot, TensorHash
+from p2pfl.group.agreement.replica import (
+    Derivation,
+    Fetched,
+    Manifest,
+    ProposedState,
+    Replay,
+    Replica,
+    RoundStep,
+    Snapshot,
+    TensorHash,
+)
 from p2pfl.group.agreement.spread_sums import SpreadSumMember
+from p2pfl.group.agreement.witnesses import TooFewWitnesses
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import wait_while
-from p2pfl.node.events import RoundEnded
+from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
@@ -47,10 +58,11 @@ from p2pfl.rounds.election.course_consensus import CourseConsensus
 from p2pfl.rounds.election.exchange import ExchangedMean, UpdateExchange, is_cheaper_than_slices
 from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.election.peer_events import LeaderCannotSave
+from p2pfl.rounds.election.round_checks import MeanSource, RoundChecks
 from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.election.term_leader import PeersGivenUp, RoundWaits, TermLeader, digest_of
 from p2pfl.rounds.election.torch_states import TorchArrays
-from p2pfl.rounds.messages import Finish, Update
+from p2pfl.rounds.messages import Finish, Train, Update
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.client import Trainer
@@ -59,7 +71,6 @@ from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.wrappers.compressed import Coded
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.vectors import Vector, hash_in
@@ -115,6 +126,9 @@ class TrainingPeer:
         self._spread_sums = SpreadSumMember.beside(client, spreader)
         self._exchange = self._make_exchange()
         self._slicer = None if self._exchange else self._make_slicer()
+        self._source = self._mean_source()
+        self._checks = RoundChecks(self._source, self.consensus, self._wrong_without_mean)
+        self._unwitnessed: set[str] = set()  # the sessions whose results this node has given up as the leader
         self._resumed = self.consensus.committed  # before a restart
         self.withholds = self._slicer is not None
         if self.consensus.committed is None:
@@ -181,6 +195,14 @@ class TrainingPeer:
             return Slicer(self.consensus, numel, "f32", settings.deadline_seconds, sliced.mean_of_slices)
         return Slicer(self.consensus, secrecy.size, secrecy.schema[0].dtype, settings.deadline_seconds)
 
+    def _mean_source(self) -> MeanSource:
+        if self._parts.secrecy is not None:
+            is_one_sum = self._settings.privacy in (SECAGG, CONSISTENT) and not self._settings.robust.groups
+            return MeanSource.MASKED_SUM if is_one_sum else MeanSource.LEADER
+        if self._exchange is not None:
+            return MeanSource.UPDATES
+        return MeanSource.LEADER if self._slicer is None else MeanSource.SLICES
+
     # -- the server's state ----------------------------------------------------------------------------------------
 
     def _leader(self, state: RoleState | None = None, rounds: int = 0) -> TermLeader:
@@ -195,9 +217,9 @@ class TrainingPeer:
         elif self._slicer is not None and parts.secrecy is None:
             aggregation = partial(sliced.SlicedMean, self._slicer)
         elif self._slicer is not None and parts.secrecy is not None:
-            aggregation = partial(sliced.SlicedMasks, parts.secrecy, self.consensus, self._slicer)
+            aggregation = partial(sliced.SlicedMasks, parts.secrecy, self.consensus, self._unwitnessed, self._slicer)
         elif parts.secrecy is not None and settings.privacy in (SECAGG, CONSISTENT):
-            aggregation = partial(PeerMasks, parts.secrecy, self.consensus)
+            aggregation = partial(PeerMasks, parts.secrecy, self.consensus, self._unwitnessed)
         fixed = [other for other in range(first, self._context.topology.n) if other != seat]
         seats = fixed if parts.opening is None else replace(parts.opening, first_seat=first)
         clients = Clients(
@@ -224,32 +246,68 @@ class TrainingPeer:
         if not fits:
             raise RemoteProtocolError("received a state that the server of this course cannot have")
 
-    async def replay(self, base: RoleState, step: RoundStep, peer: Peer) -> tuple[RoleState, Tensor]:
-        """See replica.Keeper. A mean that cannot be made from its sum is fetched from the peer."""
-        leader, mean = self._leader(base, step.round), None
-        request = await leader.request(step.round)
-        if step.recipe is not None and self._exchange is not None:
-            mean = await self._exchange.mean(peer.node, step.round, step.recipe.updates)
-        elif step.recipe is not None and (total := await self._total(peer.node, step.recipe)) is not None:
-            mean = await leader.mean(step, step.recipe, total, request)
-        if mean is None:
-            mean = await self.replica.fetch(step.mean, peer)
-        return await leader.repeat(step, mean), mean
+    @property
+    def holds_sum(self) -> bool:
+        """See replica.Keeper."""
+        return isinstance(self._client, HoldingMember) and self._client.holds_sum
 
-    async def _total(self, node: Node, recipe: Recipe) -> Vector | None:
-        if self._slicer is not None:
-            total = await self._slicer.whole(node, recipe.slices)
-            return None if isinstance(total, list) else total
+    async def replay(self, base: RoleState, step: RoundStep, peer: Peer) -> Replay:
+        """See replica.Keeper. A mean that cannot be made from its sum is fetched from the peer."""
+        leader = self._leader(base, step.round)
+        request = await leader.request(step.round)
+        collected, derivation = await self._summed(leader, step, request, peer)
+        if derivation.wrong:
+            return Replay({}, derivation=derivation)
+        if collected is None:
+            collected = Collected(await self.replica.fetch(step.mean, peer), step.count, step.num_examples, step.loss)
+        return Replay(await leader.repeat(step.round, collected, step.clients), collected.mean, derivation)
+
+    async def _summed(
+        self, leader: TermLeader, step: RoundStep, request: Train, peer: Peer
+    ) -> tuple[Collected | None, Derivation]:
+        """The mean of a step, if this node can make it."""
+        if (recipe := step.recipe) is None:
+            return None, Derivation()
+        if self._exchange is not None:
+            mean = await self._exchange.mean(peer.node, step.round, recipe.updates)
+            if mean is None:
+                return None, Derivation()
+            return Collected(mean, step.count, step.num_examples, step.loss), Derivation(is_from_sum=True)
+        held = None
         if isinstance(self._client, HoldingMember) and self._parts.secrecy is not None:
-            return self._client.held_total(recipe.nonce, self._parts.secrecy.size)
-        return None
+            held = self._client.held_total(recipe, self._parts.secrecy.size)
+        if held is not None:
+            if (step.round, step.count) != (held.round, len(held.members)):
+                return None, Derivation(wrong=("the round or the members",))
+            if held.wrong:
+                return None, Derivation(wrong=tuple(held.wrong))
+            derivation = Derivation(is_from_sum=True, members=held.members)
+            return await leader.mean(step, recipe, held.words, request), derivation
+        if self._slicer is None or not recipe.slices:
+            return None, Derivation()
+        source = peer if self._source is MeanSource.SLICES else None  # a masked sum has its witnesses
+        total = await self._slicer.whole(peer.node, recipe.slices, source)
+        if isinstance(total, list):
+            return None, Derivation()
+        return await leader.mean(step, recipe, total, request), Derivation(is_from_sum=True)
+
+    async def wrong_in(self, proposed: ProposedState, certificate: Certificate | None) -> list[str]:
+        """See replica.Keeper."""
+        return await self._checks.wrong_in(proposed, certificate)
+
+    async def _wrong_without_mean(self, proposed: ProposedState) -> list[str]:
+        assert proposed.base is not None, "the first state is the leader's choice"
+        leader = self._leader(proposed.base.state, proposed.round)
+        await leader.request(proposed.round)
+        own = await leader.repeat(proposed.round, Collected(None, 0, 0, None), clients=0)
+        return await self.replica.differences(proposed.snapshot, await self.replica.snapshot(own))
 
     # -- following -------------------------------------------------------------------------------------------------
 
     async def run(self, node: Node) -> None:
         strategy = self._parts.strategy
         node.agree((strategy.served or self._learner.parts).schema, *strategy.down.schemas, *strategy.up.schemas)
-        if self._parts.secrecy is not None and self._slicer is None:  # each member holds the masked sum
+        if self._parts.secrecy is not None:  # each member holds the masked sum
             node.agree(self._parts.secrecy.schema)
         self._began = asyncio.get_running_loop().time()
         await self.consensus.begun()
@@ -400,6 +458,8 @@ class TrainingPeer:
     async def model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
         if self.consensus.committed is not None and round <= self.consensus.committed.round:
             raise RequestOutdated(f"round {round + 1} is already committed")
+        if peer is not None and self.consensus.leadership is not None:
+            self._checks.note_begun(round, self.consensus.leadership.term, peer)
         if not (hashes := hash_in(sent)):
             return sent
         if self._leading is not None and (own := self._leading.sent) is not None:
@@ -484,6 +544,8 @@ class TrainingPeer:
                 self.consensus.note_stall(leader.hung_seconds, limit=0.0)
         except Deposed:
             return
+        except TooFewWitnesses as error:  # the round begins again from the committed state
+            node.emit(AggregationFailed(self.rounds + 1, str(error)))
         except JournalError as error:  # a leader must be able to save what it proposes
             node.emit(LeaderCannotSave(str(error), disk=error.disk))
             self.consensus.resign()
@@ -507,13 +569,26 @@ class TrainingPeer:
     async def _propose(self, leader: TermLeader, node: Node, collected: Collected, metrics: Mapping[str, float]) -> str:
         """See elected.Propose."""
         snapshot = await self.replica.snapshot(leader.state(), collected.mean)
-        self.replica.offer(
-            node, replace(snapshot, step=leader.step(collected, snapshot.mean) if snapshot.mean else None)
-        )
+        snapshot = replace(snapshot, step=leader.step(collected, snapshot.mean) if snapshot.mean else None)
+        self.replica.offer(node, snapshot)
+        witnesses = await self._witnesses(node, snapshot, collected)
         manifest = snapshot.manifest
-        await self.consensus.propose(node, manifest.tensors["params"].hash, manifest.hash, collected.contributions)
+        model = manifest.tensors["params"].hash
+        await self.consensus.propose(node, model, manifest.hash, collected.contributions, witnesses)
         await self._catch_up(node, metrics)
         return manifest.hash
+
+    async def _witnesses(self, node: Node, snapshot: Snapshot, collected: Collected) -> dict[str, str]:
+        step = snapshot.step
+        if self._source is not MeanSource.MASKED_SUM or step is None or step.recipe is None:
+            return {}
+        try:
+            return await self.replica.witnesses(
+                node, snapshot, step.base, {each.peer for each in collected.contributions}
+            )
+        except TooFewWitnesses:
+            self._unwitnessed.add(step.recipe.nonce)
+            raise
 
 
 ROLES = (TrainingPeer, CourseConsensus, Replica, Spreader, Slicer, Slicing, UpdateExchange)

@@ -36,7 +36,7 @@ class MaskedSlice(Message, reveals=Reveals.MASKED_UPDATE):
 
 
 class FetchSlice(Request[PlainSlice | MaskedSlice], reveals=Reveals.NOTHING, task="send a slice"):
-    """Asks for a slice of the receiver's update, or for the slice of the sum that it has added."""
+    """Asks for a slice of the receiver's update, or for a slice of the sum that it has added or gathered."""
 
     slice: Slice
 

@@ -38,6 +38,7 @@ class CheckedSum:
         self.updates = {addend.hash for part in parts for addend in part.addends}
         """The hashes of the updates in it."""
         self._slices = [part.entries for part in parts]
+        self._proofs = [(part.checksums, part.addends) for part in parts]
         self._vector: Vector | None = None
         self._joining = asyncio.Lock()
 
@@ -48,6 +49,11 @@ class CheckedSum:
                 self._vector = await offload(sum(map(len, self._slices)), _joined, self._slices)
                 self._slices = []
         return self._vector
+
+    async def part(self, number: int, wanted: Slice) -> SlicePart:
+        """The slice with this number, as its adder has given it."""
+        checksums, addends = self._proofs[number]
+        return SlicePart((await self.joined())[wanted.start : wanted.stop], checksums, addends, wanted.hash)
 
 
 def _joined(slices: list[Vector]) -> Vector:

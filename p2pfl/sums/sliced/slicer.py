@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
@@ -243,13 +243,21 @@ class Slicer:
         """One slice of the sum."""
         return self.combine(parts, addends)
 
-    async def whole(self, node: Node, slices: tuple[Slice, ...]) -> Vector | list[int]:
+    async def whole(self, node: Node, slices: tuple[Slice, ...], source: Peer | None = None) -> Vector | list[int]:
         """The sum that consists of these slices, or the seats that have not delivered a right one.
+
+        `source`: a peer that has the whole sum, and is asked if an adder does not deliver.
 
         Only for the slices that the leader has settled on. A masked update that is in them is added no more, so the
         whole sum takes its memory.
         """
-        checked = await asyncio.shield(self._begin(node, slices))
+        gathering = self._begin(node, slices)
+        checked = await asyncio.shield(gathering)
+        if isinstance(checked, list) and source is not None and source.id != node.id:
+            if self._whole == (slices, gathering):
+                self._start(node, slices, self._gather_from(source, slices))
+            if self._whole is not None and self._whole[0] == slices:
+                checked = await asyncio.shield(self._whole[1])
         if isinstance(checked, list):
             return checked
         if self._dtype != "f32" and self._update is not None and self._update.hash in checked.updates:
@@ -260,9 +268,16 @@ class Slicer:
         if not self._fit(slices):
             raise RemoteProtocolError("the slices of a sum do not fit together")
         if self._whole is None or self._whole[0] != slices:
-            self._whole = slices, asyncio.create_task(self._gather(node, slices))
-            node.adopt([self._whole[1]])  # type: ignore[list-item]  # the node only waits for it
+            return self._start(node, slices, self._gather(node, slices))
         return self._whole[1]
+
+    def _start(
+        self, node: Node, slices: tuple[Slice, ...], gathering: Coroutine[None, None, CheckedSum | list[int]]
+    ) -> asyncio.Task[CheckedSum | list[int]]:
+        task = asyncio.create_task(gathering)
+        self._whole = slices, task
+        node.adopt([task])  # type: ignore[list-item]  # the node only waits for it
+        return task
 
     def _fit(self, slices: tuple[Slice, ...] | tuple[SlicePlace, ...]) -> bool:
         return [0, *(each.stop for each in slices)] == [*(each.start for each in slices), self.size]
@@ -280,6 +295,19 @@ class Slicer:
         self.absent.clear()
         if any(added in slices for added, _ in self._sums):
             self._sums = deque((each for each in self._sums if each[0] in slices), self._sums.maxlen)
+        return CheckedSum(parts)
+
+    async def _gather_from(self, source: Peer, slices: tuple[Slice, ...]) -> CheckedSum | list[int]:
+        """The same checks as in `_gather`, but no adder is blamed for a slice that another peer passes on."""
+        parts = []
+        for wanted in slices:
+            part = None
+            with suppress(P2pflError), waiting_for_others():
+                part = await self._received(source, FetchSlice(wanted), wanted.place)
+            is_named = part is not None and await hash_of(part.entries) == wanted.hash
+            if part is None or not is_named or not await is_right(source.node, wanted, part):
+                return [wanted.seat]
+            parts.append(part)
         return CheckedSum(parts)
 
     async def _accepts(self, node: Node, wanted: Slice, part: SlicePart) -> bool:
@@ -377,6 +405,16 @@ class Slicer:
             node.emit(UpdateDamaged())
         raise RequestOutdated("this node's update has changed in memory")
 
+    async def _gathered_part(self, wanted: Slice) -> SlicePart | None:
+        """Another peer's slice of the sum that this node has gathered."""
+        if self._whole is None:
+            return None
+        slices, gathering = self._whole
+        if wanted not in slices or not gathering.done() or gathering.cancelled():
+            return None
+        checked = gathering.result()
+        return None if isinstance(checked, list) else await checked.part(slices.index(wanted), wanted)
+
     async def _await_followers(self, peer: Peer) -> None:
         if self.peers.is_leader(peer):
             self._asked.clear()
@@ -394,7 +432,8 @@ class Slicer:
     @FetchSlice.handler
     async def fetch_slice(self, request: FetchSlice, peer: Peer) -> PlainSlice | MaskedSlice:
         await self.peers.asker(peer)
-        part = await self._kept(peer.node, request.slice)  # it may be of an earlier sum, which had another size
+        part = None if request.slice.seat == peer.node.seat else await self._gathered_part(request.slice)
+        part = part or await self._kept(peer.node, request.slice)  # it may be of an earlier sum, which had another size
         entries = await offload(len(part.entries) if self._dtype == "f32" else 0, packed, part.entries, self._dtype)
         await self._await_followers(peer)
         await self._await_turn(peer)

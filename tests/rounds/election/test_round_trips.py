@@ -1,4 +1,4 @@
-"""A masked round among peers waits for six round trips, and what is sent ahead of time costs no recovery."""
+"""A masked round among peers waits for seven round trips, and what is sent ahead of time costs no recovery."""
 
 import asyncio
 from collections import Counter
@@ -38,9 +38,9 @@ def round_trips(**course):
 
 
 @pytest.mark.parametrize("sliced_from", [1, 1 << 30], ids=["sliced", "whole"])
-def test_a_round_takes_six_round_trips(monkeypatch, sliced_from):
+def test_a_round_takes_seven_round_trips(monkeypatch, sliced_from):
     monkeypatch.setattr(sliced, "SLICED_FROM", sliced_from)
-    assert round_trips(**MASKED) == pytest.approx(6, abs=0.1)
+    assert round_trips(**MASKED) == pytest.approx(7, abs=0.1)
 
 
 def test_a_round_of_a_fixed_server_takes_five():

@@ -80,7 +80,7 @@ def test_all_peers_add_and_nobody_fetches_from_the_leader(monkeypatch, course):
 def test_the_slice_of_an_owner_that_dies_goes_to_others_in_the_same_round(monkeypatch, privacy, step):
     run = peers(n=6, privacy=privacy)
 
-    async def die(slicer, node, _):
+    async def die(slicer, node, *_):
         if run.told(RoundEnded) and run.world.alive(3):
             run.world.kill(3, for_good=True)
 

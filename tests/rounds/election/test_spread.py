@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.group.agreement import spread_sums
 from p2pfl.group.agreement.consensus import Consensus
-from p2pfl.group.agreement.messages import Consult, Follow
+from p2pfl.group.agreement.messages import Consult, Endorse, Follow
 from p2pfl.group.agreement.replica import DescribeState, Fetch
 from p2pfl.group.agreement.spread_sums import SealedShare, ShortConfirm, SpreadMask, SpreadReveal, SpreadShare
 from p2pfl.group.agreement.spread_votes import SpreadEndorse, SpreadFollow
@@ -109,7 +109,7 @@ def test_a_leader_that_resigns_after_a_round_is_heard_in_this_order(monkeypatch)
     receive = Consensus.receive
 
     def noted(machine, ticket, sender, request):
-        if (machine.seat, sender.seat) == (3, 0):
+        if (machine.seat, sender.seat) == (3, 0) and not isinstance(request, Endorse):  # a quorum may sign before it
             heard.append(request)
         receive(machine, ticket, sender, request)
 

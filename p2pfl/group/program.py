@@ -21,9 +21,9 @@ from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.member import GroupMember
 from p2pfl.group.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
 from p2pfl.offload import offload
-from p2pfl.sums.trees.values import TreeAddend, check_values
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, values_of
+from p2pfl.sums.trees.values import TreeAddend, check_values
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import release_idle
 

@@ -17,7 +17,7 @@ from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.trees import leaves
 from p2pfl.sums.trees.digits import real_total
 from p2pfl.sums.trees.encoding import TreeEncoding
-from p2pfl.sums.trees.rounding import UnitGrid
+from p2pfl.sums.trees.rounding import Scratch, UnitGrid
 from tests.group.members import Hosts
 from tests.sweeps import mostly_slow
 
@@ -71,7 +71,11 @@ class Curious:
         (leaf,) = self.encoding._leaves(self.encoding.layout.blank(), self.base)
         code = self.encoding._code(leaf, self.ranges)
         if isinstance(code, leaves.LargeLeaf):
-            return self.rows[0] * np.float64(code._grid(leaf.before).units) * code.scale
+            return (
+                self.rows[0]
+                * np.float64(code._grid(leaf.before, Scratch(SIZE).rows(SIZE, np.float32)).units)
+                * code.scale
+            )
         return real_total(self.rows, code._bound, np.longdouble) * code.scale
 
     def share_read(self, total, moves, choices):
@@ -79,7 +83,7 @@ class Curious:
         guesses = np.array(list(itertools.product(choices, repeat=self.members - 1)))
         rest = np.float64(total) - ROWS[self.members - 1] * moves[-1]
         best = np.abs(guesses @ self.others - rest[:, np.newaxis]).argmin(axis=1)
-        return (guesses[best].T == moves[:-1]).all(axis=0).mean()
+        return (moves[:-1] == guesses[best].T).all(axis=0).mean()
 
 
 def near(dtype, members, reach=3):
@@ -123,7 +127,7 @@ async def test_the_total_of_a_first_mean_fits_no_values_better_than_the_result(m
 
 async def test_without_rounding_that_member_would_read_the_others(monkeypatch):
     curious = Curious(monkeypatch, 3)
-    monkeypatch.setattr(UnitGrid, "cover", lambda self, values, *_: 0 * values)
+    monkeypatch.setattr(UnitGrid, "cover", lambda *_: None)
     base, values, moves, unit = near(torch.bfloat16, 3)
     await curious.mean(values)
     total = curious.weighted_total() - ROWS[:3].sum() * base.double().numpy()

@@ -36,7 +36,7 @@ def write_reals(digits: Vector, values: Vector, range_: float) -> None:
 
 def real_total(digits: Vector, range_: float, dtype: type[np.floating]) -> Vector:
     """The sum of the values, from the sum of their digits."""
-    total = digits[0].astype(dtype)
+    total: Vector = digits[0].astype(dtype)
     for row in digits[1:]:
         total *= 1 << _BITS
         total += row

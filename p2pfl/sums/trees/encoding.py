@@ -16,7 +16,7 @@ import hashlib
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -32,12 +32,12 @@ from p2pfl.sums.trees.leaves import (
     LargeLeaf,
     LeafCode,
     OwnPart,
-    Totals,
+    SumFacts,
     TruthLeaf,
     UnchangedLeaf,
     WideLeaf,
 )
-from p2pfl.sums.trees.rounding import HALVES, Dither, half_type_of
+from p2pfl.sums.trees.rounding import HALVES, Dither, Scratch, half_type_of
 from p2pfl.sums.trees.values import TreeAddend, has_infinity, largest, largest_change, unequal_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
@@ -54,6 +54,7 @@ _WIDE_BLUR_BITS = 16  # digits have bits to spare, and the range of a single num
 _NEAR = 0.25  # of the base's largest entry; its units are too coarse for a leaf that all have made smaller
 _MOST_COARSE = 16.0  # the ranges' weight, in total weights, at which rounding would spoil short types
 _MOST_FINE = 4096.0  # the same for singles and doubles
+_KEPT_ENCODINGS = 8  # a program makes a few different calls in turn
 _LEAST_WORK = 1 << 10  # a leaf takes as long as so many entries, however short it is
 _SAMPLE = 1 << 10  # entries that stand for a leaf
 _FEWEST_TIED = 64  # entries; shorter leaves are equal by chance
@@ -119,6 +120,12 @@ class TreeEncoding:
     layout: TreeLayout
     is_mean: bool
     has_base: bool
+
+    @staticmethod
+    @lru_cache(maxsize=_KEPT_ENCODINGS)
+    def of(layout: TreeLayout, *, is_mean: bool, has_base: bool) -> TreeEncoding:
+        """The encoding that an earlier step has planned, if there is one."""
+        return TreeEncoding(layout, is_mean, has_base)
 
     def _digits(self, leaf: TensorSpec) -> int:
         if leaf.dtype in FLOATS - {"f64"}:
@@ -238,7 +245,7 @@ class TreeEncoding:
             raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
         for leaf in self._leaves(addend.content, None):
             differs = leaf.place.comparison is not None and not self._is_equal(leaf.place.comparison, ranges)
-            if differs and largest(leaf.entries, leaf.spec) == math.inf:
+            if differs and has_infinity(leaf.entries, leaf.spec):
                 raise unequal_infinity(leaf.spec.name)
 
     def _is_equal(self, comparison: int | None, ranges: Doubles) -> bool:
@@ -274,10 +281,11 @@ class TreeEncoding:
         signed[0] = 1
         write_reals(_WEIGHT.rows(signed, 1), np.array([addend.weight]), ranges[0])
         since_pause = 0
+        scratch = Scratch(self.layout.numel)
         for leaf in self._leaves(addend.content, base):
             code = self._code(leaf, ranges)
             copied = half_type_of(leaf.sample, leaf.spec.dtype) if self.is_mean else None
-            own = OwnPart(addend.weight, Dither(leaf.seed(secret, b"round")), copied)
+            own = OwnPart(addend.weight, Dither(leaf.seed(secret, b"round")), copied, scratch)
             rows = leaf.place.rows(signed, len(leaf.entries))
             for chunk in chunks_of(len(leaf.entries)):
                 since_pause += max(chunk.stop - chunk.start, _LEAST_WORK)
@@ -292,16 +300,16 @@ class TreeEncoding:
         Raises RemoteProtocolError for a total that valid trees cannot have, SumOverflow if a sum does not fit its type,
         and AggregationAborted if too much weight was lost since the ranges were found.
         """
-        totals = self._totals(total, ranges)
+        facts = self._facts(total, ranges)
         content = self.layout.blank()
         for leaf in self._leaves(content, base):
             code = self._code(leaf, ranges)
             for chunk in chunks_of(len(leaf.entries)):
                 rows = leaf.place.read(total, len(leaf.entries), chunk)
-                leaf.entries[chunk] = code.read(rows, _part(leaf.before, chunk), totals)
+                leaf.entries[chunk] = code.read(rows, _part(leaf.before, chunk), facts)
         return content
 
-    def _totals(self, total: WordSource, ranges: Doubles) -> Totals:
+    def _facts(self, total: WordSource, ranges: Doubles) -> SumFacts:
         members = int(total[0:1][0])
         weight = float(real_total(_WEIGHT.read(total, 1, slice(0, 1)), ranges[0], np.float64)[0])
         if not 0 < members <= MOST_MEMBERS or not 0 < weight <= ranges[0]:
@@ -313,8 +321,8 @@ class TreeEncoding:
             )
         dither = Dither(hashlib.blake2b(ranges.astype("<f8").tobytes(), digest_size=32).digest())  # new by their blur
         count = min(CHUNK, self.layout.numel)
-        doubles, singles = (dither.draw(count, np.dtype(kind)) for kind in (np.float64, np.float32))
-        return Totals(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles)
+        doubles, singles = (dither.fill(np.empty(count, kind)) for kind in (np.float64, np.float32))
+        return SumFacts(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles, Scratch(count))
 
 
 def _part(entries: Vector | None, chunk: slice) -> Vector | None:

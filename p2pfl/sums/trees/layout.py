@@ -107,7 +107,11 @@ def chunks_of(size: int) -> Iterator[slice]:
 
 def values_of(entries: Vector, dtype: DType) -> Vector:
     """Stored entries as numbers. Only bfloat16 needs a conversion, since numpy lacks it."""
-    return (entries.astype("<u4") << 16).view("<f4") if dtype == "bf16" else entries
+    if dtype != "bf16":
+        return entries
+    bits = entries.astype("<u4")
+    bits <<= 16
+    return bits.view("<f4")
 
 
 def stored(values: Vector, dtype: DType) -> Vector:
@@ -116,7 +120,11 @@ def stored(values: Vector, dtype: DType) -> Vector:
         return np.asarray(np.rint(values) if values.dtype.kind == "f" else values, _STORAGE[dtype])
     with np.errstate(over="ignore"):
         if dtype != "bf16":
-            return values.astype(_STORAGE[dtype])
-        bits = values.astype("<f4").view("<u4")
-    rounded: Vector = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16  # a tie goes to the even one
+            return values.astype(_STORAGE[dtype], copy=False)
+        bits = values.astype("<f4", copy=False).view("<u4")
+    rounded: Vector = bits >> 16
+    rounded &= 1  # a tie goes to the even one
+    rounded += 0x7FFF
+    rounded += bits
+    rounded >>= 16
     return rounded.astype("<u2")

@@ -6,6 +6,7 @@ Each works on a chunk of entries, with one row of words for each digit. encoding
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -23,18 +24,18 @@ from p2pfl.sums.trees.digits import (
     write_reals,
 )
 from p2pfl.sums.trees.layout import FLOATS, stored, values_of
-from p2pfl.sums.trees.rounding import HALVES, Dither, UnitGrid, power_above, rounded_at_random
+from p2pfl.sums.trees.rounding import HALVES, Dither, Scratch, UnitGrid, power_above
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType, TensorSpec
 
 __all__ = [
-    "EqualLeaf", "IntegerLeaf", "LargeLeaf", "LeafCode", "OwnPart", "Totals", "TruthLeaf", "UnchangedLeaf", "WideLeaf",
-    "fitting", "within_type",
+    "EqualLeaf", "IntegerLeaf", "LargeLeaf", "LeafCode", "OwnPart", "SumFacts", "TruthLeaf", "UnchangedLeaf",
+    "WideLeaf", "fitting", "within_type",
 ]  # fmt: skip
 
 _LARGE_BITS = 23  # of the total of a large leaf; with more, it would be finer than a single
 _SINGLES = (2.0**-126, 2.0**104)  # the units with which singles can calculate
-_LARGEST_FLOAT = {"f16": 65504.0, "bf16": float.fromhex("0x1.fep127"), "f32": float.fromhex("0x1.fffffep127")}
+_LARGEST_HALF = {"f16": 65504.0, "bf16": 2.0**128 - 2.0**120}
 _LEAST_LOT = 2.0**-8
 _TRUTH_RANGE = MOST_MEMBERS * _LEAST_LOT**-4
 
@@ -46,9 +47,10 @@ class OwnPart(NamedTuple):
     dither: Dither
     copied: DType | None
     """See `half_type_of`."""
+    scratch: Scratch
 
 
-class Totals(NamedTuple):
+class SumFacts(NamedTuple):
     """The facts of a sum that all know once it is unmasked."""
 
     members: int
@@ -58,6 +60,7 @@ class Totals(NamedTuple):
     dither: Vector
     """Doubles for a chunk, with which each member rounds the result alike."""
     single_dither: Vector
+    scratch: Scratch
 
 
 class LeafCode(Protocol):
@@ -66,7 +69,7 @@ class LeafCode(Protocol):
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
         """Write the words for stored entries. `before`: those of the last result."""
 
-    def read(self, rows: Vector, before: Vector | None, totals: Totals) -> Vector:
+    def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
         """The stored entries of the result. Raises RemoteProtocolError and SumOverflow."""
 
 
@@ -76,7 +79,7 @@ class UnchangedLeaf:
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
         rows[:] = 0
 
-    def read(self, rows: Vector, before: Vector | None, totals: Totals) -> Vector:
+    def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
         _check_range(rows, 0)
         return rows[0] if before is None else before
 
@@ -91,8 +94,8 @@ class EqualLeaf:
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
         write_integers(rows, entries.view(f"<u{entries.itemsize}"))
 
-    def read(self, rows: Vector, before: Vector | None, totals: Totals) -> Vector:
-        bits, rest = integer_mean(rows, totals.members)
+    def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
+        bits, rest = integer_mean(rows, facts.members)
         entries = bits.astype(f"<u{self.storage.itemsize}").view(self.storage)
         if rest.any() or not (values_of(entries, self.leaf.dtype) < math.inf).all():
             raise RemoteProtocolError(f"{self.leaf.name} is not equal everywhere; a member has sent an invalid tree")
@@ -109,11 +112,11 @@ class IntegerLeaf:
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
         write_integers(rows, entries)
 
-    def read(self, rows: Vector, before: Vector | None, totals: Totals) -> Vector:
-        if not totals.is_mean:
+    def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
+        if not facts.is_mean:
             return fitting(integer_total(rows[:INTEGER_DIGITS], self.storage), self.leaf)
-        whole, rest = integer_mean(rows, totals.members)
-        whole += totals.dither[: len(whole)] * totals.members < rest
+        whole, rest = integer_mean(rows, facts.members)
+        whole += (facts.dither[: len(whole)] + 0.5) * facts.members < rest
         return whole.astype(self.storage)
 
 
@@ -129,11 +132,12 @@ class TruthLeaf:
     is_mean: bool
 
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
-        lots = np.maximum(-np.log(own.dither.draw(len(entries), np.dtype(np.float64))), _LEAST_LOT)
+        uniform = (own.dither.fill(np.empty(len(entries))) + 0.5).clip(2.0**-53, 1)
+        lots = np.maximum(-np.log(uniform), _LEAST_LOT)
         sizes = (own.weight / self.scale / lots) ** 4
         write_reals(rows, np.where(entries, sizes, -sizes * self.is_mean), _TRUTH_RANGE)
 
-    def read(self, rows: Vector, before: Vector | None, totals: Totals) -> Vector:
+    def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
         return real_total(rows, _TRUTH_RANGE, np.float64) > 0
 
 
@@ -155,10 +159,10 @@ class _RoundedLeaf:
         """
         return power_above(self.total_weight) if self.leaf.dtype in ("f32", "f64") else self.total_weight
 
-    def _result(self, grid: UnitGrid, counts: Vector, totals: Totals, dither: Vector) -> Vector:
-        counts /= totals.divisor / self.scale
-        values = grid.moved(counts, dither[: len(counts)], totals.members * self.scale / totals.divisor + 1)
-        if not totals.is_mean:
+    def _result(self, grid: UnitGrid, counts: Vector, facts: SumFacts, dither: Vector) -> Vector:
+        counts /= facts.divisor / self.scale
+        values = grid.moved(counts, dither, facts.members * self.scale / facts.divisor + 1)
+        if not facts.is_mean:
             return fitting(stored(values, self.leaf.dtype), self.leaf)
         return stored(within_type(values, self.leaf.dtype), self.leaf.dtype)
 
@@ -167,27 +171,25 @@ class _RoundedLeaf:
 class LargeLeaf(_RoundedLeaf):
     """Floats with one word for each entry, which counts its units."""
 
-    def _grid(self, before: Vector | None) -> UnitGrid:
+    def _grid(self, before: Vector | None, spare: Iterator[Vector]) -> UnitGrid:
         least = math.ldexp(power_above(self.range / self.scale), -_LARGE_BITS)
-        return UnitGrid.of(self.leaf.dtype, self._singles(before), min(max(least, _SINGLES[0]), _SINGLES[1]))
-
-    def _singles(self, entries: Vector | None) -> Vector | None:
-        return None if entries is None else values_of(entries, self.leaf.dtype).astype(np.float32, copy=False)
+        return UnitGrid(self.leaf.dtype, before, min(max(least, _SINGLES[0]), _SINGLES[1]), spare)
 
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
-        grid = self._grid(before)
-        values = values_of(entries, self.leaf.dtype).astype(np.float32, copy=False)
+        grid = self._grid(before, own.scratch.rows(len(entries), np.float32))
+        values = grid.numbers(entries)
         share = own.weight / self.scale
         shares = grid.shares(values, share)
-        cover = None
-        if self.leaf.dtype in HALVES or own.copied:  # the finest unit is no finer than a single
-            cover = grid.cover(values, shares, share, own.copied, own.dither.draw(len(values), values.dtype))
-        counts = rounded_at_random(shares, own.dither.draw(len(values), values.dtype))
-        rows[0] = counts if cover is None else counts + cover
+        needs_cover = self.leaf.dtype in HALVES or own.copied  # the finest unit is no finer than a single
+        shares += grid.noise(own.dither, grid.cover(values, shares, share, own.copied) if needs_cover else None)
+        rows[0] = np.rint(shares, out=shares)
 
-    def read(self, rows: Vector, before: Vector | None, totals: Totals) -> Vector:
+    def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
         _check_range(rows, 4 << _LARGE_BITS)  # a cover can double a share
-        return self._result(self._grid(before), rows[0].astype(np.float32), totals, totals.single_dither)
+        spare = facts.scratch.rows(rows.shape[1], np.float32)
+        counts = next(spare)
+        counts[:] = rows[0]
+        return self._result(self._grid(before, spare), counts, facts, facts.single_dither)
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,31 +208,31 @@ class WideLeaf(_RoundedLeaf):
         rounding = 0 if self.leaf.dtype in FLOATS else MOST_MEMBERS
         return 2 * (self.range / self.scale + (self.largest_before or 0)) + rounding
 
-    def _grid(self, before: Vector | None, digits: int) -> UnitGrid:
-        base = None
-        if before is not None and self.largest_before is not None:
-            base = values_of(before, self.leaf.dtype).astype(np.float64)
-        return UnitGrid.of(self.leaf.dtype, base, resolution(self._bound, digits))
+    def _grid(self, rows: Vector, before: Vector | None, scratch: Scratch) -> UnitGrid:
+        base = None if self.largest_before is None else before
+        least = resolution(self._bound, len(rows))
+        return UnitGrid(self.leaf.dtype, base, least, scratch.rows(rows.shape[1], np.float64))
 
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
-        grid = self._grid(before, len(rows))
-        values = values_of(entries, self.leaf.dtype).astype(np.float64)
+        grid = self._grid(rows, before, own.scratch)
+        values = grid.numbers(entries)
         share = own.weight / self.scale
         shares = grid.shares(values, share)
-        cover = np.empty_like(rows)  # a double has no room for its low bits beside a share
-        noise = grid.cover(values, shares, share, own.copied, own.dither.draw(len(values), values.dtype))
-        write_reals(cover, noise * grid.units, self._bound)
-        counts = rounded_at_random(shares, own.dither.draw(len(values), values.dtype))
-        write_reals(rows, counts * grid.units, self._bound)
-        rows += cover
+        rest = grid.noise(own.dither, grid.cover(values, shares, share, own.copied))
+        whole = np.rint(shares)  # written apart, since a double has no room for the noise's low bits beside it
+        rest += shares - whole
+        low = np.empty_like(rows)
+        write_reals(low, np.rint(rest, out=rest) * grid.units, self._bound)
+        write_reals(rows, whole * grid.units, self._bound)
+        rows += low
 
-    def read(self, rows: Vector, before: Vector | None, totals: Totals) -> Vector:
-        grid = self._grid(before, len(rows))
+    def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
+        grid = self._grid(rows, before, facts.scratch)
         counts = real_total(rows, self._bound, np.float64) / grid.units
         is_unchanged = counts == 0
-        entries = self._result(grid, counts, totals, totals.dither)
-        if before is not None and grid.base is not None:  # a double cannot hold every integer
-            entries[is_unchanged] = before[is_unchanged]
+        entries = self._result(grid, counts, facts, facts.dither)
+        if before is not None and self.largest_before is not None:  # a double cannot hold every integer
+            np.copyto(entries, before, where=is_unchanged)
         return entries
 
 
@@ -241,10 +243,10 @@ def _check_range(rows: Vector, most: int) -> None:
 
 def within_type(values: Vector, dtype: DType) -> Vector:
     """A mean fits the type of its values, but rounding may have moved it beyond the ends."""
-    if dtype in ("f64", "bool"):
+    if dtype in ("f32", "f64", "bool"):  # the limit on weighted values keeps floats far from their ends
         return values
-    if dtype in FLOATS:
-        return values.clip(-_LARGEST_FLOAT[dtype], _LARGEST_FLOAT[dtype], out=values)
+    if dtype in HALVES:
+        return values.clip(-_LARGEST_HALF[dtype], _LARGEST_HALF[dtype], out=values)
     ends = np.iinfo(stored(values[:0], dtype).dtype)
     return values.clip(ends.min, math.nextafter(ends.max, 0), out=values)
 

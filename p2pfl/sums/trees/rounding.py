@@ -12,19 +12,19 @@ Only operations that IEEE 754 defines exactly are used, so every processor makes
 
 from __future__ import annotations
 
+import hashlib
 import math
-from dataclasses import dataclass
+from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
+from numpy.random.bit_generator import ISeedSequence
 
-from p2pfl.sums.trees.layout import FLOATS, stored, values_of
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, stored, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 
-__all__ = [
-    "HALVES", "Dither", "UnitGrid", "half_type_of", "last_places", "power_above", "rounded_at_random",
-    "stored_at_random",
-]  # fmt: skip
+__all__ = ["HALVES", "Dither", "Scratch", "UnitGrid", "half_type_of", "power_above", "stored_at_random"]
 
 HALVES: tuple[DType, ...] = ("bf16", "f16")
 # The last place of 1, and that of 0. Integers are worked on as doubles.
@@ -35,26 +35,48 @@ _LAST_PLACES = {
     "f64": (2.0**-52, 2.0**-1074),
 }
 _OF_INTEGERS = (2.0**-52, 1.0)
-_EXPONENTS = {4: np.uint32(0xFF << 23), 8: np.uint64(0x7FF << 52)}  # by the size of a float
+_EXPONENTS = {4: (np.uint32, 0xFF << 23), 8: (np.uint64, 0x7FF << 52)}  # by the size of a float
 _ROUND = 16  # a share is a round number if it is a multiple of so many last places
 _FALLEN = 16  # an entry that was so many rounding errors from zero does not come near it by chance
+_SCRATCH_ROWS = 8
 _FEWEST_TELLING = 256  # entries that tell a copy of half precision from a table of round numbers
 
 
-class Dither:
-    """Uniform numbers between 0 and 1, from a seed."""
+class _Seed(ISeedSequence):
+    """Bytes that are random already. numpy's own mixing would take longer than the rest of a short leaf."""
 
     def __init__(self, seed: bytes) -> None:
-        self._random = np.random.SFC64(int.from_bytes(seed, "little"))
+        self._seed = seed
 
-    def draw(self, count: int, dtype: np.dtype[np.floating]) -> Vector:
-        """Singles get 16 random bits each, and doubles 52."""
-        if dtype == np.float64:
-            return ((self._random.random_raw(count) >> np.uint64(12)) + 0.5) * 2.0**-52
-        singles = np.asarray(self._random.random_raw(-(-count // 4)), "<u8").view("<u2")[:count].astype(np.float32)
-        singles += 0.5
-        singles *= 2.0**-16
-        return singles
+    def generate_state(self, n_words: int, dtype: Any = np.uint32) -> Vector:
+        kind = np.dtype(dtype)
+        return np.frombuffer(hashlib.shake_256(self._seed).digest(n_words * kind.itemsize), kind.newbyteorder("<"))
+
+
+class Dither:
+    """Uniform numbers between -1/2 and 1/2. Whole numbers that are rounded after adding one are right on average."""
+
+    def __init__(self, seed: bytes) -> None:
+        self._random = np.random.SFC64(_Seed(seed))
+
+    def fill(self, out: Vector) -> Vector:
+        """Singles get 16 random bits each, and doubles 64."""
+        words = np.asarray(self._random.random_raw(len(out) if out.itemsize == 8 else -(-len(out) // 4)), "<u8")
+        signed = words.view("<i8" if out.itemsize == 8 else "<i2")
+        out[:] = signed[: len(out)]
+        out *= 0.5 ** (8 * signed.itemsize)
+        return out
+
+
+class Scratch:
+    """Memory for the arrays of a chunk. New ones would each be paged in."""
+
+    def __init__(self, entries: int) -> None:
+        self._rows = np.empty((_SCRATCH_ROWS, min(entries, CHUNK)))
+
+    def rows(self, entries: int, dtype: type[np.floating]) -> Iterator[Vector]:
+        """Arrays with undefined values, which the next call gives out again."""
+        return iter(self._rows.view(dtype)[:, :entries])
 
 
 def power_above(number: float) -> float:
@@ -67,29 +89,21 @@ def power_above(number: float) -> float:
     return math.ldexp(0.5 if fraction == 0.5 else 1.0, exponent)
 
 
-def last_places(values: Vector, dtype: DType, least: float = 0.0) -> Vector:
+def last_places(values: Vector, dtype: DType, out: Vector, least: float = 0.0) -> Vector:
     """The distance from each value to the next larger one of this type, or `least` if that is more."""
     of_one, of_zero = _LAST_PLACES.get(dtype, _OF_INTEGERS)
-    exponent = _EXPONENTS[values.itemsize]
-    places: Vector = (values.view(exponent.dtype) & exponent).view(values.dtype)
-    places *= of_one
-    return places.clip(max(least, of_zero), math.inf, out=places)  # several times quicker than `maximum`
-
-
-def rounded_at_random(values: Vector, dither: Vector) -> Vector:
-    """Whole numbers that are right on average. `values` is overwritten."""
-    whole: Vector = np.floor(values)
-    values -= whole
-    whole += dither < values
-    return whole
+    bits, exponent = _EXPONENTS[values.itemsize]
+    np.bitwise_and(values.view(bits), exponent, out=out.view(bits))
+    out *= of_one
+    return out.clip(max(least, of_zero), math.inf, out=out)  # several times quicker than `maximum`
 
 
 def stored_at_random(values: Vector, dtype: DType, dither: Dither) -> Vector:
     """Finite doubles as stored entries. The nearest ones in half precision would lose the small steps of training."""
     if dtype not in HALVES:
         return stored(values, dtype)
-    places = last_places(values, dtype)
-    return stored(rounded_at_random(values / places, dither.draw(len(values), values.dtype)) * places, dtype)
+    places = last_places(values, dtype, np.empty_like(values))
+    return stored(np.rint(values / places + dither.fill(np.empty_like(values))) * places, dtype)
 
 
 def half_type_of(sample: Vector, dtype: DType) -> DType | None:
@@ -105,68 +119,81 @@ def half_type_of(sample: Vector, dtype: DType) -> DType | None:
         entries = stored(sample, half)
         if np.array_equal(values_of(entries, half), sample):
             need_last_bit = (entries.view("<u2") & 1).astype(bool) & (sample != np.rint(sample))
-            return (
-                half if 3 * np.count_nonzero(need_last_bit) > max(np.count_nonzero(sample), _FEWEST_TELLING) else None
-            )
+            telling = max(int(np.count_nonzero(sample)), _FEWEST_TELLING)
+            return half if 3 * np.count_nonzero(need_last_bit) > telling else None
     return None
 
 
-@dataclass(frozen=True, slots=True)
 class UnitGrid:
-    """The units of some entries in one sum. The arrays are all singles or all doubles."""
+    """The units of a chunk in one sum. Its arrays are all singles or all doubles."""
 
-    dtype: DType
-    base: Vector | None
-    units: Vector | float
+    def __init__(self, dtype: DType, before: Vector | None, least: float, rows: Iterator[Vector]) -> None:
+        """`before`: the stored entries of the base. `least`: the finest unit that the words allow; a power of two."""
+        self._dtype = dtype
+        self._rows = rows
+        self._base = None if before is None else self.numbers(before)
+        self.units: Vector | float = max(least, _LAST_PLACES.get(dtype, _OF_INTEGERS)[1])
+        if self._base is not None:
+            self.units = last_places(self._base, dtype, next(rows), least)
 
-    @classmethod
-    def of(cls, dtype: DType, base: Vector | None, least: float) -> UnitGrid:
-        """`least`: the finest unit for which the words have room; a power of two."""
-        if base is None:
-            return cls(dtype, None, max(least, _LAST_PLACES.get(dtype, _OF_INTEGERS)[1]))
-        return cls(dtype, base, last_places(base, dtype, least))
+    def numbers(self, entries: Vector) -> Vector:
+        """Stored entries in the type of this grid's arrays. Do not write to them."""
+        out = next(self._rows)
+        if entries.dtype == out.dtype:
+            return entries
+        if self._dtype == "bf16" and out.dtype == np.float32:
+            np.left_shift(entries, 16, out=out.view(np.uint32), dtype=np.uint32)
+        else:
+            out[:] = values_of(entries, self._dtype)
+        return out
 
     def shares(self, values: Vector, share: float) -> Vector:
         """A member's share of the change, in units."""
-        shares: Vector = values.copy() if self.base is None else values - self.base
+        shares: Vector = np.subtract(values, 0 if self._base is None else self._base, out=next(self._rows))
         shares *= share
         shares /= self.units
         return shares
 
-    def cover(self, values: Vector, shares: Vector, share: float, copied: DType | None, dither: Vector) -> Vector:
-        """Whole units of noise that hide the low bits of `shares`. `copied`: see `half_type_of`.
+    def noise(self, dither: Dither, widths: Vector | None = None) -> Vector:
+        """The numbers to add to the shares before they are rounded. `widths`: see `cover`."""
+        noise = dither.fill(next(self._rows))
+        if widths is not None:
+            noise *= widths
+        return noise
+
+    def cover(self, values: Vector, shares: Vector, share: float, copied: DType | None) -> Vector:
+        """The widths of the noise that hides the low bits of `shares`, in whole units. `copied`: see `half_type_of`.
 
         The noise never changes the sign of a share, so zeros stay zero and variances positive. A share that is a round
         number gets none, so the mean of 1, 2 and 3 is 2.
         """
-        widths = last_places(values, self.dtype)
+        widths = last_places(values, self._dtype, next(self._rows))
         widths /= self.units
-        widths.clip(1, math.inf, out=widths)
-        steps = shares / widths
-        steps *= 1 / _ROUND
-        widths -= 1
-        widths *= steps != np.floor(steps)
+        other = next(self._rows)
+        if self._dtype not in HALVES:
+            np.divide(shares, _ROUND * widths.clip(1, math.inf, out=widths), out=other)
+            widths *= other != np.floor(other)
         if copied is not None:
-            np.maximum(widths, share * last_places(values, copied) / self.units, out=widths)
-        np.minimum(widths, 2 * np.abs(shares), out=widths)
-        dither -= 0.5
-        widths *= dither
-        return np.rint(widths, out=widths)
+            np.maximum(widths, share * last_places(values, copied, other) / self.units, out=widths)
+        np.abs(shares, out=other)
+        other *= 2
+        np.floor(np.minimum(widths, other, out=widths), out=widths)
+        return widths.clip(1, math.inf, out=widths)
 
     def moved(self, changes: Vector, dither: Vector, error: float) -> Vector:
         """The base after changes in units, which are overwritten. `error`: the most that rounding has moved them.
 
         Rounding makes no variance negative, and an entry that all members have set to zero is zero.
         """
-        values = rounded_at_random(changes, dither)
+        changes += dither[: len(changes)]
+        values: Vector = np.rint(changes, out=changes)
+        if self._base is not None:
+            base = np.divide(self._base, self.units, out=next(self._rows))
+            values += base
+            sizes = np.abs(values, out=next(self._rows))
+            if self._dtype in FLOATS and sizes.min() <= error:
+                near = np.flatnonzero(sizes <= error)
+                has_fallen = np.abs(base[near]) > _FALLEN * error
+                values[near[has_fallen | ((values[near] < 0) & (base.min() >= 0))]] = 0
         values *= self.units
-        if self.base is None:
-            return values
-        values += self.base
-        errors = error * self.units
-        may_be_zero = np.abs(values) <= errors
-        if self.dtype in FLOATS and may_be_zero.any():
-            has_fallen = np.abs(self.base) > _FALLEN * errors
-            is_variance = self.base.min() >= 0
-            values[may_be_zero & (has_fallen | (is_variance & (values < 0)))] = 0
         return values

@@ -33,10 +33,10 @@ def check_values(layout: TreeLayout, addend: TreeAddend) -> None:
         lowest, highest = _ends(entries, leaf)
         if not highest < math.inf:
             raise InvalidTree(f"{leaf.name} has NaN or infinite numbers; lower the learning rate, or leave it out")
-        if lowest > -math.inf and (reach := max(highest, -lowest)) * addend.weight > _LARGEST:
+        if lowest > -math.inf and (reach := max(highest, -lowest)) * max(addend.weight, 1) > _LARGEST:
             raise InvalidTree(
-                f"{leaf.name} reaches {reach:.3g}, which times the weight is above {_LARGEST:g}; scale it down, or "
-                "leave it out"
+                f"{leaf.name} reaches {reach:.3g}, which alone or times the weight is above {_LARGEST:g}; scale it "
+                "down, or leave it out"
             )
 
 

@@ -137,7 +137,7 @@ def test_large_tensors_of_several_types_lie_between_other_leaves(has_base):
 
 
 def test_no_pass_over_a_tree_makes_a_temporary_of_its_size():
-    flat = FlatTree.of([torch.ones(2**22), torch.ones(2**23, dtype=torch.bfloat16)])
+    flat = FlatTree.of([torch.ones(2**23), torch.ones(2**23, dtype=torch.bfloat16)])
     addend = TreeAddend(flat.content, 1.0)
     encoding = TreeEncoding(flat.layout, is_mean=True, has_base=True)
     words = np.empty(encoding.words, np.uint32)

@@ -148,7 +148,7 @@ class Commits:
     def begin_sum(self, nonce: str, call: CallId, layout: TreeLayout) -> TreeSum:
         """Prepare a session for the next step. Its masks depend on the present state, so all must have the same."""
         latest = self.state.results.get(call.key) if call.is_mean else None
-        encoding = TreeEncoding(layout, call.is_mean, has_base=latest is not None)
+        encoding = TreeEncoding.of(layout, is_mean=call.is_mean, has_base=latest is not None)
         terms = SessionTerms(encoding, _RESILIENCE, MOST_MEMBERS, most_examples=0, schema=call.key)
         session = AggregationSession(self.run_name, self.state.step, nonce, self._hash, terms)
         self._sum = TreeSum(call, session, encoding, None if latest is None else latest.content)

@@ -175,7 +175,9 @@ class WeightedVector:
         if self.origin is not self.base:
             entries = np.subtract(values, self.origin[places], out=changes)
         np.abs(entries, out=changes)
-        return np.minimum(last_places(values, bits, widths), changes, out=widths)
+        units = last_places(values, bits, widths)
+        np.minimum(units, changes, out=units)
+        return units
 
     def extent(self, places: slice, space: Floats) -> float:
         """The largest size of the contribution at these places, with its noise. NaN if an entry is."""

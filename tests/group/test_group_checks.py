@@ -8,14 +8,11 @@ import numpy as np
 import pytest
 
 from p2pfl import Identity, SumLost
-from p2pfl.crypto.masks import agree, mask_key
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.errors import AggregationAborted
 from p2pfl.group.agreement import replica
 from p2pfl.group.agreement.held_sums import FinishableSum
 from p2pfl.group.agreement.objections import LeaderRefused, StateDiffers
 from p2pfl.group.agreement.replica import Replica
-from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import GroupState, Loop, LoopEnd, LoopTerms, StepResult
@@ -192,30 +189,6 @@ async def test_no_part_of_a_recipe_is_taken_on_trust(monkeypatch, change, names)
     hosts = Hosts(3)
     await assert_replaced(hosts)
     assert {event.names for event in hosts.told(StateDiffers)} == {names}
-
-
-@pytest.mark.parametrize("change", [None, "seed", "mask"])
-async def test_the_masks_of_a_lost_member_follow_from_the_key_that_it_has_signed(monkeypatch, change):
-    async def lost(vector, ranges):
-        if vector.node is hosts.nodes[4]:
-            raise AggregationAborted("it is lost")
-        return await encoding(vector, ranges)
-
-    def forged(commits, state, recipe):
-        if change == "mask":
-            return state, replace(recipe, masks=(*recipe.masks[:-1], (bytes(32), True)))
-        roster = commits.holder._pledge.client.roster
-        owner = hosts.nodes[4].id
-        shared = [(agree(mask_key(0), roster[peer].parts[1]), peer > owner) for peer in roster.neighbours(owner)]
-        return state, replace(recipe, masks=(*recipe.masks[:4], *shared), lost_seeds=(bytes(32),))
-
-    encoding = CallVector.encoding
-    monkeypatch.setattr(CallVector, "encoding", lost)
-    if change:
-        cheat(monkeypatch, forged)
-    hosts = Hosts(5)
-    assert await hosts.run(averaging) == [(pytest.approx([4, 5]), 3, 4)] * 5
-    assert {event.names for event in hosts.told(StateDiffers)} == ({"the masks"} if change else set())
 
 
 @pytest.mark.parametrize("change", [last_bit, other_session, stranger, version, call, stored_result, start])

@@ -6,6 +6,8 @@ from random import Random
 
 import pytest
 
+from p2pfl.crypto.masks import agree, mask_key
+from p2pfl.errors import AggregationAborted
 from p2pfl.group.agreement import replica
 from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.group.agreement.objections import LeaderRefused, StateDiffers
@@ -15,6 +17,7 @@ from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.term_leader import TermLeader
 from p2pfl.rounds.election.training_peer import TrainingPeer
+from p2pfl.rounds.secure.masked_client import PledgedUpdate
 from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sums.sliced.slicer import Slicer
@@ -147,6 +150,34 @@ def test_peers_outside_of_a_sum_sign_only_what_its_members_have_signed(monkeypat
     assert not honest.troubles and {event.participants for event in honest.told(RoundEnded)} == {3}
     cheat(monkeypatch, mean, asks_witnesses=False)
     assert_replaced(course(7, fraction=0.43).run(), honest, 7)
+
+
+@pytest.mark.parametrize("way", ["masked"])
+@pytest.mark.parametrize("forgery", [None, "seed", "mask"])
+def test_the_masks_of_a_lost_member_follow_from_the_key_that_it_has_signed(monkeypatch, course, forgery):
+    async def lost(update, ranges):
+        if update.node.seat == 4 and update.session.round == 1:
+            raise AggregationAborted("it is lost")
+        return await encoding(update, ranges)
+
+    def forged(leader, collected):
+        recipe = leader._aggregation.recipe
+        roster = leader._clients.own._pledge.client.roster
+        owner = run.world.peer_id(4)
+        shared = [(agree(mask_key(0), roster[peer].parts[1]), peer > owner) for peer in roster.neighbours(owner)]
+        assert len(recipe.lost_seeds) == 1
+        if forgery:
+            seeds = (bytes(32),) if forgery == "seed" else recipe.lost_seeds
+            change_step(leader, recipe=replace(recipe, masks=(*recipe.masks[:4], *shared), lost_seeds=seeds))
+        return collected
+
+    encoding = PledgedUpdate.encoding
+    monkeypatch.setattr(PledgedUpdate, "encoding", lost)
+    cheat(monkeypatch, forged)
+    run = course(5)
+    run.run()
+    assert [event.participants for event in run.told(RoundEnded)] == [5, 4]
+    assert {event.names for event in run.told(StateDiffers)} == ({"the masks"} if forgery else set())
 
 
 @pytest.mark.parametrize("way", ["sliced"])

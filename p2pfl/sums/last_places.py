@@ -22,7 +22,7 @@ Singles = npt.NDArray[np.float32]
 NOISE_BYTES = 16
 """Of the noise of one number. They reach below the last bit of an exact sum."""
 _FLOAT32, _FLOAT16, _BFLOAT16 = 24, 11, 8  # significant bits
-_EXPONENT = np.uint32(0x7F80_0000)
+_EXPONENT = 0x7F80_0000
 _BELOW_FLOAT16 = (1 << _FLOAT32 - _FLOAT16) - 1
 _BELOW_BFLOAT16 = (1 << _FLOAT32 - _BFLOAT16) - 1
 _SMALLEST_FLOAT16 = 2.0**-24

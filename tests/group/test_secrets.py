@@ -17,7 +17,7 @@ from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.trees import leaves
 from p2pfl.sums.trees.digits import real_total
 from p2pfl.sums.trees.encoding import TreeEncoding
-from p2pfl.sums.trees.rounding import Scratch, UnitGrid
+from p2pfl.sums.trees.rounding import ChunkMemory, UnitGrid
 from tests.group.members import Hosts
 from tests.sweeps import mostly_slow
 
@@ -73,7 +73,7 @@ class Curious:
         if isinstance(code, leaves.LargeLeaf):
             return (
                 self.rows[0]
-                * np.float64(code._grid(leaf.before, Scratch(SIZE).rows(SIZE, np.float32)).units)
+                * np.float64(code._grid(leaf.before, ChunkMemory(SIZE).rows(SIZE, np.float32)).units)
                 * code.scale
             )
         return real_total(self.rows, code._bound, np.longdouble) * code.scale
@@ -140,7 +140,9 @@ async def test_without_rounding_that_member_would_read_the_others(monkeypatch):
 async def test_singles_that_are_copies_of_half_precision_do_not_show_it(monkeypatch, members, shape, name):
     curious = Curious(monkeypatch, members)
     base, values, moves, unit = near(FLOATS[name], members)
-    copies = [each.float().reshape(SHAPES[shape]) for each in (*values, base)]
+    sizes = 2.0 ** -(np.arange(SIZE) % 4)  # as in any real tensor
+    unit *= sizes
+    copies = [(each * torch.tensor(sizes)).float().reshape(SHAPES[shape]) for each in (*values, base)]
     await curious.mean(copies[:-1], copies[-1])
     assert curious.share_read(curious.weighted_total() / unit, moves, range(-3, 4)) < 0.3
 

@@ -21,6 +21,7 @@ FedNova.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -32,6 +33,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import Requirement, only
+from p2pfl.rounds.server.change import change_of
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
@@ -65,14 +67,15 @@ def reach(spec: TrainSpec, lr: float, steps: int) -> float:
 class Normalizing(Training):
     """The client's half: sends its movement per step, and the number of steps."""
 
-    def __init__(self, up: Payload, trainable: int) -> None:
+    def __init__(self, up: Payload, trainable: int, *, is_masked: bool = False) -> None:
         self._up = up
         self._trainable = trainable
+        self._is_masked = is_masked
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         found = await learner.fit(received, round)
         way = reach(learner.train, learner.train.rate(round), found.steps)
-        update = duplicate(found.params).sub_(received)
+        update = change_of(found.params, received, is_covered=self._is_masked)
         if way:
             update[: self._trainable].div_(way)
         return Trained(self._up.join(params=update, reach=torch.tensor([way])), found.num_examples, found.loss)
@@ -98,7 +101,8 @@ class Novel(Averaging):
 
 def _fednova(learner: Learner, settings: FedNovaSettings) -> Strategy:
     up, trainable = Payload(learner.model, reach=1), learner.model.layout.trainable_numel
-    return Strategy(learner.parts, up, lambda: Novel(up, trainable), lambda: Normalizing(up, trainable), relative=True)
+    local = partial(Normalizing, up, trainable, is_masked=settings.privacy != "plain")
+    return Strategy(learner.parts, up, lambda: Novel(up, trainable), local, relative=True)
 
 
 _SGD = Requirement({}, {"train.optimizer": only("sgd")}, "it cannot count the steps of other optimizers")

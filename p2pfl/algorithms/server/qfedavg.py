@@ -26,11 +26,11 @@ from torch import Tensor
 from p2pfl.algorithms.server.fednova import Novel
 from p2pfl.bounds import bounded
 from p2pfl.errors import ComputeError, require
-from p2pfl.learn.memory import duplicate
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.server.change import change_of
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, Trained, Training
 
@@ -51,10 +51,11 @@ class QFedAvgSettings(FedAvgSettings):
 class Reweighing(Training):
     """The client's half: scales its update by its loss."""
 
-    def __init__(self, up: Payload, trainable: int, q: float) -> None:
+    def __init__(self, up: Payload, trainable: int, q: float, *, is_masked: bool = False) -> None:
         self._up = up
         self._trainable = trainable
         self._q = q
+        self._is_masked = is_masked
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         before = await learner.evaluate(received, learner.training_shard, own=False)
@@ -62,7 +63,7 @@ class Reweighing(Training):
             raise ComputeError(f"the loss is {before.loss}; qfedavg needs a loss that is finite and not negative")
         found = await learner.fit(received, round)
         lipschitz, loss = 1 / learner.train.rate(round), max(before.loss, _LEAST_LOSS)
-        update = duplicate(found.params).sub_(received)
+        update = change_of(found.params, received, is_covered=self._is_masked)
         step = update[: self._trainable].mul_(lipschitz)
         h = self._q * loss ** (self._q - 1) * torch.dot(step, step).item() + lipschitz * loss**self._q
         step.mul_(loss**self._q)
@@ -84,7 +85,7 @@ def _qfedavg(learner: Learner, settings: QFedAvgSettings) -> Strategy:
         learner.parts,
         up,
         lambda: FairDescent(up, trainable),
-        lambda: Reweighing(up, trainable, settings.q),
+        lambda: Reweighing(up, trainable, settings.q, is_masked=settings.privacy != "plain"),
         relative=True,
     )
 

@@ -30,6 +30,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import ABOVE_ZERO, Requirement, Values, only
+from p2pfl.rounds.server.change import change_of
 from p2pfl.rounds.server.settings import FedAvgSettings, Weighting
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
@@ -78,8 +79,9 @@ class Controlled(Training):
     stateful = True
     _remembered = ("_control",)
 
-    def __init__(self, parts: Payload, size: int) -> None:
+    def __init__(self, parts: Payload, size: int, *, is_masked: bool = False) -> None:
         self._parts = parts
+        self._is_masked = is_masked
         self._control = torch.zeros(size)
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
@@ -91,7 +93,7 @@ class Controlled(Training):
         change = torch.zeros(size)
         if found.steps:
             way = found.steps * learner.train.rate(round)
-            change = (params - found.params)[:size].div_(way).sub_(of_all)
+            change = change_of(found.params, params, is_covered=self._is_masked)[:size].div_(-way).sub_(of_all)
         self._control = self._control + change
         return Trained(self._parts.join(params=found.params, control=change), found.num_examples, found.loss)
 
@@ -100,7 +102,8 @@ def _rule(learner: Learner, settings: ScaffoldSettings) -> Strategy:
     size = learner.model.layout.trainable_numel
     parts = Payload(learner.model, control=size)
     central = partial(Controlling, parts, settings.own_step(), size)
-    return Strategy(parts, parts, central, partial(Controlled, parts, size), summed=("control",))
+    local = partial(Controlled, parts, size, is_masked=settings.privacy != "plain")
+    return Strategy(parts, parts, central, local, summed=("control",))
 
 
 _REQUIRES = (

@@ -78,7 +78,9 @@ def _selected(strategy: Strategy, context: SeatContext) -> Strategy:
     if not _selects(context):
         return strategy
     unsent = ("selection",) if strategy.summed else ()  # what a client has not sent yet is not in the sum
-    return replace(selected(strategy, context.learner, _compression(context).up), summed=strategy.summed + unsent)
+    is_masked = context.settings.privacy != "plain"
+    wrapped = selected(strategy, context.learner, _compression(context).up, is_masked=is_masked)
+    return replace(wrapped, summed=strategy.summed + unsent)
 
 
 def _compressed(strategy: Strategy, context: SeatContext) -> Strategy:

@@ -37,7 +37,7 @@ from p2pfl.sums.trees.leaves import (
     UnchangedLeaf,
     WideLeaf,
 )
-from p2pfl.sums.trees.rounding import HALVES, Dither, Scratch, half_type_of
+from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, half_type_of
 from p2pfl.sums.trees.values import TreeAddend, has_infinity, largest, largest_change, unequal_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
@@ -46,6 +46,7 @@ __all__ = ["TreeEncoding"]
 
 _FLOAT_DIGITS = 3
 _DOUBLE_DIGITS = 4
+_WEIGHT = slice(1, 1 + _DOUBLE_DIGITS)  # its words
 # So many fit into the head of a message; further leaves share theirs.
 _MAX_LARGE_RANGES = 2048
 _MAX_WIDE_RANGES = 1024
@@ -80,9 +81,6 @@ class _Place(NamedTuple):
         starts = range(self.start, self.start + self.digits * size, size)
         rows = [total[start + chunk.start : start + chunk.stop] for start in starts]
         return (rows[0][np.newaxis] if self.digits == 1 else np.array(rows)).view("<i4")
-
-
-_WEIGHT = _Place(1, _DOUBLE_DIGITS, 0)
 
 
 class _Leaf(NamedTuple):
@@ -150,7 +148,7 @@ class TreeEncoding:
         near = _Slots(wide.stop, sum(map(self._may_use_base, leaves)), _MAX_WIDE_RANGES)
         comparisons = _Slots(1, wide_count, _MAX_COMPARISONS)
         places = []
-        word = _WEIGHT.start + _WEIGHT.digits
+        word = _WEIGHT.stop
         for leaf in leaves:
             place = _Place(word, self._digits(leaf))
             if place.digits == 1:
@@ -167,7 +165,7 @@ class TreeEncoding:
     def words(self) -> int:
         """The words of an encoded tree."""
         digits = sum(self._digits(leaf) * math.prod(leaf.shape) for leaf in self.layout.leaves)
-        return _WEIGHT.start + _WEIGHT.digits + digits
+        return _WEIGHT.stop + digits
 
     @cached_property
     def range_count(self) -> int:
@@ -279,9 +277,9 @@ class TreeEncoding:
         """Write a member's integers into `words`, in short steps. Each yields the number of leading final words."""
         signed = words.view("<i4")
         signed[0] = 1
-        write_reals(_WEIGHT.rows(signed, 1), np.array([addend.weight]), ranges[0])
+        write_reals(signed[_WEIGHT, np.newaxis], np.array([addend.weight]), ranges[0])
         since_pause = 0
-        scratch = Scratch(self.layout.numel)
+        scratch = ChunkMemory(self.layout.numel)
         for leaf in self._leaves(addend.content, base):
             code = self._code(leaf, ranges)
             copied = half_type_of(leaf.sample, leaf.spec.dtype) if self.is_mean else None
@@ -311,7 +309,7 @@ class TreeEncoding:
 
     def _facts(self, total: WordSource, ranges: Doubles) -> SumFacts:
         members = int(total[0:1][0])
-        weight = float(real_total(_WEIGHT.read(total, 1, slice(0, 1)), ranges[0], np.float64)[0])
+        weight = float(real_total(total[_WEIGHT].view("<i4")[:, np.newaxis], ranges[0], np.float64)[0])
         if not 0 < members <= MOST_MEMBERS or not 0 < weight <= ranges[0]:
             raise RemoteProtocolError("the weights of the sum exceed their range; a member has sent an invalid tree")
         is_coarse = self._has_integers or any(leaf.dtype in HALVES for leaf in self.layout.leaves)
@@ -322,7 +320,7 @@ class TreeEncoding:
         dither = Dither(hashlib.blake2b(ranges.astype("<f8").tobytes(), digest_size=32).digest())  # new by their blur
         count = min(CHUNK, self.layout.numel)
         doubles, singles = (dither.fill(np.empty(count, kind)) for kind in (np.float64, np.float32))
-        return SumFacts(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles, Scratch(count))
+        return SumFacts(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles, ChunkMemory(count))
 
 
 def _part(entries: Vector | None, chunk: slice) -> Vector | None:

@@ -24,7 +24,7 @@ from p2pfl.sums.trees.digits import (
     write_reals,
 )
 from p2pfl.sums.trees.layout import FLOATS, stored, values_of
-from p2pfl.sums.trees.rounding import HALVES, Dither, Scratch, UnitGrid, power_above
+from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, UnitGrid, power_above
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType, TensorSpec
 
@@ -47,7 +47,7 @@ class OwnPart(NamedTuple):
     dither: Dither
     copied: DType | None
     """See `half_type_of`."""
-    scratch: Scratch
+    scratch: ChunkMemory
 
 
 class SumFacts(NamedTuple):
@@ -60,7 +60,7 @@ class SumFacts(NamedTuple):
     dither: Vector
     """Doubles for a chunk, with which each member rounds the result alike."""
     single_dither: Vector
-    scratch: Scratch
+    scratch: ChunkMemory
 
 
 class LeafCode(Protocol):
@@ -208,7 +208,7 @@ class WideLeaf(_RoundedLeaf):
         rounding = 0 if self.leaf.dtype in FLOATS else MOST_MEMBERS
         return 2 * (self.range / self.scale + (self.largest_before or 0)) + rounding
 
-    def _grid(self, rows: Vector, before: Vector | None, scratch: Scratch) -> UnitGrid:
+    def _grid(self, rows: Vector, before: Vector | None, scratch: ChunkMemory) -> UnitGrid:
         base = None if self.largest_before is None else before
         least = resolution(self._bound, len(rows))
         return UnitGrid(self.leaf.dtype, base, least, scratch.rows(rows.shape[1], np.float64))

@@ -20,13 +20,15 @@ from typing import Any
 import numpy as np
 from numpy.random.bit_generator import ISeedSequence
 
+from p2pfl.sums.last_places import significant_bits
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, stored, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 
-__all__ = ["HALVES", "Dither", "Scratch", "UnitGrid", "half_type_of", "power_above", "stored_at_random"]
+__all__ = ["HALVES", "ChunkMemory", "Dither", "UnitGrid", "half_type_of", "power_above", "stored_at_random"]
 
 HALVES: tuple[DType, ...] = ("bf16", "f16")
+_HALF_BY_BITS: dict[int, DType] = {8: "bf16", 11: "f16"}
 # The last place of 1, and that of 0. Integers are worked on as doubles.
 _LAST_PLACES = {
     "bf16": (2.0**-7, 2.0**-133),
@@ -39,7 +41,6 @@ _EXPONENTS = {4: (np.uint32, 0xFF << 23), 8: (np.uint64, 0x7FF << 52)}  # by the
 _ROUND = 16  # a share is a round number if it is a multiple of so many last places
 _FALLEN = 16  # an entry that was so many rounding errors from zero does not come near it by chance
 _SCRATCH_ROWS = 8
-_FEWEST_TELLING = 256  # entries that tell a copy of half precision from a table of round numbers
 
 
 class _Seed(ISeedSequence):
@@ -48,7 +49,7 @@ class _Seed(ISeedSequence):
     def __init__(self, seed: bytes) -> None:
         self._seed = seed
 
-    def generate_state(self, n_words: int, dtype: Any = np.uint32) -> Vector:
+    def generate_state(self, n_words: int, dtype: Any = np.uint32) -> Any:
         kind = np.dtype(dtype)
         return np.frombuffer(hashlib.shake_256(self._seed).digest(n_words * kind.itemsize), kind.newbyteorder("<"))
 
@@ -68,7 +69,7 @@ class Dither:
         return out
 
 
-class Scratch:
+class ChunkMemory:
     """Memory for the arrays of a chunk. New ones would each be paged in."""
 
     def __init__(self, entries: int) -> None:
@@ -89,7 +90,7 @@ def power_above(number: float) -> float:
     return math.ldexp(0.5 if fraction == 0.5 else 1.0, exponent)
 
 
-def last_places(values: Vector, dtype: DType, out: Vector, least: float = 0.0) -> Vector:
+def _spacing(values: Vector, dtype: DType, out: Vector, least: float = 0.0) -> Vector:
     """The distance from each value to the next larger one of this type, or `least` if that is more."""
     of_one, of_zero = _LAST_PLACES.get(dtype, _OF_INTEGERS)
     bits, exponent = _EXPONENTS[values.itemsize]
@@ -102,26 +103,18 @@ def stored_at_random(values: Vector, dtype: DType, dither: Dither) -> Vector:
     """Finite doubles as stored entries. The nearest ones in half precision would lose the small steps of training."""
     if dtype not in HALVES:
         return stored(values, dtype)
-    places = last_places(values, dtype, np.empty_like(values))
+    places = _spacing(values, dtype, np.empty_like(values))
     return stored(np.rint(values / places + dither.fill(np.empty_like(values))) * places, dtype)
 
 
 def half_type_of(sample: Vector, dtype: DType) -> DType | None:
-    """The half-precision type from which these entries of a wider one were copied, if any.
-
-    Such numbers fit that type, and about half of them need its last bit. Counts and tables of round numbers do not.
-    """
-    if dtype not in FLOATS or dtype in HALVES or len(sample) < _FEWEST_TELLING:
+    """The half-precision type from which these entries of a wider one were copied, if any."""
+    if dtype not in ("f32", "f64") or not len(sample):
         return None
-    if (sample.view(f"<u{sample.itemsize}") & 0xFF).any():  # the usual case, which is quick to see
-        return None
-    for half in HALVES:
-        entries = stored(sample, half)
-        if np.array_equal(values_of(entries, half), sample):
-            need_last_bit = (entries.view("<u2") & 1).astype(bool) & (sample != np.rint(sample))
-            telling = max(int(np.count_nonzero(sample)), _FEWEST_TELLING)
-            return half if 3 * np.count_nonzero(need_last_bit) > telling else None
-    return None
+    with np.errstate(over="ignore"):
+        singles = np.ascontiguousarray(sample, np.float32)
+    half = _HALF_BY_BITS.get(significant_bits(singles))
+    return half if half is not None and np.array_equal(singles, sample) else None
 
 
 class UnitGrid:
@@ -134,7 +127,7 @@ class UnitGrid:
         self._base = None if before is None else self.numbers(before)
         self.units: Vector | float = max(least, _LAST_PLACES.get(dtype, _OF_INTEGERS)[1])
         if self._base is not None:
-            self.units = last_places(self._base, dtype, next(rows), least)
+            self.units = _spacing(self._base, dtype, next(rows), least)
 
     def numbers(self, entries: Vector) -> Vector:
         """Stored entries in the type of this grid's arrays. Do not write to them."""
@@ -167,14 +160,14 @@ class UnitGrid:
         The noise never changes the sign of a share, so zeros stay zero and variances positive. A share that is a round
         number gets none, so the mean of 1, 2 and 3 is 2.
         """
-        widths = last_places(values, self._dtype, next(self._rows))
+        widths = _spacing(values, self._dtype, next(self._rows))
         widths /= self.units
         other = next(self._rows)
         if self._dtype not in HALVES:
             np.divide(shares, _ROUND * widths.clip(1, math.inf, out=widths), out=other)
             widths *= other != np.floor(other)
         if copied is not None:
-            np.maximum(widths, share * last_places(values, copied, other) / self.units, out=widths)
+            np.maximum(widths, share * _spacing(values, copied, other) / self.units, out=widths)
         np.abs(shares, out=other)
         other *= 2
         np.floor(np.minimum(widths, other, out=widths), out=widths)

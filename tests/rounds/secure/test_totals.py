@@ -33,10 +33,10 @@ class Tensors(nn.Module):
         return x * self.parts[0][0]
 
 
-def play(monkeypatch, first, trained, course, *, tensors=1, **topology):
+def play(monkeypatch, first, trained, course, *, tensors=1, more=None, **topology):
     """Simulate one round, in which each seat's training gives its row of `trained`."""
 
-    async def fit(learner, params, round):
+    async def fit(learner, params, round, drift=None):
         own = torch.cat([params[:2], torch.tensor(trained[learner.seat], dtype=torch.float32)])
         return FitResult(own, ROWS[learner.seat % len(ROWS)], 1.0, 1)
 
@@ -46,6 +46,7 @@ def play(monkeypatch, first, trained, course, *, tensors=1, **topology):
         "topology": {"n": len(trained), **topology},
         "partition": {"scheme": "own"},
         "data": {"standardise": False},
+        **(more or {}),
     }
     data = dict.fromkeys(range(len(trained)), 2 * (torch.eye(2), torch.arange(2)))
     return p2pfl.simulate(tables, model=Tensors(first, tensors), data=data)
@@ -75,6 +76,26 @@ def test_a_hub_that_trains_does_not_read_the_models_of_the_others(members, bits,
     (total,) = totals
     assert share_read(total / units, moves[1:]) < 0.3
     assert abs(total / units - ROWS[:members] @ moves).max() <= sum(ROWS[:members]) / 2
+
+
+@pytest.mark.parametrize(
+    ("course", "more", "start", "factor"),
+    [
+        ({"name": "fednova"}, {}, 0, 1),
+        ({"name": "qfedavg", "q": 0.0}, {}, 0, 0.125),
+        ({"name": "scaffold"}, {}, SIZE + 2, -0.125),
+        ({}, {"compress": {"up": {"fraction": 0.5}}}, None, 1),
+    ],
+    ids=["fednova", "qfedavg", "scaffold", "selection"],
+)
+def test_changes_that_are_sent_scaled_or_in_part_are_covered_too(course, more, start, factor, totals, monkeypatch):
+    first = np.linspace(1.1, 1.9, SIZE, dtype=np.float32)
+    moves = np.random.default_rng(0).integers(-4, 5, (3, SIZE)) * [[0], [1], [1]]
+    play(monkeypatch, first, first + moves * 2.0**-23, FEDAVG | course, more={"train": {"lr": 0.125}} | more)
+    total = totals[0][start or 0 :][: SIZE // 3] * factor * 2.0**23
+    possible = np.add.outer(ROWS[1] * np.arange(-4, 5), ROWS[2] * np.arange(-4, 5)).ravel()
+    distances = np.abs(total[:, np.newaxis] - possible).min(axis=1)
+    assert np.mean(distances < 1) < 0.05 and np.std(total) == pytest.approx(np.std(possible), rel=0.2)
 
 
 @pytest.mark.parametrize("private", [(), ("unused",)])

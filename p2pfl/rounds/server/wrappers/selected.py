@@ -24,6 +24,7 @@ from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.server.change import change_of
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
 from p2pfl.rounds.server.wrappers.compressed import coded_lengths
 from p2pfl.sums.encoding import TensorSpan
@@ -33,7 +34,7 @@ __all__ = ["selected"]
 _UNSENT = "selection.unsent"
 
 
-def selected(strategy: Strategy, learner: Learner, spec: UpSpec) -> Strategy:
+def selected(strategy: Strategy, learner: Learner, spec: UpSpec, *, is_masked: bool = False) -> Strategy:
     """Wrap a strategy so that its updates are the selected entries of differences. Raises ConfigError."""
     selection = _Selection(strategy, learner, spec)
     return replace(
@@ -41,7 +42,7 @@ def selected(strategy: Strategy, learner: Learner, spec: UpSpec) -> Strategy:
         up=selection.up,
         relative=True,
         central=lambda: _Spreading(strategy.central(), selection),
-        local=lambda: _Selecting(strategy.local(), selection),
+        local=lambda: _Selecting(strategy.local(), selection, is_masked=is_masked),
     )
 
 
@@ -112,8 +113,9 @@ class _Spreading(WrappedAveraging):
 class _Selecting(WrappedTraining):
     """The client's half."""
 
-    def __init__(self, inner: Training, selection: _Selection) -> None:
+    def __init__(self, inner: Training, selection: _Selection, *, is_masked: bool) -> None:
         super().__init__(inner)
+        self._is_masked = is_masked
         self._selection, self._unsent = selection, torch.zeros(1)
         self.stateful |= selection.is_stateful
 
@@ -124,7 +126,7 @@ class _Selecting(WrappedTraining):
         return trained._replace(vector=sent)
 
     def _split(self, update: Tensor, start: Tensor, round: int) -> tuple[Tensor, Tensor]:
-        owed = update - self._selection.reference(start) + self._unsent
+        owed = change_of(update, self._selection.reference(start), is_covered=self._is_masked) + self._unsent
         places, _ = self._selection.at(round)
         sent = owed[places]
         if not self._selection.is_stateful or not math.isfinite(owed.sum()):

@@ -84,7 +84,7 @@ def test_a_hub_that_trains_does_not_read_the_models_of_the_others(members, bits,
         ({"name": "fednova"}, {}, 0, 1),
         ({"name": "qfedavg", "q": 0.0}, {}, 0, 0.125),
         ({"name": "scaffold"}, {}, SIZE + 2, -0.125),
-        ({}, {"compress": {"up": {"fraction": 0.5}}}, None, 1),
+        ({}, {"compress": {"up": {"select": "random-k", "fraction": 0.5}}}, None, 1),
     ],
     ids=["fednova", "qfedavg", "scaffold", "selection"],
 )

@@ -230,6 +230,8 @@ class Group:
         async with self._stack:
             if self._rounds is not None:
                 self._rounds.close()
+            if kind is None or issubclass(kind, Exception):
+                await self._member.finish_founding()
             if kind is None:
                 await self._member.take_leave(self._program.ended_loops)
 

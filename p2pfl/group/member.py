@@ -31,6 +31,8 @@ log = logging.getLogger(__name__)
 _GATHERING_SECONDS = 30.0  # for the listed hosts that have not started yet, before the first result
 _LINGERING_SECONDS = 300.0  # the same for one that is still in another run, such as the fold before
 _LEAVING_SECONDS = 5.0  # for each goodbye to be answered
+_FOUNDING_SECONDS = 5.0  # for linked hosts to become voters; each takes a few round trips
+_NEWS_SECONDS = 1.0  # for them to hear of that, since nobody answers the news of a commit
 _HANDOVER_SECONDS = 120.0  # for the leader to take this member's vote; it may have to end a long step first
 
 
@@ -196,6 +198,20 @@ class GroupMember:
             await change_by(self.node, self.node.changes, deadline())
 
     # -- leaving -----------------------------------------------------------------------------------------------------
+
+    async def finish_founding(self) -> None:
+        """Let the linked hosts vote before the founder goes. They have chosen it, and would wait for it for ever."""
+        if self._seat.seat != FOUNDER or self.state.version or not self.hosts.linked:
+            return
+        consensus = self.commits.consensus
+
+        def is_any_outside() -> bool:
+            voters = {} if consensus.committed is None else consensus.committed.voters
+            listed = (peer.id for peer in self.hosts.linked if not self._admitter.is_elsewhere(peer.id))
+            return any(each not in voters and each not in self.caller.departures.left for each in listed)
+
+        await wait_while(self.node, is_any_outside, _FOUNDING_SECONDS)
+        await asyncio.sleep(_NEWS_SECONDS)
 
     async def take_leave(self, loops: dict[int, LoopEnd]) -> None:
         """Finish a step that this member leads, hand on the last result, and give up the vote.

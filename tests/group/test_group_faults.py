@@ -357,6 +357,17 @@ async def test_nobody_waits_for_a_listed_host_that_has_left_with_a_bad_start(bad
     assert isinstance(outcomes.pop(2), InvalidTree) and max(outcomes) < 10
 
 
+@pytest.mark.parametrize("fails", [True, False])
+async def test_the_others_go_on_if_the_founder_leaves_at_once(fails):
+    async def program(group, number):
+        if group.node.seat == 0:
+            return await group.average(np.nan) if fails else None
+        return await group.sum(1)
+
+    outcomes = await Hosts(4, latency=0.02).run(program)
+    assert isinstance(outcomes.pop(0), InvalidTree if fails else type(None)) and outcomes == [3] * 3
+
+
 @pytest.mark.parametrize("seed", mostly_slow(range(8), [1]))
 async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp_path, monkeypatch):
     rng = random.Random(seed)

@@ -15,7 +15,7 @@ each_way = pytest.mark.parametrize("masked", [True, False], ids=["masked", "plai
 
 
 @each_way
-@pytest.mark.parametrize("value", [np.float16(30000), np.int8(50), np.full((2, 2), 30000, np.float16)], ids=repr)
+@pytest.mark.parametrize("value", [np.float16(30000), np.int8(50), np.full(70_000, 30000, np.float16)], ids=np.size)
 async def test_a_sum_that_overflows_is_invalid_and_the_group_goes_on(value, masked):
     async def program(group, number):
         with pytest.raises(InvalidTree, match="sum of count is too large for its type"):
@@ -40,7 +40,7 @@ async def test_a_momentum_that_overflows_ends_the_rounds(masked):
 
 @each_way
 async def test_rounds_keep_an_attention_mask(masked):
-    mask = torch.full((8, 8), -math.inf).triu(1)
+    mask = torch.full((260, 260), -math.inf).triu(1)
 
     async def program(group, number):
         rounds = group.rounds({"mask": mask.clone(), "row": mask[0].clone(), "w": 0.0}, 2, momentum=0.5)
@@ -54,7 +54,7 @@ async def test_rounds_keep_an_attention_mask(masked):
 
 
 @each_way
-@pytest.mark.parametrize("shape", [(), (2, 2)], ids=["short", "large"])
+@pytest.mark.parametrize("shape", [(), (260, 260)], ids=["short", "large"])
 @pytest.mark.parametrize("is_started", [False, True])
 @pytest.mark.parametrize("diverged", [0, 3])
 async def test_a_member_with_minus_infinity_of_its_own_is_left_out(masked, shape, is_started, diverged):

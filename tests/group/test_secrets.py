@@ -12,6 +12,8 @@ import numpy as np
 import pytest
 import torch
 
+from p2pfl import Policy
+from p2pfl.group.calls.step_maker import StepRetried
 from p2pfl.sums.encoding import unpacked_ranges
 from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.trees import leaves
@@ -23,11 +25,26 @@ from tests.sweeps import mostly_slow
 
 ROWS = np.array([1213, 3407, 2750, 571, 1894])
 SIZE = 1200
-SHAPES = {"short": (SIZE,), "large": (40, 30)}
+SHAPES = {"short": (SIZE,), "large": (40, 30)}  # see `matrices_are_large`
 FLOATS = {"bf16": torch.bfloat16, "f16": torch.float16, "f32": torch.float32, "f64": torch.float64}
 INTEGERS = {"i8": torch.int8, "u8": torch.uint8, "i32": torch.int32, "i64": torch.int64}
 MEMBER = ContextVar("member", default=-1)
 each_size = pytest.mark.parametrize("members", mostly_slow([3, 5], [3]))
+
+
+@pytest.fixture(autouse=True)
+def matrices_are_large(monkeypatch):
+    """They get one word for each entry, as tensors do that would make these tests slow."""
+    digits = TreeEncoding._digits
+
+    def fewer(encoding, leaf):
+        is_large = len(leaf.shape) == 2 and leaf.dtype != "f64" and (encoding.has_base or not encoding.is_mean)
+        return 1 if is_large and leaf.dtype in FLOATS else digits(encoding, leaf)
+
+    monkeypatch.setattr(TreeEncoding, "_digits", fewer)
+    TreeEncoding.of.cache_clear()
+    yield
+    TreeEncoding.of.cache_clear()
 
 
 class Curious:
@@ -179,6 +196,14 @@ async def test_truth_values_are_not_counted(monkeypatch, members, weights):
     assert best < max((counts > 1).mean(), (counts == 1).mean()) + 0.07
 
 
+async def test_truth_values_do_not_show_the_weights(monkeypatch):
+    curious = Curious(monkeypatch, 3)
+    await curious.mean([np.arange(20_000) > member for member in range(3)])
+    sizes = np.sort(real_total(curious.rows, 1.0, np.float64))
+    values, counts = np.unique(np.float32(sizes / sizes[-10]).round(4), return_counts=True)
+    assert values[(counts > 8) & (values > 0.002)].tolist() == [1], "only the common limit recurs"
+
+
 # -- ranges ----------------------------------------------------------------------------------------------------------
 
 
@@ -226,3 +251,32 @@ async def test_a_sum_that_is_tried_again_does_not_show_the_ranges_of_the_lost_me
     assert (np.abs((first - second)[1:101] / powers / 1.5 - 1) < 0.3).mean() < 0.4
     for ranges, weight in ((first, ROWS[:members].sum()), (second, np.delete(ROWS[:members], lost).sum())):
         assert 1.01 * weight < ranges[0] < 2.02 * weight
+
+
+async def test_the_blur_of_the_weights_changes_only_with_the_members(monkeypatch):
+    totals = []
+    result = TreeEncoding.result
+
+    def keep(encoding, total, base, ranges):
+        totals.append((int(total[0:1][0]), ranges[0]))
+        return result(encoding, total, base, ranges)
+
+    async def program(group, number):
+        for step in range(6):
+            await group.average(1.0, weight=int(ROWS[number]) if step < 3 or number else 0)
+
+    monkeypatch.setattr(TreeEncoding, "result", keep)
+    await Hosts(4).run(program)
+    assert sorted(count for count, _ in set(totals)) == [3, 4]
+
+
+async def test_the_leader_is_not_told_why_a_member_withdraws():
+    reasons = []
+    for value, weight in ((-math.inf, 1), (1.0, 10**6)):
+        hosts = Hosts(5)
+        for number in range(4):
+            hosts.start(number, lambda group, n: group.average(1.0))
+        hosts.start(4, lambda group, n, given=(value, weight): group.average(*given), policy=Policy(min_cohort=3))
+        await hosts.outcomes()
+        reasons += [event.reason for event in hosts.told(StepRetried)]
+    assert len(reasons) == 2 and reasons[0] == reasons[1]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 import numpy as np
 
@@ -18,14 +19,16 @@ from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
+from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
+from p2pfl.sums.secagg import KEY_BYTES, digest_of
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
 
 __all__ = ["CallVector", "GroupCall", "WeightDominates"]
 
-_SECRET_BYTES = 32
+_WITHDRAWN = "this member has withdrawn its value"  # the leader is not told why
 _LEAST_UNPACKED = 1 - 2**-7  # of a range, which was rounded up to bfloat16
 
 
@@ -99,16 +102,19 @@ class CallVector:
     node: Node
     call: GroupCall
     sum: TreeSum
+    client: ListedClient
     minimums: SiteMinimums
+    lasting_secret: bytes
+    """The same for all calls of this member."""
     warns: bool
     """Whether to report a weight that dominates."""
     _measured: Measurement | None = None
 
-    async def measurement(self) -> Measurement:
+    async def measurement(self, members: Sequence[int]) -> Measurement:
+        lasting = self.lasting_secret + digest_of(self.client.roster.chosen(members))
+        measuring = partial(self.sum.encoding.measurement, self.call.addend, self.sum.base, self._secret(), lasting)
         with self._ending_call():
-            self._measured = await on_thread_if(
-                self.sum.is_long, self.sum.encoding.measurement, self.call.addend, self.sum.base, self._secret()
-            )
+            self._measured = await on_thread_if(self.sum.is_long, measuring)
         return self._measured
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
@@ -124,16 +130,16 @@ class CallVector:
         return EncodingPass(words, encoding.encoding_steps(words, addend, self.sum.base, unpacked, self._secret()))
 
     def _secret(self) -> bytes:
-        return signer_of(self.node).draw(_SECRET_BYTES)
+        return signer_of(self.node).draw(KEY_BYTES)
 
     @contextmanager
     def _ending_call(self) -> Iterator[None]:
-        """Give an error to the caller. The leader learns only that this member is out."""
+        """Give an error to the caller, and not to the leader."""
         try:
             yield
         except InvalidTree as error:
             self.call.outcome = error
-            raise AggregationAborted("this member's value cannot be added") from None
+            raise AggregationAborted(_WITHDRAWN) from None
 
     def _check_share(self, share: float) -> None:
         if share < NEARLY_ALL:
@@ -143,7 +149,7 @@ class CallVector:
                 f"weight is up to {share:.0%} of the total, so the mean would be nearly this member's own value; pass "
                 "a weight nearer to the others', or set unequal_sums in the policy"
             )
-            raise AggregationAborted("this member's policy keeps it out of the sum")
+            raise AggregationAborted(_WITHDRAWN)
         self.call.dominates = True
         if self.warns:
             self.node.emit(WeightDominates(share))

@@ -51,6 +51,7 @@ from p2pfl.sums.masked.messages import Reveal, Seeds
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
+from p2pfl.sums.secagg import KEY_BYTES
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import words_schema
@@ -89,6 +90,7 @@ class GroupCaller(HoldingMember):
         self._seen = 0  # the version of the newest result when the last call ended
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
         self._has_dominated = False
+        self._secret = b""  # see CallVector.lasting_secret
         self._answered = ""  # the last session for which this member has given out its shares
         self._is_noted = False  # by another node that led, and knew no later result
 
@@ -274,7 +276,9 @@ class GroupCaller(HoldingMember):
         self.slicer = self._commits.slicer if tree_sum.encoding.words >= slicing.SLICED_FROM else None
         self._node.expect(*words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))  # from a later leader
         client = Client(tree_sum.session, signer_of(self._node), self._minimums)
-        vector = CallVector(self._node, call, tree_sum, self._minimums, warns=not self._has_dominated)
+        self._secret = self._secret or signer_of(self._node).draw(KEY_BYTES)
+        warns = not self._has_dominated
+        vector = CallVector(self._node, call, tree_sum, client, self._minimums, self._secret, warns=warns)
         self._pledge = SessionPledge(client, vector, call.ticket, call.basis, peer.id)
         call.given_at = request.version
         call.sessions = [*call.sessions, request.session][-_MAX_SESSIONS:]

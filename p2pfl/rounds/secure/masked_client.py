@@ -68,7 +68,7 @@ class PledgedUpdate:
             self._extents = await offload(self.context.size, self.context.extents, given)
         return self._extents
 
-    async def measurement(self) -> Measurement:
+    async def measurement(self, members: Sequence[int]) -> Measurement:
         extents = await self.extents()
         self._seed = hashlib.sha256(self._seed).digest()
         assert isinstance(self.context.way, ScaledEncoding), "a sum with a public scale has no ranges"

@@ -63,8 +63,8 @@ class AggregationLeft(Trouble):
 class SecretVector(Protocol):
     """The numbers that a member adds to one session."""
 
-    async def measurement(self) -> Measurement:
-        """Their part in finding the ranges of the sum, with a new blur at each call."""
+    async def measurement(self, members: Sequence[int]) -> Measurement:
+        """Their part in finding the ranges among these members of the list, with a new blur at each call."""
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         """Their encoding for these packed ranges. Raises AggregationAborted if they do not fit, or must not be sent."""
@@ -108,7 +108,7 @@ class SumMember(Generic[ClientT]):
             raise AggregationAborted("the server asked for the extents of an update, but this sum's scale is public")
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
-            measurement = await pledge.vector.measurement()
+            measurement = await pledge.vector.measurement(request.members)
             self._join(pledge.client, request.adverts)
             return MaskedExtents(pledge.client.measure(request.members, *measurement))
 
@@ -186,8 +186,9 @@ class MaskingMember(SumMember[Client]):
                 self.slicer.follow(peer.node, request.plan)
             if not self._finds_ranges:
                 return Shares(dealt.commitment, dict(dealt.sealed), dealt.signature)
-            measurement = await pledge.vector.measurement()
-            summand = self._pledged(request.session).client.measure(range(len(request.adverts)), *measurement)
+            members = range(len(request.adverts))
+            measurement = await pledge.vector.measurement(members)
+            summand = self._pledged(request.session).client.measure(members, *measurement)
         return MeasuredShares(dealt.commitment, dict(dealt.sealed), dealt.signature, summand)
 
     @Mask.handler

@@ -22,11 +22,12 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
-from p2pfl.sums.encoding import Doubles, Ring, TensorSpan, Words, WordSource, unpacked_ranges
+from p2pfl.sums.encoding import Doubles, Ring, Words, WordSource, unpacked_ranges
 from p2pfl.sums.protocols.ranges import Measurement, blur
 from p2pfl.sums.trees.digits import INTEGER_DIGITS, MOST_MEMBERS, real_total, write_reals
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, chunks_of
 from p2pfl.sums.trees.leaves import (
+    AnyLeaf,
     EqualLeaf,
     IntegerLeaf,
     LargeLeaf,
@@ -44,6 +45,7 @@ from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["TreeEncoding"]
 
+_LONGEST_SHORT = 1 << 16  # entries
 _FLOAT_DIGITS = 3
 _DOUBLE_DIGITS = 4
 _WEIGHT = slice(1, 1 + _DOUBLE_DIGITS)  # its words
@@ -92,7 +94,18 @@ class _Leaf(NamedTuple):
 
     @property
     def sample(self) -> Vector:
-        return self.entries[:: max(1, len(self.entries) // _SAMPLE)]
+        """Some entries from all over the leaf. Of a sparse one, these are not zero."""
+        sample = self.entries[:: max(1, len(self.entries) // _SAMPLE)]
+        if len(sample) == len(self.entries) or np.count_nonzero(sample) >= _FEWEST_TIED:
+            return sample
+        chunks = (self.entries[chunk] for chunk in chunks_of(len(self.entries)))
+        return np.concatenate([sample, *(chunk[chunk != 0][:_FEWEST_TIED] for chunk in chunks)])
+
+    def is_near(self, reach: float) -> bool:
+        """Whether the base is a good grid for a leaf with this largest entry, or has entries that it must keep."""
+        if self.before is None:
+            return False
+        return reach >= _NEAR * largest(self.before, self.spec) or bool(self.before[self.entries == self.before].any())
 
     def seed(self, secret: bytes, use: bytes) -> bytes:
         """A secret of its own. Tied tensors get the same, so that they stay equal."""
@@ -127,9 +140,9 @@ class TreeEncoding:
 
     def _digits(self, leaf: TensorSpec) -> int:
         if leaf.dtype in FLOATS - {"f64"}:
-            is_short = TensorSpan.of((math.prod(leaf.shape),)).is_wide
+            is_short = math.prod(leaf.shape) <= _LONGEST_SHORT
             return _FLOAT_DIGITS if is_short or (self.is_mean and not self.has_base) else 1
-        return _DOUBLE_DIGITS if self.is_mean or leaf.dtype in ("f64", "bool") else INTEGER_DIGITS
+        return _DOUBLE_DIGITS if self.is_mean or leaf.dtype == "f64" else INTEGER_DIGITS
 
     def _is_wide(self, leaf: TensorSpec) -> bool:
         has_range = leaf.dtype in FLOATS or (self.is_mean and leaf.dtype != "bool")
@@ -142,11 +155,10 @@ class TreeEncoding:
     @cached_property
     def _places(self) -> tuple[_Place, ...]:
         leaves = self.layout.leaves
-        wide_count = sum(map(self._is_wide, leaves))
         large = _Slots(1, sum(self._digits(leaf) == 1 for leaf in leaves), _MAX_LARGE_RANGES)
-        wide = _Slots(large.stop, wide_count, _MAX_WIDE_RANGES)
+        wide = _Slots(large.stop, sum(map(self._is_wide, leaves)), _MAX_WIDE_RANGES)
         near = _Slots(wide.stop, sum(map(self._may_use_base, leaves)), _MAX_WIDE_RANGES)
-        comparisons = _Slots(1, wide_count, _MAX_COMPARISONS)
+        comparisons = _Slots(1, len(leaves), _MAX_COMPARISONS)
         places = []
         word = _WEIGHT.stop
         for leaf in leaves:
@@ -154,7 +166,9 @@ class TreeEncoding:
             if place.digits == 1:
                 place = place._replace(range=large.take())
             elif self._is_wide(leaf):
-                place = place._replace(range=wide.take(), comparison=comparisons.take() if self.is_mean else None)
+                place = place._replace(range=wide.take())
+            if place.digits > 1 and self.is_mean:
+                place = place._replace(comparison=comparisons.take())
             if self._may_use_base(leaf):
                 place = place._replace(near=near.take())
             places.append(place)
@@ -195,17 +209,24 @@ class TreeEncoding:
 
     # -- the ranges --------------------------------------------------------------------------------------------------
 
-    def measurement(self, addend: TreeAddend, base: Vector | None, secret: bytes) -> Measurement:
-        """A member's part in the ranges. `secret` must be new for each. Raises InvalidTree."""
+    def measurement(self, addend: TreeAddend, base: Vector | None, secret: bytes, lasting: bytes) -> Measurement:
+        """A member's part in the ranges. Raises InvalidTree.
+
+        `secret` must be new each time. `lasting` must change with the members and only then, since many blurs of one
+        weight would show it. All ranges get the weight's blur too, or those of many tensors would show it.
+        """
         extents = np.zeros(self.range_count)
         extents[0] = addend.weight
         factors = blur(secret, self.range_count, _WIDE_BLUR_BITS)
-        factors[0] = blur(secret + b"weight", 1)[0]
+        factors[0] = 1.0
         hashes = [hashlib.blake2b(digest_size=16) for _ in range(self._comparison_count)]
+        weight = addend.weight.hex().encode()
         if self._has_integers:
-            hashes[0].update(addend.weight.hex().encode())
+            hashes[0].update(weight)
         for leaf in self._leaves(addend.content, base):
             place = leaf.place
+            if place.comparison is not None:
+                hashes[place.comparison].update(leaf.entries.view(np.uint8).data)
             if place.range is None:
                 continue
             reach = self._reach(leaf)
@@ -213,11 +234,9 @@ class TreeEncoding:
                 extents[place.range] = max(extents[place.range], addend.weight * reach)
             bits = 1 if place.digits == 1 else _WIDE_BLUR_BITS
             factors[place.range] = blur(leaf.seed(secret, b"blur"), 1, bits)[0]
-            if place.near is not None and leaf.before is not None and reach >= _NEAR * largest(leaf.before, leaf.spec):
+            if place.near is not None and leaf.is_near(reach):
                 extents[place.near] = 1.0
-            if place.comparison is not None:
-                hashes[place.comparison].update(leaf.entries.view(np.uint8).data)
-        return Measurement(extents, factors, [each.digest() for each in hashes])
+        return Measurement(extents, factors * blur(lasting + weight, 1), [each.digest() for each in hashes])
 
     def _reach(self, leaf: _Leaf) -> float:
         """The largest number that a leaf sends. It is infinite only for one that may turn out equal everywhere."""
@@ -253,8 +272,8 @@ class TreeEncoding:
         spec, place = leaf.spec, leaf.place
         total_weight = float(ranges[0])
         is_equal = self._is_equal(place.comparison, ranges)
-        if spec.dtype == "bool":
-            return TruthLeaf(total_weight, self.is_mean)
+        if spec.dtype == "bool" and not is_equal:
+            return TruthLeaf(total_weight) if self.is_mean else AnyLeaf()
         if place.range is None or (spec.dtype not in FLOATS and (is_equal or self._is_equal(0, ranges))):
             return IntegerLeaf(spec, leaf.entries.dtype)
         if is_equal:

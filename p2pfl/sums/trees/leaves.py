@@ -29,15 +29,15 @@ from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType, TensorSpec
 
 __all__ = [
-    "EqualLeaf", "IntegerLeaf", "LargeLeaf", "LeafCode", "OwnPart", "SumFacts", "TruthLeaf", "UnchangedLeaf",
-    "WideLeaf", "fitting", "within_type",
+    "AnyLeaf", "EqualLeaf", "IntegerLeaf", "LargeLeaf", "LeafCode", "OwnPart", "SumFacts", "TruthLeaf",
+    "UnchangedLeaf", "WideLeaf", "fitting", "within_type",
 ]  # fmt: skip
 
 _LARGE_BITS = 23  # of the total of a large leaf; with more, it would be finer than a single
 _SINGLES = (2.0**-126, 2.0**104)  # the units with which singles can calculate
 _LARGEST_HALF = {"f16": 65504.0, "bf16": 2.0**128 - 2.0**120}
-_LEAST_LOT = 2.0**-8
-_TRUTH_RANGE = MOST_MEMBERS * _LEAST_LOT**-4
+_LARGEST_LOT = 2.0**8
+_TRUTH_RANGE = MOST_MEMBERS * _LARGEST_LOT**4
 
 
 class OwnPart(NamedTuple):
@@ -120,22 +120,32 @@ class IntegerLeaf:
         return whole.astype(self.storage)
 
 
+class AnyLeaf:
+    """A sum of truth values. A true one adds random words, so the total is zero or random, and no count."""
+
+    def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
+        for row in rows:
+            row[:] = np.floor(own.dither.fill(np.empty(len(row))) * (2**32 - 1)) * entries
+
+    def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
+        return np.asarray(rows.any(axis=0))
+
+
 @dataclass(frozen=True, slots=True)
 class TruthLeaf:
-    """Truth values. A count of them would show more than the result, so each member adds a number of random size.
+    """A mean of truth values. A count would show more than the result, so each member adds a number of random size.
 
     Its sign is the member's value. Sizes differ so much that the largest decides, and each member's chance of that is
-    its share of the weight. In a sum, a false value adds nothing, so any true one wins.
+    its share of the weight. The sizes end at one limit for all, since a limit of its own would show a member's weight.
     """
 
     scale: float
-    is_mean: bool
 
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
         uniform = (own.dither.fill(np.empty(len(entries))) + 0.5).clip(2.0**-53, 1)
-        lots = np.maximum(-np.log(uniform), _LEAST_LOT)
-        sizes = (own.weight / self.scale / lots) ** 4
-        write_reals(rows, np.where(entries, sizes, -sizes * self.is_mean), _TRUTH_RANGE)
+        share = own.weight / self.scale
+        sizes = (share / np.maximum(-np.log(uniform), share / _LARGEST_LOT)) ** 4
+        write_reals(rows, np.where(entries, sizes, -sizes), _TRUTH_RANGE)
 
     def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
         return real_total(rows, _TRUTH_RANGE, np.float64) > 0

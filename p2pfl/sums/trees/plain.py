@@ -56,7 +56,8 @@ def _mean(leaf: TensorSpec, parts: Sequence[Vector], weights: Sequence[float], d
     is_equal = np.ones(len(first), bool)
     for entries in others:
         is_equal &= entries == first
-    mean = np.where(is_equal, 0.0, _weighted(leaf, parts, weights) / math.fsum(weights))
+    with np.errstate(over="ignore"):  # in the entries of a mask, which are equal
+        mean = np.where(is_equal, 0.0, _weighted(leaf, parts, weights) / math.fsum(weights))
     return np.where(is_equal, first, stored_at_random(within_type(mean, leaf.dtype), leaf.dtype, dither))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from typing import NamedTuple
 
 import numpy as np
@@ -15,6 +16,7 @@ from p2pfl.wire.tensor import TensorSpec
 __all__ = ["TreeAddend", "check_values", "has_infinity", "largest", "largest_change", "unequal_infinity"]
 
 _LARGEST = 1e29  # of a weighted entry; the extents of a difference must stay below 2^100
+_LOWEST = {"bf16": 2.0**120 - 2.0**128, "f32": 2.0**104 - 2.0**128, "f64": -sys.float_info.max}
 
 
 class TreeAddend(NamedTuple):
@@ -43,8 +45,8 @@ def check_values(layout: TreeLayout, addend: TreeAddend) -> None:
 def unequal_infinity(name: str) -> InvalidTree:
     """The error for a leaf with -inf that cannot be added."""
     return InvalidTree(
-        f"{name} has infinite numbers, which only a mean of tensors that are equal everywhere and do not change can "
-        "hold; lower the learning rate, or leave it out"
+        f"{name} has infinite numbers or the lowest of its type, which only a mean of tensors that are equal "
+        "everywhere and do not change can hold; lower the learning rate, or leave it out"
     )
 
 
@@ -67,14 +69,17 @@ def largest_change(entries: Vector, before: Vector, leaf: TensorSpec) -> float:
             values = values_of(entries[chunk], leaf.dtype)
             changes = np.subtract(values, values_of(before[chunk], leaf.dtype), dtype=np.float32)
         change = float(max(changes.max(), -changes.min()))
-        if not math.isfinite(change):
+        if not change <= 2 * _LARGEST:
             return 0.0 if np.array_equal(entries, before) else math.inf
         found = max(found, change)
     return found
 
 
 def _ends(entries: Vector, leaf: TensorSpec) -> tuple[float, float]:
-    """The lowest and the highest of the entries and 0. Both are NaN if an entry is."""
+    """The lowest and the highest of the entries and 0. Both are NaN if an entry is.
+
+    Masks use the lowest number of their type in place of -inf, so it counts as that.
+    """
     lowest = highest = 0.0
     for chunk in chunks_of(len(entries)):
         values = values_of(entries[chunk], leaf.dtype)
@@ -84,4 +89,4 @@ def _ends(entries: Vector, leaf: TensorSpec) -> tuple[float, float]:
             return most, most
         lowest = min(lowest, float(values.min()))
         highest = max(highest, most)
-    return lowest, highest
+    return -math.inf if lowest == _LOWEST.get(leaf.dtype) else lowest, highest

@@ -39,7 +39,7 @@ def masked_sum(trees, weights=None, base=None, spoil=None, seed=0, lost=0):
     names = [f"{number:03}" for number in range(len(trees))]
     pairs = list(combinations(names, 2)) if len(names) < 10 else list(pairwise(names))
     shared = {pair: draw(32) for pair in pairs}
-    measurements = [encoding.measurement(addend, before, draw(32)) for addend in addends]
+    measurements = [encoding.measurement(addend, before, draw(32), draw(32)) for addend in addends]
     summands = []
     for me, own in zip(names, measurements, strict=True):
         secrets = {other: secret for pair, secret in shared.items() if me in pair for other in pair if other != me}

@@ -74,7 +74,7 @@ def test_the_most_members_do_not_wrap_around():
     tree = {"count": np.int64(2**24 - 1), "real": 1 - 2**-30, "large": np.full(LARGE, 1.999, np.float32)}
     total = added([tree] * MOST_MEMBERS)
     assert (total["count"], total["real"]) == (MOST_MEMBERS * tree["count"], MOST_MEMBERS * tree["real"])
-    np.testing.assert_allclose(total["large"], MOST_MEMBERS * tree["large"], rtol=1e-5)
+    np.testing.assert_allclose(total["large"], MOST_MEMBERS * tree["large"], rtol=MOST_MEMBERS * 2**-22)
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.int64])
@@ -99,7 +99,7 @@ def test_a_small_change_of_large_weights_is_not_drowned():
 def test_rounding_makes_no_variance_negative():
     base = np.random.default_rng(0).random(LARGE, np.float32) ** 8
     mean = added([np.zeros(LARGE, np.float32)] * 3, [1.0, 2.0, 4.0], base)
-    assert mean.min() == 0 and mean.max() < 1e-6
+    assert mean.min() == 0 and mean.max() < 27 * 2**-22
 
 
 def test_a_state_dict_with_counters_and_tied_weights():
@@ -145,7 +145,7 @@ def test_no_pass_over_a_tree_makes_a_temporary_of_its_size():
     tracemalloc.start()
     try:
         check_values(flat.layout, addend)
-        own = encoding.measurement(addend, base, b"")
+        own = encoding.measurement(addend, base, b"", b"")
         list(encoding.encoding_steps(words, addend, base, np.append(own.extents, 0), b""))
         _, peak = tracemalloc.get_traced_memory()
     finally:

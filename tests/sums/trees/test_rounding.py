@@ -17,7 +17,7 @@ from tests.sums.trees.sums import added
 
 ROWS = [1213, 3407, 2750, 571, 1894, 4521, 88, 960]
 FLOATS = [torch.bfloat16, torch.float16, torch.float32, torch.float64]
-SHORT, LARGE = (40_000,), (200, 200)
+SHORT, LARGE = (40_000,), (260, 260)
 each_float = pytest.mark.parametrize("dtype", FLOATS, ids=str)
 each_shape = pytest.mark.parametrize("shape", [SHORT, LARGE], ids=["short", "large"])
 
@@ -115,6 +115,23 @@ def test_entries_that_all_have_set_to_zero_are_zero(dtype, shape):
     assert torch.equal(added(trees, ROWS[:3], base) != 0, is_kept)
 
 
+@each_float
+def test_entries_keep_their_bits_while_a_larger_one_falls(dtype):
+    base = torch.cat([torch.tensor([1000.0]), normal(999, 0)]).to(dtype)
+    trees = [torch.cat([normal(1, member).to(dtype), base[1:]]) for member in range(3)]
+    assert torch.equal(added(trees, ROWS[:3], base)[1:], base[1:])
+
+
+@pytest.mark.parametrize("count", [40, 3000])
+def test_sparse_copies_of_half_precision_are_covered(count):
+    trees = [torch.zeros(LARGE).flatten() for _ in range(3)]
+    for member, tree in enumerate(trees):
+        tree[1 : 1 + count] = normal(count, member).bfloat16()
+    exact = np.average([tree.double().numpy() for tree in trees], axis=0, weights=ROWS[:3])
+    errors = np.abs(added(trees, ROWS[:3]).numpy() - exact)
+    assert 1e-4 < errors[1 : 1 + count].mean() < 2e-3 and not errors[1 + count :].any()
+
+
 @pytest.mark.parametrize("size", [1, 5])
 def test_a_huge_last_result_does_not_spoil_small_values(size):
     trees = [np.full(size, value, np.float32) for value in (0.1, 0.2, 0.6)]
@@ -124,8 +141,10 @@ def test_a_huge_last_result_does_not_spoil_small_values(size):
 @each_float
 @each_shape
 @pytest.mark.parametrize("masked", [True, False])
-def test_a_mask_that_is_equal_everywhere_may_hold_minus_infinity(dtype, shape, masked):
-    mask = torch.where(normal(shape, 0) > 0, -math.inf, 0.0).to(dtype)
+@pytest.mark.parametrize("is_finite", [False, True])
+def test_a_mask_that_is_equal_everywhere_may_hold_minus_infinity(dtype, shape, masked, is_finite):
+    mask = torch.zeros(shape, dtype=dtype)
+    mask[normal(shape, 0) > 0] = torch.finfo(dtype).min if is_finite else -math.inf
     trees = [{"mask": mask, "w": float(member)} for member in range(3)]
     for base in (None, trees[0]):
         mean = added(trees, ROWS[:3], base, masked=masked)

@@ -17,6 +17,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -77,6 +78,11 @@ class _Place(NamedTuple):
 
     def rows(self, signed: Vector, size: int) -> Vector:
         return signed[self.start : self.start + self.digits * size].reshape(self.digits, size)
+
+    def chunks(self, size: int) -> Iterator[slice]:
+        """The pieces of a leaf of this size. They end where those of the masks do, which saves a copy of each."""
+        ends = [0, *range(-self.start % CHUNK or CHUNK, size, CHUNK), size]
+        return (slice(start, stop) for start, stop in pairwise(ends) if stop > start)
 
     def read(self, total: WordSource, size: int, chunk: slice) -> Vector:
         """The columns of `rows` for some entries of a leaf of this size."""
@@ -321,9 +327,9 @@ class TreeEncoding:
         content = self.layout.blank()
         for leaf in self._leaves(content, base):
             code = self._code(leaf, ranges)
-            for chunk in chunks_of(len(leaf.entries)):
+            for chunk in leaf.place.chunks(len(leaf.entries)):
                 rows = leaf.place.read(total, len(leaf.entries), chunk)
-                leaf.entries[chunk] = code.read(rows, _part(leaf.before, chunk), facts)
+                leaf.entries[chunk] = code.read(rows, _part(leaf.before, chunk), facts.at(chunk.start % CHUNK))
         return content
 
     def _facts(self, total: WordSource, ranges: Doubles) -> SumFacts:
@@ -338,7 +344,7 @@ class TreeEncoding:
             )
         dither = Dither(hashlib.blake2b(ranges.astype("<f8").tobytes(), digest_size=32).digest())  # new by their blur
         count = min(CHUNK, self.layout.numel)
-        doubles, singles = (dither.fill(np.empty(count, kind)) for kind in (np.float64, np.float32))
+        doubles, singles = (np.tile(dither.fill(np.empty(count, kind)), 2) for kind in (np.float64, np.float32))
         return SumFacts(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles, ChunkMemory(count))
 
 

@@ -101,7 +101,7 @@ def _described(leaf: TensorSpec | None) -> str:
 
 
 def chunks_of(size: int) -> Iterator[slice]:
-    """The pieces of a leaf of this size. They are those of `SumGrid.totals`."""
+    """The pieces of a leaf of this size."""
     return (slice(start, min(start + CHUNK, size)) for start in range(0, size, CHUNK))
 
 

@@ -58,9 +58,13 @@ class SumFacts(NamedTuple):
     """The total weight for a mean, and 1 for a sum."""
     is_mean: bool
     dither: Vector
-    """Doubles for a chunk, with which each member rounds the result alike."""
+    """Doubles with which each member rounds the result alike. They repeat after a chunk."""
     single_dither: Vector
     scratch: ChunkMemory
+
+    def at(self, start: int) -> SumFacts:
+        """For entries from this place in a chunk, so that tied tensors are rounded alike wherever they lie."""
+        return self._replace(dither=self.dither[start:], single_dither=self.single_dither[start:])
 
 
 class LeafCode(Protocol):

@@ -58,7 +58,7 @@ class Dither:
     """Uniform numbers between -1/2 and 1/2. Whole numbers that are rounded after adding one are right on average."""
 
     def __init__(self, seed: bytes) -> None:
-        self._random = np.random.SFC64(_Seed(seed))
+        self._random = np.random.SFC64(_Seed(seed))  # type: ignore[arg-type]  # it takes any ISeedSequence
 
     def fill(self, out: Vector) -> Vector:
         """Singles get 16 random bits each, and doubles 64."""

@@ -22,8 +22,8 @@ from p2pfl.group.member import GroupMember
 from p2pfl.group.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
 from p2pfl.offload import offload
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, values_of
-from p2pfl.sums.trees.values import TreeAddend, check_values
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, values_of
+from p2pfl.sums.trees.values import TreeAddend, check_values, has_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import release_idle
 
@@ -236,14 +236,14 @@ class Program:
 
 
 def _norm(layout: TreeLayout, content: Vector) -> float:
-    """The Euclidean norm of the finite floats in a flat tree."""
-    norms = [
-        np.linalg.norm(np.nan_to_num(values_of(entries[chunk], leaf.dtype).astype(np.float64), neginf=0.0))
-        for leaf, entries in layout.views(content)
-        for chunk in chunks_of(len(entries))
-        if leaf.dtype in FLOATS
-    ]
-    return math.hypot(*norms)
+    """An estimate of the Euclidean norm of the floats in a flat tree, without its masks."""
+    squares = 0.0
+    for leaf, entries in layout.views(content):
+        stride = 1 + len(entries) // CHUNK
+        sample = entries[::stride]
+        if leaf.dtype in FLOATS and not has_infinity(sample, leaf):
+            squares += stride * float(np.square(values_of(sample, leaf.dtype), dtype=np.float64).sum())
+    return math.sqrt(squares)
 
 
 def checked_weight(weight: float) -> float:

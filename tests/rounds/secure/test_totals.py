@@ -157,9 +157,9 @@ def test_neighbours_blur_their_ranges_too(summands, monkeypatch):
 def test_a_second_total_without_a_member_does_not_show_its_bounds(members, monkeypatch):
     firsts, seconds, measurement = [], [], PledgedUpdate.measurement
 
-    async def twice(update):
+    async def twice(update, members):
         for totals in (firsts, seconds):
-            extents, factors, _ = found = await measurement(update)
+            extents, factors, _ = found = await measurement(update, members)
             totals.append(masked_extents(extents, "me", {}, b"", factors))
         return found
 

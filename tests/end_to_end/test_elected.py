@@ -192,7 +192,7 @@ async def test_nodes_of_earlier_releases_are_told_to_upgrade(sites: Sites) -> No
     await sites.begin(OPEN, sites=1)
     while not (sites.home / "0/runs/run/kept-agreement.safetensors").exists():  # noqa: ASYNC110 - another process
         await asyncio.sleep(0.05)
-    for caps, lacking in (({}, "elections"), ({"elections": 2}, "elections"), ({"elections": 3}, "sums")):
+    for caps, lacking in (({}, "elections"), ({"elections": 3}, "elections"), ({"elections": 4}, "sums")):
         older = Node(transport=WebSocketTransport(Identity.generate(), trust=Open(), caps=caps), peers=sites.author)
         guard = AccessGuard(older)
         async with older:

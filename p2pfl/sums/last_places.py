@@ -26,13 +26,14 @@ _EXPONENT = 0x7F80_0000
 _BELOW_FLOAT16 = (1 << _FLOAT32 - _FLOAT16) - 1
 _BELOW_BFLOAT16 = (1 << _FLOAT32 - _BFLOAT16) - 1
 _SMALLEST_FLOAT16 = 2.0**-24
+_FEWEST_ELSEWHERE = 6  # uses of the last bit beyond its commonest size; a few round numbers can look like floats
 _GLANCE = 64  # entries that nearly always show the type
 
 
 def significant_bits(values: Singles) -> int:
     """The significant bits of the type in which these numbers were computed; 0 if they are too short to tell.
 
-    >>> weights = np.linspace(0.1, 0.9, 20, dtype="f")
+    >>> weights = np.linspace(0.1, 0.9, 60, dtype="f")
     >>> [significant_bits(np.float32(each)) for each in (weights, np.float16(weights), np.arange(2000) / 2)]
     [24, 11, 0]
     """
@@ -52,7 +53,8 @@ def _are_floats(values: Singles, bits: int) -> bool:
     """Floats use their last bit at every size. Multiples of a fixed step do so only between two powers of two."""
     words = values.view(np.uint32)
     exponents = words[words & (1 << _FLOAT32 - bits) > 0] & _EXPONENT
-    return bool((exponents != exponents[:1]).any()) and not np.array_equal(values, np.rint(values))
+    elsewhere = len(exponents) - np.bincount(exponents >> _FLOAT32 - 1).max(initial=0)
+    return bool(elsewhere >= _FEWEST_ELSEWHERE) and not np.array_equal(values, np.rint(values))
 
 
 def last_place(value: float, bits: int) -> float:

@@ -171,5 +171,6 @@ def test_copies_of_half_precision_are_told_from_round_numbers():
     weights = 0.02 * normal(1000, 0)
     assert half_type_of(weights.bfloat16().float().numpy(), "f32") == "bf16"
     assert half_type_of(weights.half().double().numpy(), "f64") == "f16"
+    assert half_type_of(np.array([37.25, 40.75, 107.5, 39.0]), "f64") is None
     for other in (weights, np.arange(1000) % 256, np.arange(1000) / 4, np.arange(1000) % 256 / 256, np.zeros(1000)):
         assert half_type_of(np.asarray(other, np.float32), "f32") is None

@@ -1,4 +1,4 @@
-"""What one member can read of the others, from the ranges and the total that it really unmasks in a group."""
+"""One member cannot read the others from the ranges and the total that it really unmasks in a group."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ class Faulty(Hosts):
         return sum(10 ** self.number(place) for place in range(len(self.addresses)) if place not in without)
 
     async def sums(self):
-        """What all hosts get: totals, and for a lost sum the names in its error."""
+        """The outcomes of all hosts: totals, and for a lost sum the names in its error."""
 
         async def program(group, number):
             outcomes = []

@@ -28,7 +28,7 @@ def fine_tuned(members, bits, size):
 
 
 def share_read(totals, moves):
-    """How often the best table from totals to `moves` is right. It learns from one half, and guesses the other."""
+    """The hit rate of the best table from totals to `moves`. It learns from one half, and guesses the other."""
     kinds = np.unique(moves, axis=1, return_inverse=True)[1].ravel()
     half, shares = len(kinds) // 2, []
     for width in np.ptp(totals) / 4.0 ** np.arange(2, 10):

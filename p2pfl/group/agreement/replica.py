@@ -187,7 +187,7 @@ class Derivation:
     members: frozenset[str] = frozenset()
     """The ids in the masked sum, if this node has held that sum before its masks came off."""
     purpose: object = None
-    """What that sum was for, in the keeper's terms."""
+    """The purpose of that sum, in the keeper's terms."""
     wrong: tuple[str, ...] = ()
     """Words for the parts of the step or the state that differ from its own."""
 

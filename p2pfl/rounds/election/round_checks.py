@@ -1,4 +1,4 @@
-"""What a peer checks of a proposed round, besides that its state follows from the step's mean."""
+"""Checks the facts of a proposed round. The replica checks that its state follows from the step's mean."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whoever reads the totals of a course cannot take them apart: those of models, of ranges and of metrics."""
+"""The reader of a course's totals cannot take them apart: those of models, of ranges and of metrics."""
 
 import numpy as np
 import pytest

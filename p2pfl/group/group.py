@@ -15,6 +15,7 @@ from p2pfl.group.member import GroupMember, become_member
 from p2pfl.group.program import Program, checked_name, checked_weight
 from p2pfl.group.rounds import GroupRounds
 from p2pfl.group.site import GroupOptions, open_site
+from p2pfl.host.token_file import MonitorOptions
 from p2pfl.node.node import Node, address_tuple
 from p2pfl.privacy.policy import Policy
 
@@ -55,6 +56,10 @@ class Group:
         policy: Policy | str | Path | None = None,
         run: str = "",
         gone: str | Sequence[str] = (),
+        metrics_open: bool = False,
+        metrics_off: bool = False,
+        metrics_listen: str = "",
+        live_token: str | Path | None = None,
     ) -> None:
         """`peers`: the addresses of all hosts, with this one's. A majority of them founds the group. A later member
         needs only one address, or an invitation.
@@ -84,6 +89,9 @@ class Group:
             policy=policy,
             run=checked_name("run", run),
             gone=address_tuple("gone", gone),
+            monitor=MonitorOptions(
+                metrics_open, metrics_off, metrics_listen, None if live_token is None else Path(live_token).expanduser()
+            ),
         )
         self._stack = AsyncExitStack()
         self._is_entered = False

@@ -14,6 +14,7 @@ from p2pfl.group.own_node import GroupNetwork
 from p2pfl.group.quiet_log import QuietLog
 from p2pfl.group.runs import KeptRun
 from p2pfl.group.site_rules import RowsUncounted, checked_policy
+from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.owned import create_owned, make_owned_folder
 from p2pfl.journal.sent import SENT, SentLog
 from p2pfl.node.node import Node
@@ -44,6 +45,7 @@ class GroupOptions:
     policy: Policy | str | Path | None
     run: str
     gone: tuple[str, ...]
+    monitor: MonitorOptions
 
 
 @dataclass(slots=True)
@@ -56,6 +58,10 @@ class GroupSite:
     minimums: SiteMinimums
     network: GroupNetwork | None
     """None for a node of the user's own."""
+    folder: Path | None
+    monitor: MonitorOptions
+    is_proxied: bool = False
+    """Whether a proxy on this host may forward requests to the node's port."""
     step: Callable[[], int] = int
     """The number of the step that is under way, for sent.jsonl; 0 until this node has a seat."""
     is_member: bool = False
@@ -84,7 +90,7 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
             identity = Identity.generate() if folder is None else held.enter_context(_identity_in(folder))
             node = await held.enter_async_context(network.node(identity, folder))
             hosts = network.hosts
-        site = GroupSite(node, hosts, KeptRun(folder, options.run, options.gone), minimums, network)
+        site = GroupSite(node, hosts, KeptRun(folder, options.run, options.gone), minimums, network, folder, options.monitor)
         if network is not None:
             node.observe(QuietLog(node, (*network.hosts, *network.relays), lambda: site.is_member))
         if folder is not None:

@@ -20,8 +20,8 @@ from aiohttp import hdrs, web
 from p2pfl.app.status.html_page import document
 from p2pfl.app.status.page import common_style, source_hash
 from p2pfl.app.status.routes import PAGE_HEADERS, is_from_own_user
-from p2pfl.app.status.token_file import new_token
 from p2pfl.errors import P2pflError
+from p2pfl.host.token_file import new_token
 from p2pfl.link.address import Address
 from p2pfl.link.web.pages import PagePort, Pages, refusal
 from p2pfl.studies.jobs import JobView, LoggedQuestion, SiteView, StudyView, local_time

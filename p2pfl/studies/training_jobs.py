@@ -14,12 +14,12 @@ import msgspec
 from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
-from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.crypto.identity import Identity
 from p2pfl.data.names import matches
 from p2pfl.data.specs import SiteSpec
 from p2pfl.errors import ConfigError, CourseError, LinkError, PeersLost, PolicyError, require
+from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.compatibility import CourseRefused

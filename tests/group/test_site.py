@@ -117,7 +117,7 @@ async def test_two_members_cannot_share_a_folder(tmp_path):
 
 
 async def test_the_identity_of_a_running_node_is_not_taken(tmp_path):
-    from p2pfl.app.host.service.link_options import own_identity
+    from p2pfl.host.link_options import own_identity
 
     with own_identity(tmp_path / "identity.key")[1], pytest.raises(ConfigError, match="in use by a running node"):
         await enter(peers=":1", folder=tmp_path)

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from zeroconf import DNSIncoming
 
-from p2pfl.app.host.service.discovery import Discovery
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.crypto.identity import NetworkKey
+from p2pfl.host.discovery import Discovery
 
 GROUP = ("224.0.0.251", 5353)
 

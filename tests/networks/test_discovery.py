@@ -79,7 +79,7 @@ def test_a_repeated_announcement_is_not_dialled_and_a_new_session_has_a_new_name
 
 
 async def test_a_missing_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "p2pfl.app.host.service.discovery", None)  # so nothing is sent
+    monkeypatch.setitem(sys.modules, "p2pfl.host.discovery", None)  # so nothing is sent
     with pytest.raises(MissingPackage, match="zeroconf"):
         async with NodeProcess(ProcessOptions(network_key=Path("ours"), discover=True, json=True)).up() as node:
             await node.linked()

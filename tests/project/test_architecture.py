@@ -20,6 +20,7 @@ CORE = (
     ("wire", "crypto", "topology"),
     ("link",),
     ("node", "journal"),
+    ("host",),
     ("sums",),
     ("privacy",),
     ("group",),

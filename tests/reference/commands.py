@@ -11,10 +11,10 @@ from unittest import mock
 
 from p2pfl.app.commands.main import COMMANDS, main
 from p2pfl.app.course.compute_options import ComputeOptions
-from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.terminal.help import HelpPage, placeholder, shown_default
 from p2pfl.app.terminal.options import Option, options_of
+from p2pfl.host.link_options import IdentityOptions
 from p2pfl.privacy.policy import Policy
 from tests.reference import fields
 from tests.reference.fields import cell, kind_of, titled

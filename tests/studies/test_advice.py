@@ -7,9 +7,9 @@ import pytest
 
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.run_files import SITE_STATE
-from p2pfl.app.host.service.access_files import NodeCard
 from p2pfl.app.host.service.signatory import Signatory
 from p2pfl.errors import ConfigError
+from p2pfl.host.access_files import NodeCard
 from p2pfl.studies.control import SiteClient
 from p2pfl.studies.jobs import question_of
 from tests.studies.kit import GLM, SITES, in_memory, patients, signer_of, usual_frames

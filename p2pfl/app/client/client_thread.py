@@ -18,13 +18,13 @@ from pathlib import Path
 
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse, Script
 from p2pfl.app.client.arrivals import Arrivals
-from p2pfl.app.client.forked_children import withhold
 from p2pfl.app.host.joining.offers import CourseText
 from p2pfl.app.host.service.process import loop_factory
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import Correction
 from p2pfl.errors import RunReplaced
+from p2pfl.host.forked_children import withhold
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
 from p2pfl.learn.specs import TrainSpec

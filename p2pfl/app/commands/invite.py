@@ -11,7 +11,6 @@ from datetime import date, datetime
 from pathlib import Path
 
 from p2pfl.app.course.run_files import SITE_STATE
-from p2pfl.app.host.service.access_files import ACCESS, AccessFiles
 from p2pfl.app.host.service.network_access import (
     HUB_IDENTITY,
     HUB_PORT,
@@ -25,6 +24,7 @@ from p2pfl.app.host.service.signatory import Signatory, choose_card
 from p2pfl.app.terminal.options import Positional, Repeated
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
+from p2pfl.host.access_files import ACCESS, AccessFiles
 from p2pfl.link.address import Address, parse_address
 from p2pfl.link.tcp.interfaces import own_host
 from p2pfl.node.access.invitation import HandshakeKeys, Invitation, network_secret

@@ -60,7 +60,7 @@ def id_command(arguments: list[str]) -> int:
     """Run `p2pfl id`. Returns the exit code; raises UserError."""
     options = parse(IdOptions, arguments, "p2pfl id")
     if options.renew:
-        from p2pfl.app.host.service.link_options import own_identity  # noqa: PLC0415 - loads the node
+        from p2pfl.host.link_options import own_identity  # noqa: PLC0415 - loads the node
 
         identity, held = own_identity(options.file)
         with held:  # fails while a node uses this identity

@@ -32,7 +32,6 @@ from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.run_opening import Enrolled, RunOpener, load_training
 from p2pfl.app.host.service.contact import remembering
-from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.service.site_access import appoint_managers
 from p2pfl.app.host.site_data import SiteData
@@ -41,6 +40,7 @@ from p2pfl.app.host.voters.handover import add_archive, offer_results
 from p2pfl.app.host.voters.stored_runs import binding_run
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError, require
+from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.errors import PeersLost, RunReplaced
+from p2pfl.host.interruption import interrupted_by
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import PeerUnreached
 from p2pfl.node.node import Node

@@ -18,8 +18,8 @@ from p2pfl.app.status.prometheus import CONTENT_TYPE, NodeMetrics
 from p2pfl.app.status.routes import live_routes
 from p2pfl.app.status.sent import read_sent
 from p2pfl.app.status.stored_runs import folder_named, runs_answer, runs_in
-from p2pfl.app.status.token_file import MonitorOptions, own_token
 from p2pfl.errors import ConfigError
+from p2pfl.host.token_file import MonitorOptions, own_token
 from p2pfl.journal.sent import SentItem
 from p2pfl.link.address import Address, parse_address
 from p2pfl.link.web.pages import Page, PagePort, Pages, is_loopback

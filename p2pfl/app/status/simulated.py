@@ -24,8 +24,8 @@ from p2pfl.app.status.sent import read_sent
 from p2pfl.app.status.status import NodeStatus, Phrase
 from p2pfl.app.status.stored import SAVE_SECONDS
 from p2pfl.app.status.stored_runs import folder_named, runs_answer, runs_in
-from p2pfl.app.status.token_file import new_token, own_token
 from p2pfl.errors import ListenFailed
+from p2pfl.host.token_file import new_token, own_token
 from p2pfl.link.address import Address
 from p2pfl.link.tcp.local_users import tells_users
 from p2pfl.link.web.pages import PagePort, Pages

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
-from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.errors import LinkError, PeersLost, RemoteError
+from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.host.service.link_options import own_identity
 from p2pfl.crypto.identity import Identity, NetworkKey
+from p2pfl.host.link_options import own_identity
 
 
 def test_a_key_is_made_for_the_owner_alone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

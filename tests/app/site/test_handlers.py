@@ -29,7 +29,6 @@ from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.pooled_statistics import DataOffers
 from p2pfl.app.host.joining.seats import SeatAllocator
 from p2pfl.app.host.relay_command import RelayNode
-from p2pfl.app.host.service.duplicate_identity import TwinGuard
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.source_files import SourceServer
 from p2pfl.app.host.voters.archive import RunArchive
@@ -47,6 +46,7 @@ from p2pfl.group.agreement.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.steps import StepLeader
+from p2pfl.host.duplicate_identity import TwinGuard
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.guard import AccessGuard

@@ -12,8 +12,8 @@ import orjson
 import pytest
 
 from p2pfl.app.status.monitor import STUCK_SECONDS, Monitor
-from p2pfl.app.status.token_file import MonitorOptions
 from p2pfl.errors import ConfigError, CourseError, ListenFailed
+from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundStarted
 from p2pfl.node.node import Node

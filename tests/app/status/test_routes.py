@@ -22,7 +22,7 @@ from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.status import routes, simulated
 from p2pfl.app.status.routes import live_routes
 from p2pfl.app.status.status import MemberStatus, NodeStatus, Phrase
-from p2pfl.app.status.token_file import MonitorOptions
+from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.address import Address, parse_address
 from p2pfl.link.web.pages import PagePort, Pages
 from p2pfl.node.events import Listening

@@ -40,7 +40,7 @@ for command in ("join", "client"):
 @pytest.mark.slow
 def test_a_new_option_needs_one_declaration(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "p2pfl", tmp_path / "p2pfl")
-    file = tmp_path / "p2pfl/app/host/service/link_options.py"
+    file = tmp_path / "p2pfl/host/link_options.py"
     before, field, after = file.read_text("utf-8").partition("\n    pad: bool")
     file.write_text(before + FIELD + field + after, "utf-8")
     environment = os.environ | {"PYTHONPATH": os.pathsep.join((str(tmp_path), str(ROOT)))}

@@ -12,10 +12,7 @@ from p2pfl.app.host.doctor.advice import Advice, Here, advise, megabits, usual_c
 from p2pfl.app.host.doctor.examination import Examination, Hearsay, Place, Thoroughness
 from p2pfl.app.host.doctor.finding import Finding
 from p2pfl.app.host.doctor.reach import Knock, knock
-from p2pfl.app.host.service.folder_identities import key_files
-from p2pfl.app.host.service.link_options import IdentityOptions, make_transport, own_identity
 from p2pfl.app.host.service.network_access import accept, accepted_last, as_arguments
-from p2pfl.app.host.service.version_info import own_software
 from p2pfl.app.terminal.console import Display, table
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import Flat
@@ -23,6 +20,9 @@ from p2pfl.app.terminal.parser import parse
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.crypto.identity import Identity, short_id
 from p2pfl.errors import IdentityError, require
+from p2pfl.host.folder_identities import key_files
+from p2pfl.host.link_options import IdentityOptions, make_transport, own_identity
+from p2pfl.host.version_info import own_software
 from p2pfl.link.address import parse_address
 from p2pfl.link.base import Link
 from p2pfl.link.trust import Tofu

@@ -15,10 +15,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.host.service.access_files import ACCESS, AccessFiles
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.crypto.keyfile import read_secret, write_secret
 from p2pfl.errors import ConfigError, IdentityError, require
+from p2pfl.host.access_files import ACCESS, AccessFiles
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.interfaces import own_host
 from p2pfl.node.access.invitation import Invitation, is_invitation, shared_key

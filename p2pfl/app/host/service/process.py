@@ -16,24 +16,24 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from p2pfl.app.host.service.contact import remembered
-from p2pfl.app.host.service.duplicate_identity import HostNode, TwinGuard
-from p2pfl.app.host.service.folder_identities import KeyOwner
-from p2pfl.app.host.service.interruption import interrupted_by
-from p2pfl.app.host.service.isolation_timeout import isolated
-from p2pfl.app.host.service.link_options import TransportType, make_transport
 from p2pfl.app.host.service.logs import StderrLog
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
-from p2pfl.app.host.service.rendezvous import Rendezvous
 from p2pfl.app.host.service.site_access import REVISIONS, SiteAccess
 from p2pfl.app.host.service.supervisor import PASSED_ON
-from p2pfl.app.host.service.version_info import own_software
 from p2pfl.app.runs.run_folder import RunFolder, read_mark
 from p2pfl.app.status.monitor import Monitor
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.errors import P2pflError, RunReplaced
+from p2pfl.host.duplicate_identity import HostNode, TwinGuard
+from p2pfl.host.folder_identities import KeyOwner
+from p2pfl.host.interruption import interrupted_by
+from p2pfl.host.isolation_timeout import isolated
+from p2pfl.host.link_options import TransportType, make_transport
+from p2pfl.host.rendezvous import Rendezvous
+from p2pfl.host.version_info import own_software
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.peer_addresses import check_advertised
 from p2pfl.link.web.proxy import proxy_for

@@ -8,11 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pfl.app.course.run_files import SITE_STATE
-from p2pfl.app.host.service.access_files import ACCESS, AccessFiles, NodeCard
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accepted_last, hub_key, offered
 from p2pfl.crypto.identity import SEED_BYTES, Identity, is_peer_id
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, require
+from p2pfl.host.access_files import ACCESS, AccessFiles, NodeCard
 from p2pfl.node.access.access_list import AccessList, Entry
 from p2pfl.node.access.invitation import MAX_NAME_BYTES, HandshakeKeys, Invitation, Personal, network_secret, shared_key
 from p2pfl.node.access.statements import Admission, Removal, Voucher

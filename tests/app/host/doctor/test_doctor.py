@@ -18,12 +18,12 @@ from aiohttp import web
 
 from p2pfl.app.course.config import course_hash, load_config, with_topology
 from p2pfl.app.host.doctor.doctor import DoctorOptions, check_links, doctor_command
-from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.app.host.service.network_access import accept
-from p2pfl.app.host.service.version_info import own_software
 from p2pfl.app.terminal.console import Display
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError
+from p2pfl.host.link_options import IdentityOptions
+from p2pfl.host.version_info import own_software
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.encrypted.handshake import Versions
 from p2pfl.link.trust import AllowList, Open

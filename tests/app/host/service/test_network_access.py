@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.host.service import network_access as inviting
-from p2pfl.app.host.service.link_options import make_transport
 from p2pfl.app.host.service.network_access import (
     HUB_KEY,
     accept,
@@ -28,6 +27,7 @@ from p2pfl.app.host.service.network_access import (
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, HandshakeFailed, IdentityError, UntrustedPeer
+from p2pfl.host.link_options import make_transport
 from p2pfl.link.base import Link
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl.app.host import own_port
 from p2pfl.errors import ListenFailed
+from p2pfl.host import own_port
 
 
 class Ports:

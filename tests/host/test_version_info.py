@@ -8,8 +8,8 @@ from importlib.metadata import PackageNotFoundError
 import pytest
 import torch
 
-from p2pfl.app.host.service import version_info
-from p2pfl.app.host.service.version_info import own_software
+from p2pfl.host import version_info
+from p2pfl.host.version_info import own_software
 
 
 def test_it_is_what_runs() -> None:

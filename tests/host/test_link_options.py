@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.host.service.link_options import IdentityOptions, make_transport, own_identity
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, IdentityError
+from p2pfl.host.link_options import IdentityOptions, make_transport, own_identity
 from p2pfl.link.web.tls import TlsSettings
 
 

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pfl.app.host.service.folder_identities import KeyOwner, key_files
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import IdentityError
+from p2pfl.host.folder_identities import KeyOwner, key_files
 from p2pfl.link.address import parse_address
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.trust import HubTrust, parse_trust

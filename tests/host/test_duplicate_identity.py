@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pfl.app.host.service.duplicate_identity import DenyProcess, TwinFound, TwinGuard
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
+from p2pfl.host.duplicate_identity import DenyProcess, TwinFound, TwinGuard
 
 
 def hub_of(identity: Identity) -> SimpleNamespace:

@@ -16,7 +16,7 @@ from p2pfl.node.access.invitation import network_secret
 from p2pfl.node.node import Node
 
 if TYPE_CHECKING:
-    from p2pfl.app.host.service.discovery import Discovery
+    from p2pfl.host.discovery import Discovery
 
 __all__ = ["Rendezvous"]
 
@@ -54,7 +54,7 @@ class Rendezvous:
 
 def _discovery(key: NetworkKey) -> Discovery:
     with needs_package("--discover", "zeroconf>=0.154,<0.155"):
-        from p2pfl.app.host.service.discovery import Discovery  # noqa: PLC0415 - needs the extra
+        from p2pfl.host.discovery import Discovery  # noqa: PLC0415 - needs the extra
     try:
         return Discovery(key)
     except (OSError, RuntimeError) as error:

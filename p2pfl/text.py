@@ -12,7 +12,9 @@ import unicodedata
 from collections.abc import Sequence
 from functools import lru_cache
 
-__all__ = ["cell", "decode_text", "json_line", "name_cell", "name_key", "one_line", "plain", "printable", "some"]
+__all__ = [
+    "cell", "decode_text", "joined", "json_line", "name_cell", "name_key", "one_line", "plain", "printable", "some",
+]  # fmt: skip
 
 _ANSI = re.compile(
     r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"  # colours, the cursor
@@ -75,6 +77,17 @@ def some(names: Sequence[str], most: int = 5) -> str:
     """The first names of a list, and the number of the others."""
     shown = ", ".join(names[:most])
     return shown if len(names) <= most else f"{shown} and {len(names) - most} more"
+
+
+def joined(names: Sequence[str], most: int = 5) -> str:
+    """The first names of a list as part of a sentence.
+
+    >>> joined(["a"]), joined(["a", "b", "c"]), joined(["a", "b", "c"], 2)
+    ('a', 'a, b and c', 'a, b and 1 more')
+    """
+    if 1 < len(names) <= most:
+        return f"{', '.join(names[:-1])} and {names[-1]}"
+    return some(names, most)
 
 
 def cell(value: object) -> object:

@@ -178,7 +178,7 @@ class _SentTap:
     def sending(self, peer: str, body: Body) -> None:
         if body.reveals is Reveals.COURSE:  # in the founding of a group, that is only `masked` and `run`
             return
-        self._log.add(self._site.step(), body, lambda: self._site.node.peer(peer).name, lambda: None)
+        self._log.add(self._site.step(), body, lambda: self._site.node.peer(peer).stable_name, lambda: None)
 
     def received(self, peer: str, content: Incoming) -> None:
         pass

@@ -109,6 +109,15 @@ class Dialler:
         """Whether `want_address` has been called for this address."""
         return address in self._addresses
 
+    def listed_address(self, peer_id: str) -> str:
+        """The user's first address at which this peer has answered; empty if there is none."""
+        given = (address for address, heard in self._addresses.items() if not heard)
+        return next((address for address in given if self.answered.get(address) == peer_id), "")
+
+    def remembered_address(self, peer_id: str) -> str:
+        """An address that this peer had before this node was restarted; empty if there is none."""
+        return next((address for address, owner in self._owners.items() if owner == peer_id), "")
+
     def hurry(self) -> None:
         """Dial all addresses again at once that have not answered yet, because their nodes may have started."""
         now = asyncio.get_running_loop().time()

@@ -30,8 +30,8 @@ from p2pfl.text import plain
 __all__ = [
     "AggregationFailed", "BudgetSpent", "Cause", "ClockWrong", "CourseEnded", "Event", "EventStream", "HandlerFailed",
     "Listening", "MessageIgnored", "Observer", "Observers", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerNamed",
-    "PeerRefused", "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded", "RoundStarted", "Trouble",
-    "UpdateMissing", "WaitKind", "Waiting",
+    "PeerRefused", "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded", "RoundStarted", "SeatEvent",
+    "Trouble", "UpdateMissing", "WaitKind", "Waiting",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.events")
@@ -58,6 +58,15 @@ class Trouble(Event):
     """An event that needs attention. The node continues."""
 
     level = logging.WARNING
+
+
+@dataclass(frozen=True, slots=True)
+class SeatEvent(Event):
+    """An event that knows its peers only by their seats."""
+
+    def line(self, name: Callable[[int], str]) -> str:
+        """The line for people, in which each seat is called by `name`."""
+        raise NotImplementedError
 
 
 @dataclass(frozen=True, slots=True)

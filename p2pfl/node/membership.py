@@ -46,6 +46,9 @@ Spread = Callable[[Collection[str], "Peer | None"], None]
 class Membership:
     """The membership table of one node, and the role that keeps it up to date."""
 
+    address_of: Callable[[str], str] = staticmethod(lambda peer_id: "")
+    """Gives the address by which people know a node; see naming.py. A node on a host enters its own function."""
+
     def __init__(self, own: Member, *, restarted: bool = True) -> None:
         """`restarted`: give the record a new version, because peers may know one from before the restart."""
         self._own_id = own.id

@@ -1,55 +1,129 @@
-"""Puts the names of peers into the lines of events, which have only their ids."""
+"""The names by which people read of peers.
+
+A peer is called by its own name, else by the address under which this host's user has listed it, else by an address
+of its record, and only then by its seat or its id. Nodes in one process, as in a simulation, use no addresses.
+"""
 
 from __future__ import annotations
 
 import re
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
 
-from p2pfl.node.events import Event, PeerNamed, PeerUnreached, Trouble
-from p2pfl.node.membership import Membership
+from p2pfl.errors import ConfigError
+from p2pfl.link.address import is_loopback, parse_address
+from p2pfl.node.events import Event, PeerNamed, PeerUnreached, SeatEvent, Trouble, UpdateMissing
 from p2pfl.text import plain
 
-__all__ = ["called", "peer_name", "with_name", "without_ids"]
+if TYPE_CHECKING:
+    from p2pfl.node.dialing import Dialler
+    from p2pfl.node.membership import Membership
+
+__all__ = [
+    "called", "known_address", "known_name", "peer_name", "seat_called", "short_address", "with_name", "without_ids",
+]  # fmt: skip
+
+_SEAT = re.compile(r"seat (\d{1,9})")
+
+
+def short_address(address: str) -> str:
+    """An address without its scheme and the usual path.
+
+    >>> short_address("ws://north:7700/p2pfl/v1"), short_address("wss://lab.example/north")
+    ('north:7700', 'lab.example:443/north')
+    """
+    try:
+        return plain(parse_address(address).place)
+    except ConfigError:  # other transports have other addresses
+        return plain(address)
+
+
+def known_address(dialler: Dialler, members: Membership, peer_id: str) -> str:
+    """The address by which a node is called; empty if it has none."""
+    if listed := dialler.listed_address(peer_id):
+        return plain(listed)
+    member = members.get(peer_id)
+    announced = () if member is None else member.addresses
+    for address in announced:
+        if members.is_near(peer_id) or not _is_loopback(address):  # else it would seem to be on this host
+            return short_address(address)
+    remembered = dialler.remembered_address(peer_id)
+    return remembered and short_address(remembered)
+
+
+def _is_loopback(address: str) -> bool:
+    try:
+        return is_loopback(parse_address(address).host)
+    except ConfigError:
+        return False
+
+
+def known_name(peer_id: str, members: Membership) -> str:
+    """A node's own name, or else its address; empty if it has neither."""
+    member = members.get(peer_id)
+    if member is not None and member.name:
+        return member.name
+    return members.address_of(peer_id)
+
+
+def called(peer_id: str, members: Membership) -> str:
+    """A node's name or address, or else its seat; both if another node has the name too. May be empty."""
+    member = members.get(peer_id)
+    seat = members.seat_of(peer_id)
+    place = "" if seat is None else f"seat {seat}"
+    if member is None or not member.name:
+        return members.address_of(peer_id) or place
+    shared = any(other.name == member.name and other.id != peer_id for other in members)
+    return f"{plain(member.name)} ({place or peer_id[:10]})" if shared else plain(member.name)
+
+
+def seat_called(seat: int, members: Membership) -> str:
+    """The name of the node in a seat, or of the last one that had it; else the seat itself."""
+    member = members.last_at(seat)
+    peer_id = members.reserved.get(seat, "") if member is None else member.id
+    return plain(known_name(peer_id, members)) or f"seat {seat}"
 
 
 def peer_name(event: Event, members: Membership) -> str:
-    """The name of the peer whose id the event has; empty if there is none."""
+    """The own name of the peer whose id the event has; empty if there is none."""
     member = members.get(str(getattr(event, "peer", "")))
     return "" if member is None else plain(member.name)
 
 
 def with_name(event: Event, members: Membership) -> str:
     """The line of an event, as in "Kiel (0123456789) is gone"."""
+    line = _with_seats_named(event, members)
+    peer_id = str(getattr(event, "peer", ""))
     if isinstance(event, PeerUnreached):  # through a relay, its address begins with the start of an id
         start = event.address.partition(" ")[0]
-        name = next((plain(member.name) for member in members if member.id[:10] == start), "")
-    else:
-        name, start = peer_name(event, members), str(getattr(event, "peer", ""))[:10]
+        peer_id = next((member.id for member in members if member.id[:10] == start), "")
+    name = plain(known_name(peer_id, members))
     if not name or isinstance(event, PeerNamed):
-        return str(event)
-    return str(event).replace(start, f"{name} ({start})", 1)
-
-
-def called(peer_id: str, members: Membership) -> str:
-    """A node's name for people: its own, or else its seat; both if another node has the name too. May be empty."""
-    member, seat = members.get(peer_id), members.seat_of(peer_id)
-    place = "" if seat is None else f"seat {seat}"
-    if member is None or not member.name:
-        return place
-    shared = any(other.name == member.name and other.id != peer_id for other in members)
-    return f"{plain(member.name)} ({place or peer_id[:10]})" if shared else plain(member.name)
+        return line
+    return line.replace(peer_id[:10], f"{name} ({peer_id[:10]})", 1)
 
 
 def without_ids(event: Event, members: Membership) -> str:
-    """The line of an event, as in "Kiel is gone" or "seat 2 is gone".
+    """The line of an event, as in "Kiel is gone", "north:7700 is gone" or "seat 2 is gone".
 
     The id stays beside the name of a peer that causes trouble, because a peer chooses its name itself.
     """
-    line = str(event)
+    line = _with_seats_named(event, members)
     blamed = getattr(event, "peer", "") if isinstance(event, Trouble) else ""
     for member in members:
         start = member.id[:10]
         if start in line and (name := called(member.id, members)):
             name = f"{name} ({start})" if member.id == blamed else name
-            pattern = rf"{re.escape(f'{member.name} ({start})')}|(?<![\w/]){re.escape(start)}\b"
+            label = f"{known_name(member.id, members)} ({start})"
+            pattern = rf"{re.escape(label)}|(?<![\w/]){re.escape(start)}\b"
             line = name.join(re.split(pattern, line))
     return line
+
+
+def _with_seats_named(event: Event, members: Membership) -> str:
+    if isinstance(event, SeatEvent):
+        return event.line(partial(seat_called, members=members))
+    if isinstance(event, UpdateMissing) and (seat := _SEAT.fullmatch(event.peer)):
+        return str(replace(event, peer=seat_called(int(seat[1]), members)))
+    return str(event)

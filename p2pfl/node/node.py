@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
@@ -42,6 +42,7 @@ from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.introductions import Introductions
 from p2pfl.node.membership import MAX_CHARACTERS, Member, Membership
 from p2pfl.node.membership_gossip import Gossip
+from p2pfl.node.naming import known_address
 from p2pfl.node.own_addresses import OwnAddresses
 from p2pfl.node.peer import Peer, tell_all
 from p2pfl.node.peers import Peers
@@ -137,6 +138,8 @@ class Node:
         self.home = Home()
         self.members.authenticate(self.transport.signer)
         self.members.bind(self._gossip.reseated, self._gossip.spread)
+        if not self._in_process:
+            self.members.address_of = partial(known_address, self.dialler, self.members)
         self._waits = Waits(self, self._peers)
         self.watch_waits = self._waits.watch  # call it after a request, so that a long wait is reported
         self._observers, self._change = Observers(), Change()

@@ -15,6 +15,7 @@ from p2pfl.node.events import MessageIgnored, PeerMisbehaved
 from p2pfl.node.flow.handling import patiently
 from p2pfl.node.flow.quota import LineQuota
 from p2pfl.node.flow.statistics import PeerStatistics, summed
+from p2pfl.node.naming import known_name
 from p2pfl.node.reading import Reading
 from p2pfl.node.settings import NodeSettings
 from p2pfl.wire.codec import Body, MismatchError, encode
@@ -67,7 +68,15 @@ class Peer:
 
     @property
     def name(self) -> str:
-        """The peer's name, or else the start of its id."""
+        """The peer's own name, else its address as it is listed here or as it announces it, else the start of its id.
+
+        It is meant for people, and may differ between hosts.
+        """
+        return known_name(self.id, self.node.members) or self.id[:10]
+
+    @property
+    def stable_name(self) -> str:
+        """The peer's own name, or else the start of its id. It is the same on all hosts, and suits stored records."""
         member = self.node.members.get(self.id)
         return member.name if member and member.name else self.id[:10]
 

@@ -185,7 +185,7 @@ class ClientThread:
     def push(self, event: Event) -> None:
         """Observe the node, on the client's thread."""
         if isinstance(event, (PeerJoined, PeerLost, RoundEnded, RoundAsked)):
-            self.neighbors = tuple(sorted(peer.name for peer in self._node.peers if peer.seat is not None))
+            self.neighbors = tuple(sorted(peer.stable_name for peer in self._node.peers if peer.seat is not None))
         if isinstance(event, RoundAsked) or (isinstance(event, RoundEnded) and event.participants > 1):
             self.mixed_at = time.time()
 

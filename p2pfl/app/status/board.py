@@ -138,7 +138,7 @@ class StatusBoard:
         seat = tracker.node.members.seat_of(peer)
 
         def name() -> str:
-            return tracker.node.peer(peer).name if seat is None else tracker.name(seat)
+            return tracker.node.peer(peer).stable_name if seat is None else tracker.name(seat)
 
         self.sent.add(tracker.round, body, name, lambda: spent_epsilon(facts.account))
         if seat is not None:

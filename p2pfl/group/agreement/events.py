@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
-from p2pfl.node.events import Event
+from p2pfl.node.events import Event, SeatEvent
+from p2pfl.text import joined
 
 __all__ = ["LeaderElected", "LeaderStalled", "VotersChanged"]
 
 
 @dataclass(frozen=True, slots=True)
-class LeaderElected(Event):
+class LeaderElected(SeatEvent):
     """A node leads from now on, as far as this node knows."""
 
     term: int
@@ -18,6 +20,9 @@ class LeaderElected(Event):
 
     def __str__(self) -> str:
         return f"seat {self.seat} leads in term {self.term}"
+
+    def line(self, name: Callable[[int], str]) -> str:
+        return f"{name(self.seat)} leads in term {self.term}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +36,7 @@ class LeaderStalled(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class VotersChanged(Event):
+class VotersChanged(SeatEvent):
     """A committed round of an open course has named other voters."""
 
     seats: tuple[int, ...]
@@ -39,3 +44,7 @@ class VotersChanged(Event):
 
     def __str__(self) -> str:
         return f"seats {', '.join(map(str, self.seats))} vote from now on, and a round needs {self.quorum} of them"
+
+    def line(self, name: Callable[[int], str]) -> str:
+        voters = joined([name(seat) for seat in self.seats], len(self.seats))
+        return f"the voters are {voters} from now on, and a round needs {self.quorum} of them"

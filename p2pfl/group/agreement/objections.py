@@ -6,10 +6,12 @@ decides: a leader gives way once the voters that are left are no quorum.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pfl.errors import CourseError
-from p2pfl.node.events import Trouble
+from p2pfl.node.events import SeatEvent, Trouble
+from p2pfl.text import joined
 
 __all__ = ["LeaderRefused", "StateDiffers", "StateRefused", "StateRepaired", "StateTaken"]
 
@@ -34,17 +36,22 @@ class StateDiffers(Trouble):
 
 
 @dataclass(frozen=True, slots=True)
-class LeaderRefused(Trouble):
+class LeaderRefused(Trouble, SeatEvent):
     """This node gives up the lead, because the voters in these seats refuse its round. Rounds count from 1."""
 
     round: int
     seats: tuple[int, ...]
 
     def __str__(self) -> str:
+        return self._sentence(f"seats {', '.join(map(str, self.seats))}")
+
+    def line(self, name: Callable[[int], str]) -> str:
+        return self._sentence(joined([name(seat) for seat in self.seats]))
+
+    def _sentence(self, voters: str) -> str:
         return (
-            f"WARNING: this node no longer leads, because seats {', '.join(map(str, self.seats))} get another result "
-            f"for round {self.round}; test this host's memory, and that the state() of an algorithm of your own is "
-            "complete"
+            f"WARNING: this node no longer leads, because {voters} get another result for round {self.round}; test "
+            "this host's memory, and that the state() of an algorithm of your own is complete"
         )
 
 

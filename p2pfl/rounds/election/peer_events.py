@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from p2pfl.errors import DiskFault
-from p2pfl.node.events import Event, Trouble
-from p2pfl.text import plain
+from p2pfl.node.events import Event, SeatEvent, Trouble
+from p2pfl.text import joined, plain
 
 __all__ = ["LeaderCannotSave", "MeasuredLocally", "SlowPeersChanged"]
 
@@ -36,10 +37,13 @@ class MeasuredLocally(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class SlowPeersChanged(Event):
+class SlowPeersChanged(SeatEvent):
     """The leader finds that these peers are slow, and no others."""
 
     seats: tuple[int, ...]
 
     def __str__(self) -> str:
         return f"slow seats: {', '.join(map(str, self.seats)) or 'none'}"
+
+    def line(self, name: Callable[[int], str]) -> str:
+        return f"slow peers: {joined([name(seat) for seat in self.seats]) or 'none'}"

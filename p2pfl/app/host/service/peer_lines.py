@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from p2pfl.app.status.census import PeerCensus, seat_name
+from p2pfl.app.status.census import PeerCensus
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.words import measured
 from p2pfl.node.events import RoundEnded
+from p2pfl.node.naming import seat_called
 from p2pfl.node.node import Node
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 
@@ -121,4 +122,4 @@ class PeerLines:
         return None if peers is None else peers.census(self._node)
 
     def _name(self, seat: int) -> str:
-        return "this peer" if seat == self._facts().seat else seat_name(self._node, seat)
+        return "this peer" if seat == self._facts().seat else seat_called(seat, self._node.members)

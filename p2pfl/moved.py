@@ -55,6 +55,7 @@ MOVED = {
     "app.host.service.{isolation_timeout,link_options,rendezvous,version_info}": "host.*",
     "app.client.forked_children": "host.forked_children",
     "app.live.token_file": "host.token_file",
+    "app.status.{page,progress,prometheus,routes,status}": "host.status.*",
     "app.status.token_file": "host.token_file",
     "app.host.{monitor,progress,prometheus}": "app.status.*",
     "app.host.{offers,resume}": "app.host.joining.*",

@@ -9,9 +9,9 @@ from itertools import islice
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.app.terminal.words import counted
 from p2pfl.data.names import listed
 from p2pfl.data.site_table import Counts, Numbers
+from p2pfl.host.status.words import counted
 from p2pfl.studies.objections import Objection
 from p2pfl.studies.row_record import RowSets
 from p2pfl.studies.runner import LocalJob

@@ -13,9 +13,9 @@ import orjson
 from msgspec import Meta, Struct
 
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.terminal.words import counted
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
+from p2pfl.host.status.words import counted
 
 __all__ = [
     "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "DataOffer", "JobState", "JobView", "LeftOut", "LoggedQuestion",

@@ -20,13 +20,13 @@ from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.site_data import SiteData
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.terminal.words import counted
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_table import Counts, SiteTable
 from p2pfl.data.specs import OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, read_grid
 from p2pfl.data.tables.ids import repeating_id
 from p2pfl.errors import ConfigError, require
+from p2pfl.host.status.words import counted
 from p2pfl.privacy.policy import Policy
 from p2pfl.studies.dictionary_file import DataDictionary, read_dictionary, write_dictionary
 from p2pfl.studies.erasure import erase

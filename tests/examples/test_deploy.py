@@ -22,9 +22,9 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.service.network_access import new_invitation
 from p2pfl.app.status.board import StatusBoard
-from p2pfl.app.status.progress import CourseProgress
-from p2pfl.app.status.prometheus import NodeMetrics
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.host.status.progress import CourseProgress
+from p2pfl.host.status.prometheus import NodeMetrics
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from p2pfl.studies.serve_command import ServeOptions

@@ -62,10 +62,10 @@ CONFINED = {  # library -> folders or modules that may import it
     "numpy": {"wire.arrays", "topology", "journal", "sums", "privacy", "group", *LEARNING},
     "nacl": {"crypto"},
     "networkx": {"topology"},
-    "aiohttp": {"link.web", "node", "app", "studies"},
+    "aiohttp": {"link.web", "node", "host.status.routes", "app", "studies"},
     "uvloop": {"node.__main__", "app"},
     "rich": {"app"},
-    "prometheus_client": {"app"},
+    "prometheus_client": {"host.status.prometheus"},
     "matplotlib": {"topology", *LEARNING},
     "optuna": {"app"},
 }

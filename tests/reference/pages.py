@@ -21,10 +21,10 @@ from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import Config
 from p2pfl.app.site.disclosures import DISCLOSURES
 from p2pfl.app.site.exposure import DECLARED, OTHER_PARTS, RowExposure
-from p2pfl.app.site.readers import as_sentence
 from p2pfl.app.site.terms import Terms
-from p2pfl.app.status.status import NodeStatus
 from p2pfl.app.terminal.options import docstrings
+from p2pfl.host.status.status import NodeStatus
+from p2pfl.host.status.words import as_sentence
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings

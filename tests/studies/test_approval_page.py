@@ -13,8 +13,8 @@ from aiohttp import ClientSession
 from msgspec.structs import replace
 from yarl import URL
 
-from p2pfl.app.status import routes
 from p2pfl.errors import ConfigError
+from p2pfl.host.status import routes
 from p2pfl.studies.approval_page import approval_page
 from p2pfl.studies.jobs import MAX_PURPOSE, JobView, LoggedQuestion, StudyProposal, StudyView
 from p2pfl.studies.study_terms import study_terms

@@ -18,15 +18,16 @@ from rich.live import Live
 from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
-from p2pfl.app.status.status import NodeStatus, Phrase
-from p2pfl.app.status.stored import SAVE_SECONDS, saved_status, stored_status
+from p2pfl.app.status.stored import saved_status, stored_status
 from p2pfl.app.status.text import status_text
 from p2pfl.app.terminal.console import plain_console
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
-from p2pfl.app.terminal.words import clock
 from p2pfl.errors import ConfigError, PeerUnreachable, require
+from p2pfl.host.status.status import NodeStatus, Phrase
+from p2pfl.host.status.status_file import SAVE_SECONDS
+from p2pfl.host.status.words import clock
 from p2pfl.host.token_file import read_token
 from p2pfl.link.address import PATH, parse_address
 from p2pfl.link.web.pages import system_words

@@ -9,9 +9,9 @@ import numpy as np
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.stored_rows import store_rows, stored_rows
 from p2pfl.app.host.joining.resume import OpenRun
-from p2pfl.app.terminal.words import counted
 from p2pfl.data.draws import Keys
 from p2pfl.data.row_history import RowHistory, RowUse, UsedRows
+from p2pfl.host.status.words import counted
 
 __all__ = ["record_rows"]
 

@@ -16,10 +16,10 @@ from p2pfl.app.host.changed_data import record_rows
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun
 from p2pfl.app.host.site_data import SiteData, terms_of
-from p2pfl.app.terminal.words import counted
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.specs import BUILT_IN_DATA, names_function
 from p2pfl.errors import JournalError, UserError, require
+from p2pfl.host.status.words import counted
 
 __all__ = ["NewData"]
 

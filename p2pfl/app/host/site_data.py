@@ -33,7 +33,6 @@ from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.site.rules import SiteFacts, columns_of
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.terminal.words import counted
 from p2pfl.compute.inline import Inline
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.input_columns import InputColumn
@@ -42,6 +41,7 @@ from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport, SiteSpec, calendar_columns, is_table
 from p2pfl.data.withheld import Values, unlisted_values, withhold
 from p2pfl.errors import require
+from p2pfl.host.status.words import counted
 from p2pfl.text import name_key
 
 __all__ = ["SiteData", "holders_of", "terms_of"]

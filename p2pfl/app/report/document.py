@@ -18,13 +18,12 @@ from p2pfl.app.report.results import curves, headline, measurements, method_part
 from p2pfl.app.runs.method_results import reading_result, result_of, shown_importance, shown_result
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import WARNING
-from p2pfl.app.site.readers import PrivacyAnswer, as_sentence
 from p2pfl.app.status.html_page import document, grid
 from p2pfl.app.status.sent import sent_totals
-from p2pfl.app.status.status import NodeStatus
 from p2pfl.app.status.stored import status_of
-from p2pfl.app.terminal.words import counted, listed, size
 from p2pfl.data.changes import DataChange
+from p2pfl.host.status.status import NodeStatus, PrivacyAnswer
+from p2pfl.host.status.words import as_sentence, counted, listed, size
 from p2pfl.tables.columns.design import Design
 from p2pfl.tables.results.shown import ShownResult
 

@@ -19,11 +19,13 @@ import orjson
 from p2pfl.app.course.catalogue import CATALOGUE, Result, entry_of
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.verdict_lines import print_verdict
-from p2pfl.app.terminal.words import counted, measured, measured_by_group
+from p2pfl.app.terminal.words import measured, measured_by_group
 from p2pfl.errors import ConfigError, CourseError
+from p2pfl.host.status.elements import TextTable
+from p2pfl.host.status.words import counted
 from p2pfl.journal.json_lines import object_of
 from p2pfl.tables.results.origin import ORIGIN, ResultOrigin
-from p2pfl.tables.results.shown import Bars, ShownResult, TextTable, worded
+from p2pfl.tables.results.shown import Bars, ShownResult, worded
 
 if TYPE_CHECKING:
     from p2pfl.app.terminal.console import Display

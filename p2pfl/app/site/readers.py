@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
-from msgspec import Struct
 
 from p2pfl.app.site.exposure import DECLARED
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
+from p2pfl.host.status.status import PrivacyAnswer, Viewpoint
+from p2pfl.host.status.words import as_sentence
 from p2pfl.privacy.policy import MIN_ROWS
 
-__all__ = ["PrivacyAnswer", "Viewpoint", "as_sentence", "who_can_read"]
+__all__ = ["who_can_read"]
 
 _GUESSED = "Records can be guessed from an update."
 _LISTED = "If it cheats, this holds only for clients with an allow list."
@@ -29,8 +30,6 @@ _SUMS = {
     "threshold": "{who} gets only the sum, unless more than two thirds of the clients help it. {cheating}",
     "secagg-hood": "Each neighbour gets only sums of 3 or more, as long as it keeps to the protocol and {colluders}.",
 }
-Viewpoint = Literal["server", "edge", "client", "gossip", "none"]
-"""The role of the node that reports. `none`: it has no course yet."""
 
 
 def _of_all(terms: Terms) -> PrivacyAnswer:
@@ -83,11 +82,6 @@ def declared_readers(terms: Terms) -> PrivacyAnswer:
     return PrivacyAnswer(f"{who}, in part", as_sentence(exposure.sentence) + noise)
 
 
-def as_sentence(note: str) -> str:
-    """A note with a capital letter and a full stop."""
-    return f"{note[:1].upper()}{note[1:]}."
-
-
 def _sums_seen(terms: Terms, who: str) -> str:
     """Describe what the receiver of secure sums learns."""
     is_elected, colluders = terms.settings.is_elected, _colluders(terms.settings.secagg_colluders)
@@ -121,10 +115,3 @@ def _receiver(terms: Terms, view: Viewpoint) -> str:
 
 def _colluders(most: int) -> str:
     return "no nodes work together" if most <= 1 else f"at most {most} nodes work together"
-
-
-class PrivacyAnswer(Struct, frozen=True):
-    """A short answer, and a line that explains it."""
-
-    answer: str = "Not known"
-    detail: str = ""

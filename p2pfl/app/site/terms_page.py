@@ -12,9 +12,10 @@ from pathlib import Path
 from p2pfl.app.course.identity import agreed_hash
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.exposure import exposures
-from p2pfl.app.site.readers import as_sentence, who_can_read
+from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.site.rules import Breach, SiteFacts, noise_suffices
 from p2pfl.app.site.terms import Terms
+from p2pfl.host.status.words import as_sentence
 from p2pfl.privacy.policy import Policy
 from p2pfl.text import one_line
 from p2pfl.topology.file import toml_value

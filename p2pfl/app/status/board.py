@@ -3,40 +3,37 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 
 import msgspec
-from prometheus_client import ProcessCollector
 
 from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.site.readers import PrivacyAnswer, who_can_read
+from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.budget import budget_answer, budget_status, spent_epsilon
-from p2pfl.app.status.census import PeerCensus
 from p2pfl.app.status.curve import MetricCurve, expected_metric
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.peers import MemberTable
-from p2pfl.app.status.rounds import RoundTracker, SeatHistory
+from p2pfl.app.status.rounds import RoundTracker
 from p2pfl.app.status.sent import SentRecord
 from p2pfl.app.status.sentences import add_sentences
 from p2pfl.app.status.slow_peers import SlowPeers
-from p2pfl.app.status.status import (
+from p2pfl.app.status.stored import saved_status
+from p2pfl.app.status.troubles import TroubleList
+from p2pfl.errors import JournalError
+from p2pfl.host.status.machine import machine_status
+from p2pfl.host.status.seat_history import SeatHistory
+from p2pfl.host.status.status import (
     BudgetStatus,
-    MachineStatus,
     MemberStatus,
     NodeStatus,
-    PeerSummary,
+    PrivacyAnswer,
     PrivacyStatus,
     RunState,
 )
-from p2pfl.app.status.stored import SAVE_SECONDS, saved_status
-from p2pfl.app.status.troubles import TroubleList
-from p2pfl.capacity import ram_bytes
-from p2pfl.errors import JournalError
+from p2pfl.host.status.status_file import SAVE_SECONDS
 from p2pfl.node.events import Event, PeerLost, PeerNamed
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
@@ -63,7 +60,6 @@ class StatusBoard:
         self._budget: tuple[object, BudgetStatus | None] = (None, None)  # with the state that it was computed for
         self._last: NodeStatus | None = None  # once the run has ended
         self._saving = threading.Lock()
-        self._process = ProcessCollector(registry=None)
         self.watch(node)
 
     def watch(self, node: Node) -> None:
@@ -187,6 +183,7 @@ class StatusBoard:
     def _values(self) -> NodeStatus:
         tracker, facts, node = self.tracker, self.tracker.facts, self.tracker.node
         counted = facts.rules is not None and facts.in_step and tracker.asked
+        census = tracker.census()
         return NodeStatus(
             time=time.time(),
             utc_offset_seconds=time.localtime().tm_gmtoff,
@@ -205,14 +202,14 @@ class StatusBoard:
             needed=min(facts.rules.enough(len(facts.below)), len(tracker.asked)) if facts.rules and counted else None,
             coordinator=self._table.coordinator(),
             members=self._table.members(),
-            peers=_summary(tracker.census()),
+            peers=None if census is None else census.summary(),
             turnover=self._table.turnover(),
             spectral_gap=tracker.spectral_gap,
             metric=tracker.curve.metric or ("loss" if facts.measures_here else expected_metric(facts.shape)),
             curve=[*tracker.curve.points],
             result=tracker.result,
             privacy=self._privacy(),
-            machine=self._machine(),
+            machine=machine_status(node, None if self.folder is None else self.folder.path),
             latest=tracker.latest[0],
             latest_time=tracker.latest[1],
         )
@@ -257,24 +254,7 @@ class StatusBoard:
             sent_since=sent.since,
         )
 
-    def _machine(self) -> MachineStatus:
-        counts, free = self.tracker.node.statistics(), None
-        with suppress(OSError):
-            free = shutil.disk_usage(Path() if self.folder is None else self.folder.path).free
-        process = {each.name: int(each.samples[0].value) for each in self._process.collect()}
-        return MachineStatus(
-            sent_bytes=counts.bytes_sent,
-            received_bytes=counts.bytes_received,
-            disk_free_bytes=free,
-            memory_bytes=process.get("process_resident_memory_bytes"),
-            memory_total_bytes=ram_bytes(),
-        )
-
-
-def _summary(census: PeerCensus | None) -> PeerSummary | None:
-    if census is None:
-        return None
-    alive = len(census.alive)
-    return PeerSummary(
-        leader=census.leader, alive=alive, may_fail=census.may_fail, quorum=census.quorum, fewest=census.fewest
-    )
+    def times_round(self, status: NodeStatus) -> bool:
+        """Whether this node leads the round. Others do not hear when a round ends without them."""
+        tracker = self.tracker
+        return status.view == "server" or (status.view == "gossip" and tracker.open and not tracker.facts.rotates)

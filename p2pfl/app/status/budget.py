@@ -6,11 +6,10 @@ import math
 from bisect import bisect_left
 from typing import TYPE_CHECKING
 
-from p2pfl.app.site.readers import PrivacyAnswer
 from p2pfl.app.status.facts import CourseFacts
-from p2pfl.app.status.status import BudgetStatus
-from p2pfl.app.terminal.words import counted
 from p2pfl.errors import PolicyError
+from p2pfl.host.status.status import BudgetStatus, PrivacyAnswer
+from p2pfl.host.status.words import counted
 from p2pfl.privacy.spent import Spent
 
 if TYPE_CHECKING:

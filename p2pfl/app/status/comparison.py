@@ -15,7 +15,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.summaries import Result, check_metric, common_metric
 from p2pfl.app.runs.verdict_lines import training_rows_note, verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern
-from p2pfl.app.terminal.words import counted, short
+from p2pfl.host.status.words import counted, short
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import Goal
 

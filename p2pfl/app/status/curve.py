@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.status.status import CurvePoint
+from p2pfl.host.status.status import CurvePoint
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["MetricCurve", "expected_metric", "metric_title"]

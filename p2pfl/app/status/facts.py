@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.site.readers import Viewpoint
+from p2pfl.host.status.status import Viewpoint
 from p2pfl.rounds.endless import planned_rounds
 
 if TYPE_CHECKING:

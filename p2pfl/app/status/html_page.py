@@ -9,8 +9,8 @@ from typing import Any
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import WARNING
 from p2pfl.app.status.comparison import comparison_of
-from p2pfl.app.status.page import common_style
 from p2pfl.app.status.svg_charts import ChartLine, chart, key
+from p2pfl.host.status.page import common_style
 from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.rounds.stopping import Goal
 

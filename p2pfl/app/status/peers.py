@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
 
-from p2pfl.app.status.census import PeerCensus
-from p2pfl.app.status.rounds import MAX_MEMBERS, RoundTracker, SeatHistory
-from p2pfl.app.status.status import MemberState, MemberStatus, Turnover
+from p2pfl.app.status.rounds import MAX_MEMBERS, RoundTracker
 from p2pfl.errors import LinkFault
+from p2pfl.group.census import PeerCensus
+from p2pfl.host.status.seat_history import SeatHistory
+from p2pfl.host.status.status import MemberState, MemberStatus, Turnover
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.node.events import Event, PeerJoined, PeerLost, PeerUnreached
 

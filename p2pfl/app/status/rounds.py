@@ -5,16 +5,18 @@ from __future__ import annotations
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 from p2pfl.app.runs.method_results import result_entries, shown_result
-from p2pfl.app.status.census import PeerCensus, PeerWatch, seat_name
+from p2pfl.app.status.census import PeerWatch, seat_name
 from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews, TurnoverLog
-from p2pfl.app.terminal.words import short
 from p2pfl.group.agreement.events import LeaderElected
+from p2pfl.group.census import PeerCensus
+from p2pfl.host.status.elements import DrawnResult
+from p2pfl.host.status.seat_history import SeatHistory
+from p2pfl.host.status.words import short
 from p2pfl.node.events import CourseEnded, Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
@@ -22,38 +24,19 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured
-from p2pfl.tables.results.drawings import DrawnResult, drawn
+from p2pfl.tables.results.drawings import drawn
 from p2pfl.tables.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.wire.packet import Body, Incoming
 
-__all__ = ["MAX_MEMBERS", "RoundTracker", "SeatHistory"]
+__all__ = ["MAX_MEMBERS", "RoundTracker"]
 
 MAX_MEMBERS = 2000
 """The most members in a status. In a closed course, later seats have no history."""
-_MAX_RANGES = 50
 _ROUNDS_AHEAD = 64
 _ASKS = ("Train", "Enlist", "Weigh", "Grow", "Deliver")  # tags, because most of these types need torch
 _UPDATES = ("Update", "Masked", "Weighed", "Tallied", "Delivered")
 _QUESTIONS, _ANSWERS = ("AddMasked", "AddPlain", "TellOwn"), ("MaskedSummand", "PlainSummand", "SiteNote")
 _MAX_ROUNDS = 2**31  # of a Flower app that does not tell their number
-
-
-@dataclass(slots=True)
-class SeatHistory:
-    """The past rounds of one seat; see MemberStatus."""
-
-    took_part: list[tuple[int, int]] = field(default_factory=list)
-    missed: list[tuple[int, int]] = field(default_factory=list)
-    weight: float | None = None
-
-    def note(self, round: int, *, came: bool) -> None:
-        """Add a finished round."""
-        ranges = self.took_part if came else self.missed
-        if not ranges or ranges[-1][1] < round - 1:
-            ranges.append((round, round))
-            del ranges[:-_MAX_RANGES]
-        elif ranges[-1][1] < round:
-            ranges[-1] = (ranges[-1][0], round)
 
 
 class RoundTracker:

@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 
 from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.site.readers import PrivacyAnswer
-from p2pfl.app.terminal.words import counted, listed, size
+from p2pfl.host.status.status import PrivacyAnswer
+from p2pfl.host.status.words import counted, listed, size
 from p2pfl.journal.sent import MAX_RECIPIENTS, SENT, SentItem, SentLog, merge_sent
 from p2pfl.wire.reveals import Reveals
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pfl.app.site.readers import as_sentence
-from p2pfl.app.status.census import PeerCensus
 from p2pfl.app.status.curve import metric_title
 from p2pfl.app.status.facts import CourseFacts
-from p2pfl.app.status.status import MemberStatus, NodeStatus, Phrase
-from p2pfl.app.terminal.words import clock, counted, listed, round_of, short
+from p2pfl.group.census import PeerCensus
+from p2pfl.host.status.status import MemberStatus, NodeStatus, Phrase
+from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
 
 __all__ = ["add_sentences"]
 

@@ -19,12 +19,12 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.status.of_setup import facts_of
-from p2pfl.app.status.routes import live_routes
 from p2pfl.app.status.sent import read_sent
-from p2pfl.app.status.status import NodeStatus, Phrase
-from p2pfl.app.status.stored import SAVE_SECONDS
 from p2pfl.app.status.stored_runs import folder_named, runs_answer, runs_in
 from p2pfl.errors import ListenFailed
+from p2pfl.host.status.routes import live_routes
+from p2pfl.host.status.status import NodeStatus, Phrase
+from p2pfl.host.status.status_file import SAVE_SECONDS
 from p2pfl.host.token_file import new_token, own_token
 from p2pfl.link.address import Address
 from p2pfl.link.tcp.local_users import tells_users

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from p2pfl.app.course.catalogue import entry_of
@@ -16,26 +15,29 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import verdict_value
-from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint, who_can_read
+from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
-from p2pfl.app.status.status import BudgetStatus, MachineStatus, NodeStatus, Phrase, PrivacyStatus
-from p2pfl.app.terminal.words import clock, counted, size, span
+from p2pfl.host.status.status import (
+    BudgetStatus,
+    MachineStatus,
+    NodeStatus,
+    Phrase,
+    PrivacyAnswer,
+    PrivacyStatus,
+    Viewpoint,
+)
+from p2pfl.host.status.status_file import read_status
+from p2pfl.host.status.words import clock, counted, size, span
 from p2pfl.journal.json_lines import object_of
 from p2pfl.rounds.endless import planned_rounds
 from p2pfl.tables.results.drawings import drawn
 
-__all__ = ["SAVE_SECONDS", "saved_status", "status_of", "stored_status"]
-
-SAVE_SECONDS = 2.0
-"""How often a running node writes status.json."""
+__all__ = ["saved_status", "status_of", "stored_status"]
 
 
 def saved_status(folder: Path) -> NodeStatus | None:
     """The last status that a node wrote to a run folder; None if it is missing or damaged."""
-    try:
-        return msgspec.json.decode((folder / STATUS).read_bytes(), type=NodeStatus)
-    except (OSError, msgspec.DecodeError):
-        return None
+    return read_status(folder / STATUS)
 
 
 def stored_status(folder: Path) -> NodeStatus:

@@ -10,10 +10,10 @@ from msgspec import Struct
 
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.status.comparison import RunComparison, comparison_of
-from p2pfl.app.status.status import NodeStatus
 from p2pfl.app.status.stored import status_of
-from p2pfl.app.terminal.words import clock
 from p2pfl.errors import ConfigError
+from p2pfl.host.status.status import NodeStatus
+from p2pfl.host.status.words import clock
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["RunsAnswer", "answer_about", "folder_named", "runs_answer", "runs_in"]

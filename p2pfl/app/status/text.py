@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pfl.app.status.status import MemberStatus, NodeStatus
-from p2pfl.app.terminal.words import clock, round_of, short, size, span
+from p2pfl.host.status.status import MemberStatus, NodeStatus
+from p2pfl.host.status.words import clock, round_of, short, size, span
 from p2pfl.text import one_line
 
 __all__ = ["status_text"]

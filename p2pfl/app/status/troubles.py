@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Iterator, Sequence
 
 from p2pfl.app.status.disks import DiskReports
 from p2pfl.app.status.peers import MemberTable
 from p2pfl.app.status.rounds import RoundTracker
-from p2pfl.app.status.status import BudgetStatus, MemberStatus, NodeStatus, TroubleRow
-from p2pfl.app.terminal.words import clock, counted, listed, short, span
+from p2pfl.host.status.status import BudgetStatus, MemberStatus, NodeStatus, TroubleRow
+from p2pfl.host.status.troubles import MAX_ROWS, SHOWN_SECONDS, gone_row, loss_words, since_words, warning_row
+from p2pfl.host.status.words import clock, counted, listed, short
 from p2pfl.node.events import Event, PeerRefused, PeerUnreached, Trouble, UpdateMissing
 from p2pfl.node.introductions import OneRelayOnly, only_relay
 from p2pfl.node.naming import with_name
@@ -20,35 +20,7 @@ from p2pfl.rounds.secure.cuts import SumDistorted
 
 __all__ = ["TroubleList"]
 
-_SHOWN_SECONDS = 60.0  # for a trouble that has ended, and for a single event
-_MAX_ROWS = 4  # of one kind
 _FEW = 24  # with more members, some are always missing; they get rows only if the run waits for them
-_START = "Start it again with the same command. In its folder, this shows where it stopped:"
-_LOOK = "See whether it has power and network."
-_LOSSES = {  # by the fault of a lost link: what it means, and what to do
-    "refused": ("The host answers, p2pfl on it does not.", _START),
-    "goodbye": ("p2pfl on it was stopped.", _START),
-    "truncated": ("Its connection was closed without a goodbye, as after a crash.", _START),
-    "silent": ("It does not answer any more.", _LOOK),
-    "timeout": ("It does not answer.", _LOOK),
-    "no_route": ("The host does not answer.", _LOOK),
-}
-_WARNINGS = {  # by the type of an event: the title, and what to do
-    "UpdateMissing": ("An update could not be used", "Read the log of that node."),
-    "AggregationFailed": ("A round had no result", "See whether enough nodes finish their rounds."),
-    "BudgetSpent": ("The privacy budget of this node is spent", ""),
-    "ClientExcluded": ("A node is left out", "Read the log of that node."),
-    "ClockWrong": ("Clocks differ", "Set both clocks."),
-    "HandlerFailed": ("This node could not answer", "Read the log of this node."),
-    "IdentityShared": ("Two hosts have the same identity", ""),
-    "MinimumLowered": ("Rounds have fewer updates than min_clients", ""),
-    "EndedApart": ("The final models may differ", "Compare the model hashes of the nodes."),
-    "WentOnAlone": ("This node went on alone", "See whether its neighbours run."),
-    "MessageIgnored": ("A message was not understood", "Compare p2pfl --version on both hosts."),
-    "OneRelayOnly": ("All your links depend on one node", "If it stops, this node is cut off."),
-    "PeerMisbehaved": ("A node broke the protocol", "Ask its operator. If it goes on, it is blocked for a while."),
-    "PeerUnreached": ("An address cannot be reached", "Check the address, and whether p2pfl runs there."),
-}
 
 
 class TroubleList:
@@ -79,11 +51,11 @@ class TroubleList:
         rows: list[TroubleRow] = []
         if status.state == "waiting" or len(self._tracker.facts.partners) <= _FEW:
             lost = [member for member in gone if status.state != "starting" or member.since is not None]
-            rows += [self._gone(member, simulated=status.simulated) for member in lost[:_MAX_ROWS]]
-            if more := [member.name for member in lost[_MAX_ROWS:]]:
+            rows += [self._gone(member, simulated=status.simulated) for member in lost[:MAX_ROWS]]
+            if more := [member.name for member in lost[MAX_ROWS:]]:
                 rows.append(TroubleRow(key="gone", kind="missing", title=f"{len(more):,} more", meaning=listed(more)))
-            rows += [*self._back(status)][:_MAX_ROWS]
-        rows += [*_budget(status.privacy.budget), *[*self._disks()][:_MAX_ROWS], *self._warnings(status)]
+            rows += [*self._back(status)][:MAX_ROWS]
+        rows += [*_budget(status.privacy.budget), *[*self._disks()][:MAX_ROWS], *self._warnings(status)]
         return sorted(rows, key=lambda row: ("missing", "warning", "over").index(row.kind))
 
     def _gone(self, member: MemberStatus, *, simulated: bool) -> TroubleRow:
@@ -95,32 +67,21 @@ class TroubleList:
         elif not change.loss:
             meaning, advice = "It is connected again, and has not taken its seat yet.", ""
         else:
-            meaning, advice = _LOSSES.get(change.fault, (f"The link ended: {change.loss[:200]}", _LOOK))
-        command, theirs = "p2pfl status" * (advice == _START), () if record is None else record.addresses
-        if advice == _LOOK and (addresses := theirs or self._tracker.node.addresses) and addresses[0].startswith("ws"):
-            command = f"p2pfl doctor --peers {shlex.quote(addresses[0])}"
-            advice += f" Test the link from {'here' if theirs else 'there'}:"
-        return TroubleRow(
-            key=f"gone {member.seat}",
-            kind="missing",
-            title=f"{short(member.name)} is gone",
-            note="" if member.since is None else _since(member.since),
-            meaning=meaning,
-            advice=advice,
-            command=command,
-        )
+            meaning, advice = loss_words(change.fault, change.loss)
+        theirs = () if record is None else record.addresses
+        return gone_row(member, meaning, advice, theirs, self._tracker.node.addresses)
 
     def _back(self, status: NodeStatus) -> Iterator[TroubleRow]:
         for member in filter(None, (status.coordinator, *status.members)):
             change = self._table.changes.get(member.id)
             needed = member.link != "none" and member.state != "unknown"
-            if needed and change is not None and change.again and status.time - change.time < _SHOWN_SECONDS:
+            if needed and change is not None and change.again and status.time - change.time < SHOWN_SECONDS:
                 title = f"{short(member.name)} is back"
                 yield TroubleRow(key=f"gone {member.seat}", kind="over", title=title, note=clock(change.time))
 
     def _disks(self) -> Iterator[TroubleRow]:
         failing, now = self.disks.failing(), time.time()
-        lately = {seat: seen for seat, seen in self._unsaved.items() if now - seen < _SHOWN_SECONDS}
+        lately = {seat: seen for seat, seen in self._unsaved.items() if now - seen < SHOWN_SECONDS}
         self._unsaved = lately | dict.fromkeys(failing, now)
         for seat, seen in self._unsaved.items():
             who = "This node" if seat == self._tracker.facts.seat else short(self._tracker.name(seat))
@@ -131,7 +92,7 @@ class TroubleList:
                 key=f"disk {seat}",
                 kind="warning",
                 title=f"{who}'s disk is full" if failure.full else f"{who} cannot save",
-                note=_since(failure.since),
+                note=since_words(failure.since),
                 meaning="It goes on. If it crashes now, it falls back to the last round that it saved.",
                 advice=f"{'Free some space on' if failure.full else 'Check'} that disk. No restart is needed.",
             )
@@ -149,9 +110,8 @@ class TroubleList:
         for kind, (moment, text) in self._recent.items():
             settled = kind == PeerUnreached.__name__ and (status.view != "none" or self._tracker.node.peers)
             lasts = kind == OneRelayOnly.__name__  # and is shown for as long as it is true
-            if only_relay(self._tracker.node) if lasts else status.time - moment < _SHOWN_SECONDS and not settled:
-                title, advice = _WARNINGS.get(kind, ("This node warns", ""))
-                yield TroubleRow(key=kind, kind="warning", title=title, note=clock(moment), meaning=text, advice=advice)
+            if only_relay(self._tracker.node) if lasts else status.time - moment < SHOWN_SECONDS and not settled:
+                yield warning_row(kind, moment, text)
 
 
 def _budget(budget: BudgetStatus | None) -> Iterator[TroubleRow]:
@@ -165,7 +125,3 @@ def _budget(budget: BudgetStatus | None) -> Iterator[TroubleRow]:
             meaning=f"It is enough for {counted(budget.rounds_left, 'more round')}.{earlier}",
             advice="Decide with the person who answers for the data. This node sends nothing beyond the limit.",
         )
-
-
-def _since(moment: float) -> str:
-    return f"since {clock(moment)}, {span(time.time() - moment)}"

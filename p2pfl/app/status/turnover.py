@@ -7,8 +7,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from p2pfl.app.status.status import ChangeKind, MemberChange
-from p2pfl.app.terminal.words import short
+from p2pfl.host.status.status import ChangeKind, MemberChange
+from p2pfl.host.status.words import short
 from p2pfl.node.events import Event
 from p2pfl.node.peer import Peer
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from p2pfl.app.site.exposure import COMMON_BASELINE, DECLARED, UNKNOWN, RowExposure
-from p2pfl.app.site.readers import PrivacyAnswer, as_sentence
 from p2pfl.app.site.terms import Terms
+from p2pfl.host.status.status import PrivacyAnswer
+from p2pfl.host.status.words import as_sentence
 
 __all__ = ["declared_exposure", "declared_readers"]
 

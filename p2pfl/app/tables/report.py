@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.terminal.console import Display, table
-from p2pfl.app.terminal.words import counted
 from p2pfl.errors import require
+from p2pfl.host.status.words import counted
 from p2pfl.text import one_line
 
 if TYPE_CHECKING:

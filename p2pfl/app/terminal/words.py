@@ -1,79 +1,16 @@
-"""Formats times, sizes, names, metrics and commands for people."""
+"""Formats metrics and commands for people."""
 
 from __future__ import annotations
 
 import shlex
 import shutil
 import sys
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from p2pfl.learn.evaluation.fairness import spread_names
 from p2pfl.text import plain
 
-__all__ = [
-    "clock",
-    "command_line",
-    "counted",
-    "listed",
-    "measured",
-    "measured_by_group",
-    "round_of",
-    "short",
-    "size",
-    "span",
-]
-
-_NAME_CHARACTERS = 24
-_TODAY_SECONDS = 12 * 3600
-
-
-def clock(moment: float, utc_offset_seconds: int | None = None) -> str:
-    """The time of day, by default the local one, with the date if it is not within twelve hours from now."""
-    parts = time.localtime(moment) if utc_offset_seconds is None else time.gmtime(moment + utc_offset_seconds)
-    near = abs(time.time() - moment) < _TODAY_SECONDS
-    return time.strftime("%H:%M" if near else "%Y-%m-%d %H:%M", parts)
-
-
-def span(seconds: float) -> str:
-    """A duration in one unit.
-
-    >>> span(5.2), span(2040), span(7300), span(200_000)
-    ('5 s', '34 min', '2 h', '2 days')
-    """
-    for unit, length in (("days", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds // length:.0f} {unit}"
-    return f"{max(0, seconds):.0f} s"
-
-
-def size(count: float) -> str:
-    """A number of bytes.
-
-    >>> size(12), size(2_100_000), size(214e6)
-    ('12 B', '2.1 MB', '214 MB')
-    """
-    for unit, scale in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if count >= scale:
-            return f"{count / scale:.{1 if count < 10 * scale else 0}f} {unit}"
-    return f"{count:.0f} B"
-
-
-def short(name: str) -> str:
-    """A name that fits into a sentence."""
-    return name if len(name) <= _NAME_CHARACTERS else f"{name[: _NAME_CHARACTERS - 1]}…"
-
-
-def listed(names: Sequence[str], most: int = 3) -> str:
-    """Some names, and the number of the others.
-
-    >>> listed(["a"]), listed(["a", "b", "c"]), listed(["a", "b", "c", "d"])
-    ('a', 'a, b and c', 'a, b and 2 more')
-    """
-    shown = [short(name) for name in names[:most]]
-    if len(names) > most:
-        shown[-1] = f"{len(names) - most + 1:,} more"
-    return " and ".join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))
+__all__ = ["command_line", "measured", "measured_by_group"]
 
 
 def measured(metrics: Mapping[str, float], at_most: int | None = None) -> str:
@@ -104,21 +41,3 @@ def command_line(*arguments: object) -> str:
     """A p2pfl command that works in the user's shell, even if the environment of this Python is not activated."""
     program = ("p2pfl",) if shutil.which("p2pfl") else (sys.executable, "-m", "p2pfl")
     return shlex.join((*program, *map(str, arguments)))
-
-
-def counted(count: int, noun: str) -> str:
-    """A number with its noun.
-
-    >>> counted(1, "node"), counted(1000, "node")
-    ('1 node', '1,000 nodes')
-    """
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
-def round_of(round: int, rounds: int | None) -> str:
-    """The number of a round, with that of all rounds if it is known.
-
-    >>> round_of(2, 5), round_of(2, None)
-    ('2 of 5', '2')
-    """
-    return f"{round} of {rounds}" if rounds else str(round)

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from p2pfl.app.runs.verdict_lines import WARNING
-from p2pfl.app.terminal.words import counted, short
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.specs import DataSpec
+from p2pfl.host.status.words import counted, short
 from p2pfl.learn.evaluation.intervals import lead_of
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality

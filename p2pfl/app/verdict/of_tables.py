@@ -13,13 +13,13 @@ import numpy as np
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.runs.method_results import method_of, reading_result, result_of
-from p2pfl.app.terminal.words import counted
 from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, SiteGain, Verdict, split_of
 from p2pfl.compute.inline import Inline
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import places_of
 from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import P2pflError
+from p2pfl.host.status.words import counted
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.tables.columns.measuring import label_predictions, related_rows

@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from p2pfl.data.site_table import Counts, Numbers
+from p2pfl.host.status.elements import TextTable
 from p2pfl.tables.columns.design import Design
 from p2pfl.tables.columns.persons import PERSON, backed
 from p2pfl.tables.columns.portable import combined, gram, portable_exp, portable_log, swept
@@ -23,7 +24,7 @@ from p2pfl.tables.regression.tails import NORMAL_95, chi_squared_tail
 from p2pfl.tables.regression.time_grid import TimeGrid, merged_cells
 from p2pfl.tables.regression.weighted_survival import CellWeights, log_rank_parts
 from p2pfl.tables.results.method_result import MethodResult, Sheet
-from p2pfl.tables.results.shown import ShownResult, StepCurve, StepCurves, TextTable, worded
+from p2pfl.tables.results.shown import ShownResult, StepCurve, StepCurves, worded
 
 __all__ = [
     "IncidenceCurve", "IncidenceStep", "LogRank", "SurvivalCurve", "SurvivalResult", "SurvivalStep", "curve_of",

@@ -1,28 +1,21 @@
 """Draws the pictures of a result once, as a tree of elements, which the report writes and the live page builds.
 
-Places are percentages, so a picture fits any width without a script. drawings.css has the classes.
+Places are percentages, so a picture fits any width without a script. The live page's drawings.css has the classes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cache
 from html import escape
-from importlib.resources import files
-from typing import Literal, cast
+from typing import cast
 
-from msgspec import Struct
-
+from p2pfl.host.status.elements import Attribute, DrawnElement, DrawnResult, Tag
+from p2pfl.host.status.page import drawing_style
 from p2pfl.tables.results.layout import BarLayout, CurveLayout, ForestLayout, ForestRow, ShareSteps
-from p2pfl.tables.results.shown import Bars, ForestPlot, Picture, ShownResult, StepCurves, TextTable
+from p2pfl.tables.results.shown import Bars, ForestPlot, Picture, ShownResult, StepCurves
 
-__all__ = ["DrawnElement", "DrawnResult", "drawing_style", "drawn", "markup", "notebook_figures"]
+__all__ = ["drawn", "markup", "notebook_figures"]
 
-Tag = Literal["figure", "h2", "p", "div", "span", "svg", "g", "line", "circle", "rect", "path", "text"]
-Attribute = Literal[
-    "class", "role", "aria-label", "aria-hidden", "x", "y", "x1", "x2", "y1", "y2", "cx", "cy", "r", "d", "dy", "width",
-    "height", "viewBox", "preserveAspectRatio",
-]  # fmt: skip
 
 _AXIS_EVERY = 25  # rows of a forest plot
 _NOTEBOOK = """--text: currentColor; --back: var(--jp-layout-color0, Canvas); --dim: #777; --rule: #8884;
@@ -30,24 +23,6 @@ _NOTEBOOK = """--text: currentColor; --back: var(--jp-layout-color0, Canvas); --
 figure.drawing { margin: 20px 0; } h2 { margin: 0; font-size: 15px; }
 p { text-align: inherit; } .note { color: var(--dim); }
 """  # colours for light and dark themes
-
-
-class DrawnElement(Struct, frozen=True):
-    """An element of HTML or SVG. No tag or attribute can load or run anything, and a string is always text."""
-
-    tag: Tag
-    attributes: dict[Attribute, str]
-    children: list[DrawnElement | str]
-
-
-class DrawnResult(Struct, frozen=True):
-    """A `ShownResult` whose pictures are drawn."""
-
-    sentence: str
-    legend: str
-    notes: list[str]
-    tables: list[TextTable]
-    figures: list[DrawnElement]
 
 
 def drawn(shown: ShownResult) -> DrawnResult:
@@ -62,12 +37,6 @@ def markup(element: DrawnElement | str) -> str:
         return escape(element)
     attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.attributes.items())
     return f"<{element.tag}{attributes}>{''.join(map(markup, element.children))}</{element.tag}>"
-
-
-@cache
-def drawing_style() -> str:
-    """The style sheet of the pictures, without colours."""
-    return files(__package__).joinpath("drawings.css").read_text(encoding="utf-8")
 
 
 def notebook_figures(shown: ShownResult) -> str:

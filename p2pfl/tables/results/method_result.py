@@ -19,10 +19,11 @@ from numpy.typing import NDArray
 
 from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import require, unknown
+from p2pfl.host.status.elements import TextTable
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.tables.results.drawings import notebook_figures
 from p2pfl.tables.results.origin import ORIGIN, ResultOrigin
-from p2pfl.tables.results.shown import Bars, ShownResult, TextTable, worded
+from p2pfl.tables.results.shown import Bars, ShownResult, worded
 from p2pfl.text import name_cell, one_line
 
 if TYPE_CHECKING:

@@ -9,22 +9,15 @@ import math
 
 from msgspec import Struct
 
+from p2pfl.host.status.elements import TextTable
+
 __all__ = [
-    "MAX_BARS", "Bars", "Estimate", "ForestPlot", "Picture", "ShownResult", "StepCurve", "StepCurves", "TextTable",
-    "worded",
+    "MAX_BARS", "Bars", "Estimate", "ForestPlot", "Picture", "ShownResult", "StepCurve", "StepCurves", "worded",
 ]  # fmt: skip
 
 MAX_BARS = 20
 """Only so many amounts of `Bars` are drawn."""
 _DIGITS = 4
-
-
-class TextTable(Struct, frozen=True):
-    """A table whose first column names its rows."""
-
-    title: str
-    columns: list[str]
-    rows: list[list[str]]
 
 
 class Estimate(Struct, frozen=True):

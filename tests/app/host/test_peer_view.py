@@ -15,7 +15,6 @@ import pytest
 from p2pfl.app.host.running import run_roles
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.status.board import StatusBoard
-from p2pfl.app.status.census import PeerCensus
 from p2pfl.app.status.of_setup import facts_of
 from p2pfl.app.status.stored import stored_status
 from p2pfl.app.status.text import status_text
@@ -23,6 +22,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import FitJob
+from p2pfl.group.census import PeerCensus
 from p2pfl.journal.json_lines import rows_of
 from p2pfl.learn.params import model_hash
 from p2pfl.node.events import Waiting

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from p2pfl.app.commands.main import main
 from p2pfl.app.report.document import report_document
 from p2pfl.app.runs.summaries import Result
-from p2pfl.app.status.status import MemberStatus
 from p2pfl.app.status.stored import status_of
+from p2pfl.host.status.status import MemberStatus
 
 LABEL, FILES = "<b>ill", ["north.csv", "south.csv", "west.csv"]
 

@@ -10,10 +10,11 @@ from p2pfl.app.course.config import load_config
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.site.disclosures import UPDATES, barred, leaving
 from p2pfl.app.site.exposure import DECLARED, exposure_notes
-from p2pfl.app.site.readers import as_sentence, who_can_read
+from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.site.terms_page import terms_page
+from p2pfl.host.status.words import as_sentence
 from p2pfl.privacy.policy import Policy
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import patients

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.site.readers import Viewpoint, who_can_read
+from p2pfl.app.site.readers import who_can_read
+from p2pfl.host.status.status import Viewpoint
 
 PAGE = re.sub(
     r"<!--.*?-->", "", (Path(__file__).parents[3] / "docs/explanation/privacy.md").read_text(encoding="utf-8")

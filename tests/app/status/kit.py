@@ -12,7 +12,7 @@ from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.status.of_setup import facts_of
-from p2pfl.app.status.status import NodeStatus
+from p2pfl.host.status.status import NodeStatus
 from p2pfl.node.events import Event, RoundAnswered, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.sim.world import Seat

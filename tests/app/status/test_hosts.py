@@ -15,8 +15,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from p2pfl.app.commands.main import main
 from p2pfl.app.status.sent import read_sent
-from p2pfl.app.status.status import NodeStatus
 from p2pfl.app.status.stored import saved_status
+from p2pfl.host.status.status import NodeStatus
 from p2pfl.journal.json_lines import rows_of
 from p2pfl.link.address import parse_address
 from tests.end_to_end.process import node

@@ -11,8 +11,9 @@ import aiohttp
 import orjson
 import pytest
 
-from p2pfl.app.status.monitor import STUCK_SECONDS, Monitor
+from p2pfl.app.status.monitor import Monitor
 from p2pfl.errors import ConfigError, CourseError, ListenFailed
+from p2pfl.host.status.monitor import STUCK_SECONDS
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundStarted

@@ -16,9 +16,10 @@ from urllib.parse import urlsplit
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
-from p2pfl.app.site.readers import PrivacyAnswer
-from p2pfl.app.status.routes import live_routes
-from p2pfl.app.status.status import (
+from p2pfl.app.status.stored_runs import runs_answer
+from p2pfl.host.status.elements import TextTable
+from p2pfl.host.status.routes import live_routes
+from p2pfl.host.status.status import (
     BudgetStatus,
     CurvePoint,
     MemberChange,
@@ -26,14 +27,14 @@ from p2pfl.app.status.status import (
     NodeStatus,
     PeerSummary,
     Phrase,
+    PrivacyAnswer,
     PrivacyStatus,
     TroubleRow,
     Turnover,
 )
-from p2pfl.app.status.stored_runs import runs_answer
 from p2pfl.journal.sent import SentItem
 from p2pfl.tables.results.drawings import drawn
-from p2pfl.tables.results.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves, TextTable
+from p2pfl.tables.results.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves
 from tests.app.status.browser import Browser, serving
 from tests.app.status.run_folders import two_runs
 

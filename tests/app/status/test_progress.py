@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from p2pfl.app.status.progress import CourseProgress
+from p2pfl.host.status.progress import CourseProgress
 from p2pfl.node.events import PeerJoined, RoundEnded, RoundStarted
 
 

@@ -12,10 +12,10 @@ import prometheus_client
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pfl.app.status import prometheus as subject
-from p2pfl.app.status.progress import CourseProgress
-from p2pfl.app.status.prometheus import CONTENT_TYPE, NodeMetrics
 from p2pfl.errors import RemoteError
+from p2pfl.host.status import prometheus as subject
+from p2pfl.host.status.progress import CourseProgress
+from p2pfl.host.status.prometheus import CONTENT_TYPE, NodeMetrics
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from p2pfl.node.events import Cause, PeerRefused, PeerUnreached, RoundEnded, RoundStarted, UpdateMissing

@@ -19,9 +19,10 @@ from aiohttp.test_utils import make_mocked_request
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
-from p2pfl.app.status import routes, simulated
-from p2pfl.app.status.routes import live_routes
-from p2pfl.app.status.status import MemberStatus, NodeStatus, Phrase
+from p2pfl.app.status import simulated
+from p2pfl.host.status import routes
+from p2pfl.host.status.routes import live_routes
+from p2pfl.host.status.status import MemberStatus, NodeStatus, Phrase
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.address import Address, parse_address
 from p2pfl.link.web.pages import PagePort, Pages

@@ -13,8 +13,8 @@ from p2pfl.app.course.config import to_mapping
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.status.simulated import LiveSimulation
-from p2pfl.app.status.status import NodeStatus
 from p2pfl.app.status.stored import saved_status
+from p2pfl.host.status.status import NodeStatus
 from p2pfl.link.address import Address
 from tests.app.commands.test_simulate import run
 from tests.matrix.table import prepared

@@ -10,10 +10,9 @@ import msgspec
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.site.readers import PrivacyAnswer
-from p2pfl.app.status.status import CurvePoint, MemberStatus, NodeStatus, PrivacyStatus
 from p2pfl.app.status.stored import stored_status
 from p2pfl.app.status.stored_runs import runs_answer, runs_in
+from p2pfl.host.status.status import CurvePoint, MemberStatus, NodeStatus, PrivacyAnswer, PrivacyStatus
 from tests.app.status.run_folders import two_runs, write_run
 from tests.releases.test_releases import unpacked
 

@@ -16,8 +16,9 @@ from p2pfl.app.client.flower.roles import AppClient, AppServer
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.round_counts import only_counts_round
-from p2pfl.app.terminal.words import measured, round_of
+from p2pfl.app.terminal.words import measured
 from p2pfl.compute.daemons import Daemons
+from p2pfl.host.status.words import round_of
 from p2pfl.learn.seeded import branching
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.memory import MemoryNetwork

@@ -12,9 +12,9 @@ import msgspec
 
 from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.offers import CourseText, ask_hub, fetch_from_hub, later_state
-from p2pfl.app.terminal.words import counted
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError, LinkClosed, RemoteError
+from p2pfl.host.status.words import counted
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

@@ -11,8 +11,8 @@ from typing import Literal, Self
 
 import orjson
 
-from p2pfl.app.status.progress import CourseProgress
 from p2pfl.errors import P2pflError
+from p2pfl.host.status.progress import CourseProgress
 from p2pfl.node.events import Event, Observer
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node

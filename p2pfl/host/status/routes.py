@@ -14,9 +14,9 @@ from http import HTTPStatus
 import msgspec
 from aiohttp import HttpVersion11, hdrs, web
 
-from p2pfl.app.status.page import page_html, page_policy
-from p2pfl.app.status.status import NodeStatus
 from p2pfl.errors import UserError
+from p2pfl.host.status.page import page_html, page_policy
+from p2pfl.host.status.status import NodeStatus
 from p2pfl.journal.sent import SentItem
 from p2pfl.link.address import Address
 from p2pfl.link.tcp.local_users import is_own_user, tells_users
@@ -46,7 +46,7 @@ PAGE_HEADERS = {
 
 def live_routes(
     status: Callable[[], NodeStatus] | None,
-    runs: Callable[[list[str]], object],
+    runs: Callable[[list[str]], object] | None,
     sent: Callable[[str, int], list[SentItem]] | None = None,
     token: str = "",
     *,
@@ -57,11 +57,14 @@ def live_routes(
 
     - `status`: the status now; None if there are only stored runs.
     - `runs(names)`, `sent(run, skip)`: called on another thread. They raise LookupError for an unknown run.
+      A group has neither.
     - `token`: admits readers from anywhere. `local`: whether this process's user is admitted without it, on
       this host. Where the system does not tell who connects, all its users get the status, and none the stored runs.
     - `ended`: once it is set, each stream sends a last event.
     """
-    routes: dict[str, PageRoute] = {"/live": _page, "/live/runs": partial(_runs, runs)}
+    routes: dict[str, PageRoute] = {"/live": _page}
+    if runs is not None:
+        routes["/live/runs"] = partial(_runs, runs)
     if status is not None:
         streams = _Streams(status, ended or asyncio.Event())
         routes |= {"/live/status": streams.once, "/live/events": streams.follow}

@@ -19,15 +19,18 @@ from typing import Literal
 
 from msgspec import Struct, field
 
-from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint
+from p2pfl.host.status.elements import DrawnResult
 from p2pfl.journal.sent import SentItem
-from p2pfl.tables.results.drawings import DrawnResult
 
 __all__ = [
     "BudgetStatus", "ChangeKind", "CurvePoint", "MachineStatus", "MemberChange", "MemberState", "MemberStatus",
-    "NodeStatus", "PeerSummary", "Phrase", "PrivacyStatus", "RunState", "TroubleRow", "Turnover",
+    "NodeStatus", "PeerSummary", "Phrase", "PrivacyAnswer", "PrivacyStatus", "RunState", "TroubleRow", "Turnover",
+    "Viewpoint",
 ]  # fmt: skip
 
+
+Viewpoint = Literal["server", "edge", "client", "gossip", "none"]
+"""The role of the node that reports. `none`: it has no course yet."""
 
 RunState = Literal["starting", "running", "waiting", "finished", "stopped"]
 """`starting`: before the first round. `waiting`: a round needs a missing node. `stopped`: the run ended early."""
@@ -160,6 +163,13 @@ class BudgetStatus(Struct, frozen=True, kw_only=True):
     """The value after each round, past and planned. A long run has evenly spaced rounds only."""
     rounds_left: int | None = None
     """The further rounds that the limit allows, if it ends the run early."""
+
+
+class PrivacyAnswer(Struct, frozen=True):
+    """A short answer, and a line that explains it."""
+
+    answer: str = "Not known"
+    detail: str = ""
 
 
 class PrivacyStatus(Struct, frozen=True, kw_only=True):

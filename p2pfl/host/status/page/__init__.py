@@ -11,9 +11,7 @@ from functools import cache
 from hashlib import sha256
 from importlib.resources import files
 
-from p2pfl.tables.results.drawings import drawing_style
-
-__all__ = ["common_style", "page_html", "page_policy", "source_hash"]
+__all__ = ["common_style", "drawing_style", "page_html", "page_policy", "source_hash"]
 
 _STYLES = ("layout.css", "pictures.css")
 _SCRIPTS = (
@@ -54,6 +52,11 @@ def page_policy() -> str:
 def common_style() -> str:
     """The colours, type, tables and curves that the page shares with the static report."""
     return _joined("common.css") + drawing_style()
+
+
+def drawing_style() -> str:
+    """The style sheet of the pictures, without colours."""
+    return _joined("drawings.css")
 
 
 @cache

@@ -10,27 +10,27 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from functools import cache
 from importlib.metadata import version
-from typing import get_args
+from typing import Protocol, get_args
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily as Total
 from prometheus_client.core import GaugeMetricFamily as Gauge
 from prometheus_client.core import InfoMetricFamily, Metric, SummaryMetricFamily
 
-from p2pfl.app.status.board import StatusBoard
-from p2pfl.app.status.progress import CourseProgress
+from p2pfl.host.status.progress import CourseProgress
+from p2pfl.host.status.status import NodeStatus
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from p2pfl.node.events import Cause, Event, PeerLost, PeerMisbehaved, PeerRefused, PeerUnreached, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.text import plain
 
-__all__ = ["CONTENT_TYPE", "NodeMetrics"]
+__all__ = ["CONTENT_TYPE", "NodeMetrics", "StatusSource"]
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 MAX_PEERS = 100  # peers with metrics of their own; the others count in the totals only
 MAX_WORDS = 30  # names of one kind that roles choose: metrics of a round, reasons to wait
-"""Healthy nodes wait for these for hours."""
 
 _HAPPENED: Mapping[type[Event], tuple[str, str]] = {
     PeerLost: ("p2pfl_peers_lost", "Peers whose last link ended."),
@@ -39,20 +39,29 @@ _HAPPENED: Mapping[type[Event], tuple[str, str]] = {
 }
 
 
+class StatusSource(Protocol):
+    """Makes the status of a node, in a course or in a group."""
+
+    def status(self) -> NodeStatus:
+        """The status now."""
+
+    def times_round(self, status: NodeStatus) -> bool:
+        """Whether the node will hear of the end of the current round."""
+
+
 class NodeMetrics:
     """The metrics of one node. They have their own registry, separate from other nodes and the embedding program.
 
     `exposition()` returns the page. Use `registry` to add metrics, or to serve them in another way.
     """
 
-    def __init__(self, node: Node, lag: LoopLag, progress: CourseProgress, board: StatusBoard | None = None) -> None:
+    def __init__(self, node: Node, lag: LoopLag, progress: CourseProgress, board: StatusSource | None = None) -> None:
         """Starts to observe `node`. `lag`: of the event loop on which it runs; `board`: adds its status."""
         self.registry = CollectorRegistry()
         self._node = node
         self._lag = lag
         self._board = board
         self._progress = progress
-        self._version = version("p2pfl-aio")
         self._names: dict[str, str] = {}  # the first name of each peer, so that it cannot make ever new series
         self._happened: Counter[type[Event]] = Counter()
         self._missing: Counter[Cause] = Counter(dict.fromkeys(get_args(Cause), 0))
@@ -96,7 +105,7 @@ class NodeMetrics:
 
     def _of_node(self) -> Iterator[Metric]:
         node, counts = self._node, self._node.statistics()
-        about = {"peer_id": node.id, "name": node.name, "version": self._version}
+        about = {"peer_id": node.id, "name": node.name, "version": _version()}
         yield InfoMetricFamily("p2pfl_node", "Id, name and version of this node.", about)
         if node.seat is not None:
             yield Gauge("p2pfl_seat", "The node's place in the topology.", node.seat)
@@ -168,14 +177,13 @@ class NodeMetrics:
         return longest
 
 
-def _of_status(board: StatusBoard) -> Iterator[Metric]:
+def _of_status(board: StatusSource) -> Iterator[Metric]:
     """The metrics from the node's status. One whose value is not known has no sample."""
-    status, tracker = board.status(), board.tracker
+    status = board.status()
     members, budget = [*filter(None, (status.coordinator, *status.members))], status.privacy.budget
     running = status.state in ("running", "waiting")
     gone = [member for member in members if member.state == "missing" and member.link == "none"]
-    leads = status.view == "gossip" and tracker.open and not tracker.facts.rotates
-    due = running and (leads or status.view == "server")  # others do not hear when a round ends without them
+    due = running and board.times_round(status)
     for name, documentation, value in (
         ("rounds", "The number of rounds of the course.", status.rounds),
         ("round_start_timestamp_seconds", "When the latest round began.", status.round_started),
@@ -196,6 +204,11 @@ def _of_status(board: StatusBoard) -> Iterator[Metric]:
         if member.since is not None and member.seat <= MAX_PEERS:
             lost.add_metric([str(member.seat)], member.since)
     yield lost
+
+
+@cache
+def _version() -> str:
+    return version("p2pfl-aio")
 
 
 def _admitted(known: dict[str, None], label: str, most: int) -> bool:

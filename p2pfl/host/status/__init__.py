@@ -1,0 +1,1 @@
+"""The status of a node, and the pages that show it: /healthz, /metrics and /live."""

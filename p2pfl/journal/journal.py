@@ -32,8 +32,8 @@ __all__ = ["Commit", "Journal"]
 _ROUND = re.compile(r"round-(\d{6,})\.safetensors")
 _KEPT = re.compile(r"kept-(.+?)(\.twin)?\.safetensors")
 _GENERATIONS = 2  # number of states to keep, in case the last one is damaged
-_PROMISES = ("vote", "secagg")  # of a voter and of a member of sums
-_EVERY_ROUND = (*_PROMISES, "update")
+_PROMISES = ("vote", "secagg", "secagg-earlier")  # of a voter and of a member of sums
+_WITH_TWINS = (*_PROMISES, "update")
 _MODEL = "params"
 
 
@@ -58,7 +58,7 @@ class Journal:
         self._disk = disk
         self._ledger = ledger
         self._turn = asyncio.Lock()  # writes happen one after the other, so that the last one stays
-        self._twins = {name: self._twins_of(name) for name in _EVERY_ROUND}
+        self._twins = {name: self._twins_of(name) for name in _WITH_TWINS}
         self._models: deque[str] = deque(maxlen=_GENERATIONS)  # the held arrays that the files of rounds name
         self.held = HeldFiles(disk, self._skipped)
         self.held.pinned = self._models

@@ -1,8 +1,11 @@
 import os
+from contextlib import suppress
+from itertools import count
 from random import Random
 
 import pytest
 
+from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.sim.disk import SimulatedDisk
@@ -76,3 +79,61 @@ async def test_each_pledge_takes_one_sync(tmp_path, monkeypatch, has_file, limit
     counts.append(len(synced))
     await pledges.reveal("model", "session")
     assert [*counts, len(synced)] == expected
+
+
+def of_a_group(disk):
+    return Pledges(Journal(disk, "run"), SiteMinimums(), is_endless=True, reads_given=False)
+
+
+def size_of_pledges(disk):
+    return len(disk.read("kept-secagg.safetensors"))
+
+
+async def test_the_file_of_a_groups_pledges_stays_short_and_the_last_thousand_bases_outlast_restarts():
+    disk = SimulatedDisk(Random(0), 0)
+    sizes = []
+    for step in range(1200):
+        if step % 50 == 0:
+            disk.crash()
+            pledges = of_a_group(disk)
+            assert all(pledges.is_used(f"{each:016}") for each in range(max(0, step - 1000), step))
+        await pledges.give(f"value{step}")
+        await pledges.reveal(f"{step:016}", "session")
+        sizes.append(size_of_pledges(disk))
+    assert max(sizes[100:]) <= max(sizes[:100]) + 16  # the number of the write gets more digits
+    assert len(list(disk.names())) == 4
+
+
+@pytest.mark.parametrize("failing", range(5))
+async def test_the_pledges_of_a_release_are_moved_and_a_crash_meanwhile_loses_none(monkeypatch, failing):
+    disk = SimulatedDisk(Random(failing), 0)
+    bases = [f"{step:016}" for step in range(900)]
+    await Journal(disk, "run").keep("secagg", {"given": " ".join(bases), "revealed": "", "models": " ".join(bases)})
+    writes = count()
+    write = disk.write
+
+    async def write_or_fail(name, *content):
+        if next(writes) == failing:
+            raise JournalError("the power is off")
+        await write(name, *content)
+
+    monkeypatch.setattr(disk, "write", write_or_fail)
+    with suppress(AggregationAborted):
+        await of_a_group(disk).give("value")
+    disk.crash()
+    monkeypatch.undo()
+    await of_a_group(disk).give("value")
+    assert size_of_pledges(disk) < 1000
+    assert all(map(of_a_group(disk).is_used, bases))
+
+
+async def test_one_damaged_file_of_earlier_bases_loses_none_and_two_stop_the_member():
+    disk = SimulatedDisk(Random(0), 0)
+    pledges = of_a_group(disk)
+    for step in range(150):
+        await pledges.reveal(str(step), "session")
+    await disk.write("kept-secagg-earlier.safetensors", b"rubbish")
+    assert all(map(of_a_group(disk).is_used, map(str, range(150))))
+    await disk.write("kept-secagg-earlier.twin.safetensors", b"rubbish")
+    with pytest.raises(JournalError):
+        of_a_group(disk)

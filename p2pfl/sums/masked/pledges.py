@@ -11,6 +11,9 @@ protects against it.
 
 Each pledge takes one sync. If the host's SumRecord has a file, the pledge is synced there. The journal then gets it
 without a sync, for a run folder that is moved to a host without that file.
+
+The journal's file is written anew for each pledge, so it must stay short. Where a run has no end and no SumRecord, as
+in a group, that file has only the newest bases. The others lie in a second one, which is written much less often.
 """
 
 from __future__ import annotations
@@ -28,7 +31,9 @@ __all__ = ["UNSAVED", "Pledges"]
 
 UNSAVED = "the node sends nothing, because it cannot save a record of it"
 _NAME = "secagg"  # in the journal
+_EARLIER = "secagg-earlier"
 _MAX_REMEMBERED = 1000
+_BATCH = 64  # bases that move to the second file together; more would lengthen each pledge, fewer the extra writes
 _MAX_SAVED = 16  # beside a record, since the journal's file is written anew in each round
 _USED = "this node has already helped to reveal a sum with these values, or with an update from the same model"
 
@@ -40,7 +45,7 @@ class Pledges:
         self, journal: Journal | None, minimums: SiteMinimums, *, is_endless: bool = False, reads_given: bool = True
     ) -> None:
         """`is_endless`: keep only the latest bases in the journal; `record` goes back further. `reads_given`: whether
-        the member decides anything by `given`; if not, `give` needs no sync.
+        the member decides anything by `given`; if not, it stays empty, and `give` needs no sync.
 
         Raises JournalError if the saved record is damaged.
         """
@@ -58,14 +63,33 @@ class Pledges:
         self._is_endless = is_endless
         self._reads_given = reads_given
         self._saved = slice(None if minimums.record is None else -_MAX_SAVED, None)
-        if journal is not None and (kept := journal.intact(_NAME)) is not None:
-            self.given.extend(str(kept["given"]).split())
+        self._has_second_file = is_endless and minimums.record is None
+        self._added = 0  # the number of bases that were read from the first file, or used since
+        self._moved = 0  # the number of these that the second file has got
+        if journal is not None:
+            self._read(journal)
+
+    def _read(self, journal: Journal) -> None:
+        if self._is_endless and (earlier := journal.intact(_EARLIER)) is not None:
+            self._used = dict.fromkeys(str(earlier["models"]).split())
+        if (kept := journal.intact(_NAME)) is not None:
+            if self._reads_given:
+                self.given.extend(str(kept["given"]).split())
             self.revealed = str(kept["revealed"])
             self.revealed_session = str(kept.get("session", ""))
-            self._used = dict.fromkeys(str(kept.get("models", "")).split())
-        if journal is not None and self.record.has_file:  # after a power failure, it is ahead of the journal
+            for basis in str(kept.get("models", "")).split():
+                self._used.pop(basis, None)  # a killed process may have moved it without a sync
+                self._add(basis)
+        if self.record.has_file:  # after a power failure, it is ahead of the journal
             self.given.extend([digest for digest in self.record.given if digest not in self.given])
             self.revealed_session = self.record.revealed_session or self.revealed_session
+
+    def _add(self, basis: str) -> None:
+        if basis not in self._used:
+            self._used[basis] = None
+            self._added += 1
+        if self._is_endless and len(self._used) > _MAX_REMEMBERED:
+            del self._used[next(iter(self._used))]
 
     def is_used(self, basis: str) -> bool:
         """Whether this member has helped to reveal a sum with its vector from this basis."""
@@ -83,7 +107,7 @@ class Pledges:
 
     async def give(self, digest: str) -> None:
         """Record that a vector is about to be sent. Raises AggregationAborted if that fails."""
-        if digest not in self.given:
+        if self._reads_given and digest not in self.given:
             self.given.append(digest)
         with _saving():
             if self._reads_given:
@@ -96,10 +120,8 @@ class Pledges:
         is_new = basis not in self._used
         if is_new and not self.record.use(basis, session, durable=False):
             raise AggregationAborted(_USED)  # in another run that goes on at the same time
-        self._used[basis] = None
+        self._add(basis)
         self.revealed_session = session
-        if self._is_endless and len(self._used) > _MAX_REMEMBERED:
-            del self._used[next(iter(self._used))]
         with _saving():
             await self.record.flush()
             await self._save(durable=not (is_new and self.record.has_file))
@@ -107,13 +129,24 @@ class Pledges:
     async def _save(self, *, durable: bool) -> None:
         if self._journal is None:
             return
+        added = self._added
+        if self._has_second_file and added - self._moved >= _BATCH:  # synced before the first file drops them
+            await self._journal.keep(_EARLIER, {"models": " ".join(self._used)})
+            self._moved = added
         kept = {
             "given": " ".join([*self.given][self._saved]),
             "revealed": self.revealed,
             "session": self.revealed_session,
-            "models": " ".join([*self._used][self._saved]),
+            "models": " ".join(self._newest_bases()),
         }
         await self._journal.keep(_NAME, kept, durable=durable)
+
+    def _newest_bases(self) -> list[str]:
+        bases = [*self._used]
+        if not self._has_second_file:
+            return bases[self._saved]
+        unmoved = self._added - self._moved
+        return bases[max(0, len(bases) - unmoved) :]
 
 
 @contextmanager

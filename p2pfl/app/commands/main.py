@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import NoReturn
 
 import p2pfl
+from p2pfl.app.terminal.early_stop import exit_on_sigterm
 from p2pfl.app.terminal.exit_codes import EXIT_CODES, Exit, exit_of, leaving
 from p2pfl.errors import P2pflError, UserError, require_posix
 
@@ -95,6 +96,8 @@ COMMANDS = {
 """The function that takes the arguments of a command and returns its exit code, as module:name below p2pfl."""
 _PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status", "sample", "topology")
 """The commands that need neither the file locks nor the signals of POSIX."""
+_NODES = ("node", "host", "join", "client", "serve", "relay", "flower host", "flower join")
+"""The commands that run a node, for which SIGTERM is a regular way to end."""
 
 
 def usage() -> str:
@@ -114,12 +117,15 @@ p2pfl COMMAND --help shows the options of a command; p2pfl --version the version
 
 def run(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run a command line and end the process with its exit code."""
+    given = list(sys.argv[1:] if arguments is None else arguments)
+    if any(given[: len(words)] == words for words in map(str.split, _NODES)):
+        exit_on_sigterm()
     codecs.register_error("p2pfl.escape", _escaped)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and not codecs.lookup(stream.encoding).name.startswith("utf"):
             stream.reconfigure(errors="p2pfl.escape")
     with leaving():
-        sys.exit(main(arguments))
+        sys.exit(main(given))
 
 
 def _escaped(error: UnicodeError) -> tuple[str, int]:

@@ -24,6 +24,7 @@ from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.runs.run_folder import RunFolder, read_mark
 from p2pfl.app.status.monitor import Monitor
 from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.early_stop import sigterm_restored
 from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.errors import P2pflError, RunReplaced
@@ -216,7 +217,7 @@ def run_program(
                 program = make(options)
                 log.follow(program.node)
                 try:
-                    with asyncio.Runner(loop_factory=loop_factory(options.loop)) as runner:
+                    with sigterm_restored(), asyncio.Runner(loop_factory=loop_factory(options.loop)) as runner:
                         folder = runner.run(_with_signals(program, supervised=supervised))
                     if folder is None or not _goes_on(folder, more):
                         break

@@ -54,11 +54,10 @@ def _restarts(arguments: list[str]) -> int:
 
 def _wait(child: int) -> int:
     """Pass requests to stop on, until the child ends. Returns its exit code, or minus the signal of an unwanted end."""
-    asked = False
+    asked: list[int] = []
 
-    def pass_on(*_: object) -> None:
-        nonlocal asked
-        asked = True
+    def pass_on(number: int, frame: object) -> None:
+        asked.append(number)
         os.kill(child, PASSED_ON)
 
     handlers = {number: signal.signal(number, pass_on) for number in _STOPS}
@@ -68,7 +67,11 @@ def _wait(child: int) -> int:
     for number, handler in handlers.items():
         signal.signal(number, handler)
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    return Exit.INTERRUPTED if code < 0 and (asked or -code in _STOPS) else code
+    if code == -PASSED_ON and asked == [signal.SIGTERM]:  # the node was still loading; see `exit_on_sigterm`
+        return Exit.DONE
+    if code < 0 and (asked or -code in _STOPS):
+        return Exit.INTERRUPTED
+    return code
 
 
 def _end_with_supervisor(pipe: int) -> None:

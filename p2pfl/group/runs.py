@@ -21,7 +21,7 @@ from p2pfl.group.calls.commits import stored_state
 from p2pfl.group.calls.results import GroupState, LoopEnd
 from p2pfl.journal.disk import Disk, Folder
 from p2pfl.journal.journal import Journal
-from p2pfl.journal.owned import make_owned_folder
+from p2pfl.journal.writable import check_writable, remedy_for
 
 __all__ = ["GroupSeat", "KeptRun", "ProgramEnd"]
 
@@ -66,7 +66,10 @@ class KeptRun:
         self._home: Path | None = None
         if folder is not None:
             self._home = folder / "runs" / f"{_readable(name)}-{self.tag[:8]}" if name else folder
-            self.disk = Folder(self._present_place(self._home))
+            place = self._present_place(self._home)
+            for each in dict.fromkeys((folder, self._home, place)):  # sent.jsonl, the pledges and the votes
+                _require_writable(each)
+            self.disk = Folder(place)
 
     def _present_place(self, home: Path) -> Path:
         later = (home / f"after-loss-{number}" for number in count(1))
@@ -75,10 +78,6 @@ class KeptRun:
         if kept is not None and not set(self.gone) <= set(kept.gone):
             places.append(home / f"after-loss-{len(places)}")
         *self._former, place = places
-        try:
-            make_owned_folder(place)
-        except OSError as error:
-            raise ConfigError(f"folder: {place} cannot be written ({error.strerror}); name another one") from error
         return place
 
     def __str__(self) -> str:
@@ -167,6 +166,13 @@ class KeptRun:
         if (journal := self.journal("")) is not None:
             loops = msgspec.json.encode(program_end.loops).decode()
             await journal.keep(_LEFT, {"version": program_end.version, "loops": loops})
+
+
+def _require_writable(folder: Path) -> None:
+    try:
+        check_writable(folder)
+    except OSError as error:
+        raise ConfigError(f"folder: {folder} cannot be written ({error.strerror}); {remedy_for(error)}") from error
 
 
 class _KeptSeat(NamedTuple):

@@ -16,7 +16,8 @@ from p2pfl.group.runs import KeptRun
 from p2pfl.group.site_rules import RowsUncounted, checked_policy
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.owned import create_owned, make_owned_folder
-from p2pfl.journal.sent import SENT, SentLog
+from p2pfl.journal.sent import SentLog
+from p2pfl.journal.sent_files import SENT, SENT_EARLIER
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.minimums import SiteMinimums
@@ -137,7 +138,7 @@ def _taken(folder: Path) -> Iterator[None]:
         try:
             make_owned_folder(folder)
             names = sorted(path.name for path in folder.iterdir())
-            foreign = [name for name in names if name.startswith("kept-") or name in (SENT, _SUMS)]
+            foreign = [name for name in names if name.startswith("kept-") or name in (SENT, SENT_EARLIER, _SUMS)]
             if foreign and _LOCK not in names:
                 raise ConfigError(f"folder: {folder} has {foreign[0]}, which no group has written; name another folder")
             create_owned(folder / _LOCK)

@@ -6,7 +6,7 @@ On a full disk, lines are lost with a warning, and the run continues. Readers sk
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
@@ -16,7 +16,7 @@ import orjson
 from p2pfl.atomic import whole_file
 from p2pfl.journal.owned import open_owned
 
-__all__ = ["Lines", "RecentLines", "object_of", "rows_of"]
+__all__ = ["Lines", "RecentLines", "ends_within_a_line", "object_of", "rows_of"]
 
 log = logging.getLogger("p2pfl.app")
 
@@ -27,9 +27,9 @@ class Lines:
     def __init__(self, path: Path, mode: Literal["w", "a"]) -> None:
         """Raises OSError."""
         self.path = path
+        self._torn = mode == "a" and ends_within_a_line(path)
         self._file = open_owned(path, "wb" if mode == "w" else "ab", buffering=0)
         self._lost = 0
-        self._torn = False  # the last line is incomplete
 
     def add(self, line: str) -> None:
         """Add a line. If the disk is full, log a warning instead."""
@@ -68,21 +68,14 @@ class Lines:
 class RecentLines(Lines):
     """A file of lines that drops its older half whenever it has grown to about `most` bytes."""
 
-    def __init__(
-        self,
-        path: Path,
-        mode: Literal["w", "a"],
-        most: int,
-        *,
-        summary: Callable[[bytes], bytes] = lambda dropped: b"",
-        in_place: bool = False,
-    ) -> None:
-        """`summary`: makes the lines that replace the dropped ones. Raises OSError.
+    def __init__(self, path: Path, mode: Literal["w", "a"], most: int, *, in_place: bool = False) -> None:
+        """`in_place`: keep the file itself, because it is locked. A crash may then garble some lines.
 
-        `in_place`: keep the file itself, because it is locked. A crash may then garble some lines.
+        Raises OSError.
         """
         super().__init__(path, mode)
-        self._most, self._summary, self._in_place = most, summary, in_place
+        self._most = most
+        self._in_place = in_place
         self._room = most - path.stat().st_size
 
     def add(self, line: str) -> None:
@@ -98,7 +91,7 @@ class RecentLines(Lines):
     def _shorten(self) -> None:
         content = self.path.read_bytes()
         cut = content.rfind(b"\n", 0, max(0, len(content) - self._most // 2)) + 1
-        kept = self._summary(content[:cut]) + content[cut:]
+        kept = content[cut:]
         if self._in_place:
             with self.path.open("r+b") as file:
                 file.truncate(file.write(kept))
@@ -107,6 +100,15 @@ class RecentLines(Lines):
             part.write_bytes(kept)
         before, self._file = self._file, open_owned(self.path, "ab", buffering=0)
         before.close()
+
+
+def ends_within_a_line(path: Path) -> bool:
+    """Whether a crash or a full disk has cut the last line, which would spoil the next one too. Raises OSError."""
+    if not path.is_file() or not path.stat().st_size:
+        return False
+    with path.open("rb") as file:
+        file.seek(-1, os.SEEK_END)
+        return file.read(1) != b"\n"
 
 
 def object_of(path: Path) -> dict[str, Any]:

@@ -11,31 +11,13 @@ from pathlib import Path
 import msgspec
 
 from p2pfl.errors import ConfigError
-from p2pfl.journal.json_lines import Lines
 from p2pfl.journal.owned import make_owned_folder
+from p2pfl.journal.sent_files import SENT, SentFile
+from p2pfl.journal.sent_items import MAX_RECIPIENTS, SentItem, merge_sent
 from p2pfl.wire.packet import Body
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["MAX_RECIPIENTS", "SENT", "SentItem", "SentLog", "kind_of", "merge_sent"]
-
-SENT = "sent.jsonl"
-MAX_RECIPIENTS = 10_000
-
-
-class SentItem(msgspec.Struct, kw_only=True):
-    """Something that left this host: the messages of one kind in one round."""
-
-    time: float
-    round: int
-    what: str
-    """For example "model update, masked"."""
-    to: list[str]
-    """The names of the recipients. `PrivacyStatus.sent` has only the first few of them."""
-    recipients: int = 1
-    bytes: int
-    """For all recipients together."""
-    epsilon: float | None = None
-    """The privacy budget that was spent after it."""
 
 
 def kind_of(body: Body) -> str:
@@ -46,14 +28,6 @@ def kind_of(body: Body) -> str:
     return "" if empty or body.reveals in (Reveals.NOTHING, Reveals.NODE) else body.reveals.value
 
 
-def merge_sent(items: dict[tuple[int, str], SentItem], line: SentItem) -> None:
-    """Add a line to the item of its round and kind."""
-    if (item := items.setdefault((line.round, line.what), line)) is not line:
-        item.recipients += line.recipients
-        item.bytes += line.bytes
-        item.to += line.to[: MAX_RECIPIENTS - len(item.to)]
-
-
 class SentLog:
     """Writes a line for each message that tells something of data, before a node gives it to a link."""
 
@@ -62,14 +36,17 @@ class SentLog:
         self._simulated = simulated
         self._digests: dict[str, bytes] = {}  # by recipient: the last ones
         self._pending: dict[tuple[int, str], SentItem] = {}
-        self._file: Lines | None = None
+        self._file: SentFile | None = None
 
     @contextmanager
-    def written_to(self, folder: Path) -> Iterator[None]:
-        """Add lines to sent.jsonl of this folder during the block, for messages outside a run. Raises ConfigError."""
+    def written_to(self, folder: Path, *, is_shared: bool = False) -> Iterator[None]:
+        """Add lines to sent.jsonl of this folder during the block. Raises ConfigError.
+
+        `is_shared`: the caller has not locked the folder; see SentFile.
+        """
         try:
             make_owned_folder(folder)
-            file = Lines(folder / SENT, "a")
+            file = SentFile(folder, is_shared=is_shared)
         except OSError as error:
             raise ConfigError(f"{folder / SENT} cannot be written ({error.strerror}); use a folder of yours") from error
         before, self._file = self._file, file
@@ -91,6 +68,8 @@ class SentLog:
             self._digests[name] = body.json
         if first is None:
             asyncio.get_running_loop().call_soon(self.flush)
+            if self._file is not None:
+                self._file.rotate_if_full()
         known = self._pending.get((round, what))
         line = SentItem(
             time=time.time() if first is None else first.time,

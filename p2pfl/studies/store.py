@@ -14,7 +14,9 @@ import msgspec
 from p2pfl.app.course.run_files import SENT
 from p2pfl.atomic import sync, whole_file
 from p2pfl.errors import CourseError, JournalError, require
+from p2pfl.journal.json_lines import ends_within_a_line
 from p2pfl.journal.sent import SentItem
+from p2pfl.journal.sent_files import rotate_if_full
 from p2pfl.studies.jobs import FINAL, JobState, SignedText, SiteDecision, StudyDecision, StudyJob, StudyProposal
 from p2pfl.studies.objections import Objection
 
@@ -52,8 +54,9 @@ def load(path: Path, kind: type[StoredT]) -> StoredT | None:
 
 def _append(path: Path, value: object) -> None:
     try:
+        start = b"\n" if ends_within_a_line(path) else b""
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "ab") as file:
-            file.write(msgspec.json.encode(value) + b"\n")
+            file.write(start + msgspec.json.encode(value) + b"\n")
     except OSError as error:
         raise JournalError(f"{path} cannot be written ({error.strerror}); check its owner and the disk") from error
 
@@ -197,6 +200,7 @@ class JobRecord(SignedRecord):
 
     def note_sent(self, what: str, to: list[str], size: int) -> None:
         """Add a line to sent.jsonl before something leaves. Raises JournalError."""
+        rotate_if_full(self.folder)
         _append(self.folder / SENT, SentItem(time=time.time(), round=0, what=what, to=to, bytes=size))
 
 

@@ -23,10 +23,10 @@ from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.runs import run_folder
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.status.sent import SentRecord, _totals, read_sent
+from p2pfl.app.status.sent import read_sent
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
-from p2pfl.journal import ledger
+from p2pfl.journal import ledger, sent_files
 from p2pfl.journal.json_lines import object_of
 from p2pfl.node.events import RoundEnded
 from p2pfl.sim.loop import run_virtual
@@ -79,6 +79,7 @@ async def run_until(tmp_path, hub, rounds):
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "dpsgd open"])
 async def test_a_stopped_node_reports_and_resumes_and_its_files_stay_small(tmp_path, monkeypatch, capsys, name):
     monkeypatch.setattr(run_folder, "_RECENT_BYTES", 3000)
+    monkeypatch.setattr(sent_files, "_FULL_BYTES", 3000)
     monkeypatch.setattr(ledger, "_RECENT_ROUNDS", 5)
     course_file(tmp_path, name)
     hub = f"127.0.0.1:{free_port()}"
@@ -100,8 +101,7 @@ async def test_a_stopped_node_reports_and_resumes_and_its_files_stay_small(tmp_p
             (dropped,) = database.execute("select min(round) - 1 from rounds").fetchone()
             totals = database.execute("select first_round, last_round, rounds from earlier").fetchall()
             assert totals == [(1, dropped, dropped)]
-    totals = [item for item in read_sent(folders[1]) if hasattr(item, "first_round") and "model" in item.kind]
-    assert min(each.first_round for each in totals) == 1
+    assert {item.round for item in read_sent(folders[1]) if "model" in item.what} >= set(range(1, 58))
 
 
 @pytest.mark.sockets(patient=True)
@@ -126,21 +126,6 @@ async def test_an_array_client_joins_beyond_n_and_keeps_the_newest_model(tmp_pat
     assert client.trainer is not None
     assert report["seat"] == 7
     assert all((each == report["stopped_after"]).all() for each in load_file(tmp_path / "b/model.safetensors").values())
-
-
-async def test_the_record_of_what_has_left_keeps_its_totals(tmp_path, monkeypatch):
-    monkeypatch.setattr(run_folder, "_RECENT_BYTES", 1000)
-    tables = {"course": {"name": "fedavg", "rounds": 10**12}}
-    with run_folder.RunFolder(tmp_path, tables, "run") as folder:
-        lines = folder.sent(_totals)
-        for round in range(1, 201):
-            row = {"time": round, "round": round, "what": "model update", "to": [f"site {round // 80}"], "bytes": 7}
-            lines.add(orjson.dumps(row).decode())
-        (record := SentRecord()).open(folder)
-    items = read_sent(folder.path)
-    assert len(items) < 20
-    assert (record.count, record.since, sum(item.bytes for item in items)) == (200, 1, 1400)
-    assert items[-1].to == ["site 0", "site 1", "site 2"]
 
 
 @pytest.mark.sockets(patient=True)

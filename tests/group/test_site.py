@@ -123,7 +123,7 @@ async def test_the_identity_of_a_running_node_is_not_taken(tmp_path):
         await enter(peers=":1", folder=tmp_path)
 
 
-@pytest.mark.parametrize("name", ["kept-held-1.safetensors", "sent.jsonl", "notes.txt"])
+@pytest.mark.parametrize("name", ["kept-held-1.safetensors", "sent.jsonl", "sent-earlier", "notes.txt"])
 async def test_other_files_in_the_folder_stay_as_they_are(name, tmp_path):
     (folder := tmp_path / "0").mkdir()
     (folder / name).write_text("mine")

@@ -57,7 +57,7 @@ def predict_jointly(
     policy = SiteOptions(**read_policy())
     refuse(breaches(policy, Terms(to_mapping(model.config)), SiteFacts(seat=mark.seat)))
     party = _Party(options, mark, model, Path(data).expanduser())
-    with party.sent.written_to(folder):
+    with party.sent.written_to(folder, is_shared=True):
         return run_program(options, lambda _: party), party.found
 
 

@@ -8,6 +8,7 @@ runs/fedavg-1a2b3c-20260102-030405/
     local.jsonl          among peers on hosts: one object per measurement on this site's own data
     log.txt              one line per event, except those that only count a round
     status.json, sent.jsonl    hosts and `simulate --live`: the latest status, and what has left; see app/status
+    sent-earlier/        the older lines of sent.jsonl; see journal/sent_files.py
     checkpoint.safetensors    simulation only: the last checkpoint, from which `--resume` continues
     run.json, run-copy.json    host only: name of the run, node and seat; the same command resumes the run until its end
     hosts.json           host only: the values of [train] that this host has set; the hub has those of all hosts
@@ -17,7 +18,7 @@ runs/fedavg-1a2b3c-20260102-030405/
     data.json            the columns, classes and scale of the data that the model needs; see model_inputs.py
     report.json          metrics of the whole run, with the model's hash
 
-In an endless course, the files of lines keep only their newest lines. Nothing here needs torch.
+In an endless course, the other files of lines keep only their newest lines. Nothing here needs torch.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import os
 import platform
 import sys
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import count
@@ -52,8 +53,10 @@ from p2pfl.errors import ConfigError, JournalError, P2pflError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.json_lines import Lines, RecentLines, object_of, rows_of
 from p2pfl.journal.ledger import LEDGER
-from p2pfl.journal.owned import close_to_others, make_owned_folder, open_owned, write_owned
+from p2pfl.journal.owned import close_to_others, create_owned, make_owned_folder, write_owned
+from p2pfl.journal.sent_files import SENT_EARLIER, SentFile
 from p2pfl.journal.state import array_file
+from p2pfl.journal.writable import check_writable, remedy_for
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.link.address import parse_address
 from p2pfl.node.records import Grant
@@ -74,7 +77,7 @@ _PASSING = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # temporary problems of a di
 _OF_TRACKERS = ("tracker-*.json", "events.out.tfevents.*")  # see tracker_export.py
 _OF_A_RUN = (
     CHECKPOINT, MODEL, SEATS, INPUTS, *MARKS, REPORT, _CLIENTS, f"{LEDGER}*", "round-*", "kept-*", "models/*",
-    "adapter_*", f"{EXPORT}/*", STATUS, SENT, SEAL, HOSTS, _LOCAL, *_OF_TRACKERS,
+    "adapter_*", f"{EXPORT}/*", STATUS, SENT, f"{SENT_EARLIER}/*", SEAL, HOSTS, _LOCAL, *_OF_TRACKERS,
 )  # fmt: skip
 
 
@@ -195,8 +198,10 @@ def _digest(row: Mapping[str, Any]) -> str:
 
 
 def _is_free(path: Path) -> bool:
+    """Whether no process uses the folder. A read-only one is free too, so that its run is not passed over."""
     try:
-        with open_owned(path / LOG, "ab"), reserved(path) as free:  # creates a missing log
+        create_owned(path / LOG)
+        with reserved(path) as free:
             return free
     except OSError:
         return False
@@ -218,7 +223,7 @@ class RunFolder:
         self.path = base / wanted
         self.is_endless = shape.is_endless
         self.earlier: list[dict[str, Any]] = []  # the rounds of metrics.jsonl before a resume
-        self._files: list[Lines] = []
+        self._files: list[Lines | SentFile] = []
         try:
             if name:
                 make_owned_folder(self.path)
@@ -278,17 +283,14 @@ class RunFolder:
         except BlockingIOError:
             time.sleep(_GLANCE_SECONDS)
             lock_file(self._log, "exclusive")
+        check_writable(self.path)
         close_to_others(self.path)
 
-    def _opened(
-        self, name: str, mode: Literal["w", "a"], summary: Callable[[bytes], bytes] = lambda dropped: b""
-    ) -> Lines:
+    def _opened(self, name: str, mode: Literal["w", "a"]) -> Lines:
         path = self.path / name
-        if self.is_endless:
-            self._files.append(RecentLines(path, mode, _RECENT_BYTES, summary=summary, in_place=name == LOG))
-        else:
-            self._files.append(Lines(path, mode))
-        return self._files[-1]
+        lines = RecentLines(path, mode, _RECENT_BYTES, in_place=name == LOG) if self.is_endless else Lines(path, mode)
+        self._files.append(lines)
+        return lines
 
     def _unwritable(self, error: Exception) -> P2pflError:
         self.close()
@@ -301,6 +303,8 @@ class RunFolder:
             return JournalError(
                 f"{self.path} cannot be written ({cause.strerror}); free the disk, then start this command again"
             )
+        if isinstance(cause, OSError):
+            return ConfigError(f"--runs: {self.path} cannot be written ({cause.strerror}); {remedy_for(cause)}")
         return ConfigError(f"--runs: {self.path} cannot be written ({error}); name another folder")
 
     def metrics(self, **row: object) -> None:
@@ -324,15 +328,14 @@ class RunFolder:
         """Add a line to log.txt, with the local date and time of `moment`, by default now."""
         self._log.add(f"{time.strftime('%Y-%m-%dT%H:%M:%S%z', time.localtime(moment))} {one_line(line)}")
 
-    def sent(self, summary: Callable[[bytes], bytes]) -> Lines:
-        """Open sent.jsonl, to add lines. Raises ConfigError or JournalError, as the constructor does.
-
-        `summary`: makes the lines that replace old ones in an endless course.
-        """
+    def sent(self) -> SentFile:
+        """Open sent.jsonl, to add lines. Raises ConfigError or JournalError, as the constructor does."""
         try:
-            return self._opened(SENT, "a", summary)
+            file = SentFile(self.path)
         except OSError as error:
             raise self._unwritable(error) from error
+        self._files.append(file)
+        return file
 
     def status(self, content: bytes) -> None:
         """Replace status.json."""

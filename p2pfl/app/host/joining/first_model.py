@@ -131,7 +131,7 @@ async def offer_model(
     if not done and not any(isinstance(role, FirstModelServer) for role in node.roles):
         node.add(server)
     try:
-        with policy.sent.written_to(policy.options.runs):  # the run has no folder yet
+        with policy.sent.written_to(policy.options.runs, is_shared=True):  # the run has no folder yet
             async with asyncio.timeout(None) as limit:  # an offer outlasts the end of its hub
                 clock = asyncio.get_running_loop().time
                 server.refused = lambda: None if done else limit.reschedule(clock() + _ANSWER_SECONDS)

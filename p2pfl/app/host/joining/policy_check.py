@@ -169,7 +169,8 @@ class PolicyCheck:
             if course.terms.is_hubless and not self.node.peer(course.hub).connected:  # its author may be gone for good
                 raise
             # an older hub does not know the request
-            with suppress(ConfigError, LinkError, RemoteError, TimeoutError), self.sent.written_to(self.options.runs):
+            recording = self.sent.written_to(self.options.runs, is_shared=True)
+            with suppress(ConfigError, LinkError, RemoteError, TimeoutError), recording:
                 async with asyncio.timeout(_DECLINE_SECONDS):
                     await ask_hub(self.node, course.hub, Decline(error.rules, frees_seat=new))
             raise

@@ -6,20 +6,26 @@ import errno
 import os
 import secrets
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from p2pfl.errors import require_posix
+from p2pfl.forks import is_dropped, keep_from_children
 
 if TYPE_CHECKING:
     from _typeshed import HasFileno
 
-__all__ = ["lock_file", "sync", "sync_descriptor", "whole_file"]
+__all__ = ["lock_file", "locked", "sync", "sync_descriptor", "whole_file"]
 
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 """Errors of a file system that lacks a kind of flush, such as a network share. After others, data may be lost."""
+_POLL_SECONDS = 0.002  # about as long as another process holds a lock for one line
+_WINDOWS_LOCK_BYTE = 2**31 - 2
+"""On Windows, nobody else can read a locked byte. So we lock one that lies far behind the end of the file."""
+_WINDOWS_REPLACE_SECONDS = 2.0  # enough for `p2pfl status` or a virus scanner to read a file
 
 
 @contextmanager
@@ -37,7 +43,9 @@ def whole_file(path: Path, *, durable: bool = True, shared: bool = False, replac
         if durable:
             sync(part)
         if replace:
-            part.replace(path)
+            _replace(part, path)
+        elif sys.platform == "win32":
+            part.rename(path)  # never replaces a file there, and needs no hard links
         else:
             path.hardlink_to(part)  # atomic like a rename, but fails if another process was faster
             part.unlink()
@@ -48,25 +56,81 @@ def whole_file(path: Path, *, durable: bool = True, shared: bool = False, replac
         sync(path.parent)
 
 
+def _replace(part: Path, path: Path) -> None:
+    """Rename a file over another. Windows refuses that while somebody reads the other one."""
+    if sys.platform == "win32":
+        deadline = time.monotonic() + _WINDOWS_REPLACE_SECONDS
+        while time.monotonic() < deadline:
+            with suppress(PermissionError):
+                part.replace(path)
+                return
+            time.sleep(_POLL_SECONDS)
+    part.replace(path)
+
+
 def lock_file(file: HasFileno, kind: Literal["exclusive", "shared", "none"], *, wait: bool = False) -> None:
     """Lock or unlock an open file, by flock as all releases do. A lock of another process raises BlockingIOError.
 
-    `wait`: wait for an exclusive lock instead. A system without flock refuses an exclusive lock by a UserError, so
-    nothing stands against a shared one there.
+    `wait`: wait for an exclusive lock instead. Forked children get neither the lock nor the file; if one tries to lock
+    it, that raises OSError.
+
+    Windows has only the exclusive lock. Shared ones guard against runs of courses, which are refused there.
     """
+    if is_dropped(file):
+        if kind == "none":
+            return
+        raise OSError(errno.EBADF, "it belongs to the process from which this one was forked")
+    keep_from_children(file)
     if kind == "shared":
         with suppress(ImportError):
             import fcntl  # noqa: PLC0415 - Windows has none; filelock has no shared flock
 
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         return
+    if sys.platform == "win32":
+        _lock_on_windows(file.fileno(), kind, wait=wait)
+        return
     require_posix("a run")
     import filelock  # noqa: PLC0415 - most commands lock nothing
 
     if kind == "none":
         filelock.unlock_descriptor(file.fileno())
-    elif not filelock.lock_descriptor(file.fileno(), blocking=wait, poll_interval=0.002):
+    elif not filelock.lock_descriptor(file.fileno(), blocking=wait, poll_interval=_POLL_SECONDS):
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+
+
+@contextmanager
+def locked(file: HasFileno, *, wait: bool = False) -> Iterator[None]:
+    """Hold the exclusive lock of an open file during the block; see `lock_file`.
+
+    Closing the file would not be enough: a child that was just forked holds it until its first turn on a CPU.
+    """
+    lock_file(file, "exclusive", wait=wait)
+    try:
+        yield
+    finally:
+        lock_file(file, "none")
+
+
+if sys.platform == "win32":
+    import msvcrt
+
+    def _lock_on_windows(descriptor: int, kind: Literal["exclusive", "none"], *, wait: bool) -> None:
+        position = os.lseek(descriptor, 0, os.SEEK_CUR)
+        os.lseek(descriptor, _WINDOWS_LOCK_BYTE, os.SEEK_SET)
+        try:
+            if kind == "none":
+                msvcrt.locking(descriptor, msvcrt.LK_UNLCK, 1)
+                return
+            while True:
+                with suppress(PermissionError):
+                    msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+                    return
+                if not wait:
+                    raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+                time.sleep(_POLL_SECONDS)
+        finally:
+            os.lseek(descriptor, position, os.SEEK_SET)
 
 
 def sync(path: Path) -> None:

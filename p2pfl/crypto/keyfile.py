@@ -9,8 +9,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pfl.atomic import lock_file, whole_file
+from p2pfl.atomic import locked, whole_file
 from p2pfl.errors import IdentityError
+from p2pfl.forks import forks_delayed, keep_from_children
 
 __all__ = ["open_to_lock", "read_secret", "try_to_lock", "write_secret"]
 
@@ -56,21 +57,28 @@ def _way_to_protect(path: Path) -> str:
 
 def open_to_lock(path: Path) -> BinaryIO:
     """Open a file in order to lock it. Network file systems lock only files that are open for writing."""
-    try:
-        return path.open("r+b")
-    except OSError:  # a read-only file system, where opening for reading is enough
-        return path.open("rb")
+    file: BinaryIO
+    with forks_delayed():
+        try:
+            file = path.open("r+b")
+        except OSError:  # a read-only file system, where opening for reading is enough
+            file = path.open("rb")
+        keep_from_children(file)
+    return file
 
 
 def try_to_lock(file: Path, held: ExitStack) -> bool:
-    """Lock a file until `held` is closed. Returns False if another process has locked it."""
-    handle = open_to_lock(file)
-    try:
-        lock_file(handle, "exclusive")
-    except BlockingIOError:
-        handle.close()
-        return False
-    held.enter_context(handle)
+    """Lock a file until `held` is closed. Returns False if another process has locked it.
+
+    Forked children do not get the lock.
+    """
+    with ExitStack() as opened:
+        handle = opened.enter_context(open_to_lock(file))
+        try:
+            opened.enter_context(locked(handle))
+        except BlockingIOError:
+            return False
+        held.enter_context(opened.pop_all())
     return True
 
 

@@ -1,7 +1,7 @@
 """Creates files and folders that only their owner can read, from the first moment, whatever the umask is.
 
 All data that p2pfl stores about a run uses this module. Files that the user names do not, such as `--html
-compare.html`.
+compare.html`. Windows has no such modes: there, a file gets the permissions of its folder.
 """
 
 from __future__ import annotations
@@ -9,8 +9,11 @@ from __future__ import annotations
 import logging
 import os
 import stat
+import sys
 from pathlib import Path
 from typing import BinaryIO, Literal
+
+from p2pfl.forks import forks_delayed, keep_from_children
 
 __all__ = ["close_to_others", "create_owned", "make_owned_folder", "open_owned", "write_owned"]
 
@@ -19,9 +22,12 @@ _FILE, _FOLDER, _OTHERS = 0o600, 0o700, 0o077
 
 
 def open_owned(path: Path, mode: Literal["wb", "ab"], buffering: int = -1) -> BinaryIO:
-    """Open a file for writing. An existing file is first made private. Raises OSError."""
+    """Open a file for writing. An existing file is first made private. Forked children do not get it. Raises OSError."""
     create_owned(path)
-    return path.open(mode, buffering)
+    with forks_delayed():
+        file = path.open(mode, buffering)
+        keep_from_children(file)
+    return file
 
 
 def write_owned(path: Path, content: bytes) -> None:
@@ -61,6 +67,8 @@ def close_to_others(folder: Path) -> None:
 
 
 def _close_to_others(path: Path) -> None:
+    if sys.platform == "win32":
+        return
     mode = stat.S_IMODE(path.stat().st_mode)
     if not mode & _OTHERS or not (path.is_file() or path.is_dir()):  # devices such as /dev/full are not changed
         return

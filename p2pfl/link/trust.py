@@ -10,14 +10,14 @@ import logging
 import os
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
 import orjson
 
-from p2pfl.atomic import whole_file
+from p2pfl.atomic import locked, whole_file
 from p2pfl.crypto.identity import Succession, is_peer_id, peer_id_of, short_id
 from p2pfl.errors import ConfigError, UntrustedPeer
 from p2pfl.link.address import is_loopback
@@ -435,14 +435,31 @@ def _read_pins(path: Path) -> dict[str, str]:
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
     """Lock a folder against changes by other processes. Creates it if necessary."""
-    from filelock import lock_descriptor  # noqa: PLC0415 - only nodes that pin need it
-
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     with ExitStack() as opened:
         try:
-            opened.callback(os.close, descriptor := os.open(folder, os.O_RDONLY))
-            lock_descriptor(descriptor, poll_interval=0.002)
+            opened.enter_context(_holding(folder, os.O_RDONLY))
         except OSError:  # Windows opens no folders, and network file systems lock only files that are open for writing
-            opened.callback(os.close, descriptor := os.open(folder / ".lock", os.O_RDWR | os.O_CREAT, 0o600))
-            lock_descriptor(descriptor, poll_interval=0.002)
+            opened.enter_context(_holding(folder / ".lock", os.O_RDWR | os.O_CREAT))
         yield
+
+
+@contextmanager
+def _holding(path: Path, flags: int) -> Iterator[None]:
+    """Open a file or a folder, and wait for its lock."""
+    with closing(_OpenPath(os.open(path, flags, 0o600))) as opened, locked(opened, wait=True):
+        yield
+
+
+class _OpenPath:
+    """A descriptor as an object, since Python's files cannot stand for a folder."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+        self._descriptor = -1

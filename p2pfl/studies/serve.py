@@ -22,6 +22,7 @@ from p2pfl.app.host.service.site_access import access_of
 from p2pfl.errors import P2pflError, UserError, require
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
+from p2pfl.link.tcp.sockets import start_unix_server
 from p2pfl.studies.approval_page import approval_page
 from p2pfl.studies.control import socket_address
 from p2pfl.studies.jobs import JobView
@@ -131,6 +132,6 @@ async def controlled(service: SiteService) -> AsyncIterator[None]:
 
     with socket_address(service.store.folder) as address:
         accept = service.node.spawn
-        server = await asyncio.start_unix_server(lambda *ends: accept(answer(*ends)), address, limit=_MAX_REQUEST)
+        server = await start_unix_server(lambda *ends: accept(answer(*ends)), address, limit=_MAX_REQUEST)
         with closing(server):
             yield

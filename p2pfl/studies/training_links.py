@@ -18,6 +18,7 @@ from typing import Any
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import LinkError, PeerUnreachable, RemoteError
 from p2pfl.link.encrypted.sealed import SealedLink
+from p2pfl.link.tcp.sockets import start_unix_server
 from p2pfl.link.web.punching import PunchedSocket
 from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.forwarding import wrapped
@@ -57,7 +58,7 @@ async def _listen(folder: Path, take: Callable[[int, _Stream], Awaitable[None]])
             writer.close()
 
     with socket_address(folder) as address:
-        return await asyncio.start_unix_server(accept, address, limit=_CHUNK)
+        return await start_unix_server(accept, address, limit=_CHUNK)
 
 
 class ChildTransport(WebSocketTransport):

@@ -21,7 +21,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from p2pfl.atomic import lock_file, sync, sync_descriptor, whole_file
+from p2pfl.atomic import locked, sync, sync_descriptor, whole_file
 from p2pfl.errors import JournalError, SessionsExceeded
 from p2pfl.journal.owned import create_owned, make_owned_folder
 
@@ -128,8 +128,7 @@ class SumRecord:
         try:
             make_owned_folder(self._path.parent)
             create_owned(self._path)
-            with self._path.open("r+b") as file:
-                lock_file(file, "exclusive", wait=True)
+            with self._path.open("r+b") as file, locked(file, wait=True):
                 former = self._path.with_name(f"{self._path.name}.old")
                 self._read_former(former)
                 self._catch_up(file)

@@ -16,7 +16,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 CORE = (
-    ("atomic", "bounds", "capacity", "errors", "moved", "offload", "text"),
+    ("atomic", "bounds", "capacity", "errors", "forks", "moved", "offload", "text"),
     ("wire", "crypto", "topology"),
     ("link",),
     ("node", "journal"),

@@ -14,7 +14,6 @@ from collections.abc import Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse, Script
 from p2pfl.app.client.arrivals import Arrivals
@@ -23,8 +22,7 @@ from p2pfl.app.host.service.process import loop_factory
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import Correction
-from p2pfl.errors import RunReplaced
-from p2pfl.host.forked_children import withhold
+from p2pfl.errors import RunReplaced, require_posix
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
 from p2pfl.learn.specs import TrainSpec
@@ -81,13 +79,12 @@ class ClientThread:
         self._closing: asyncio.Event
         self._arrivals: Arrivals
         self._lingering: asyncio.Task[None] | None = None
-        self._files = [options.identity or Path(".p2pfl")]
         self._began = Future[None]()
         self._thread = threading.Thread(target=self._serve, name="p2pfl client", daemon=True)
 
     def start(self) -> None:
         """Start the client. Its errors are items of the queue."""
-        withhold(self._locked)
+        require_posix("a course")
         self._thread.start()
         self._began.result()
         atexit.register(self.close)  # for programs that end without leaving the block
@@ -194,13 +191,8 @@ class ClientThread:
         self.neighbors = ()
 
     def _enter(self, entry: JoinedCourse) -> None:
-        self._files.append(entry.folder)
         self._arrivals.note_seat(trains=entry.seat in entry.trainers)
         self._items.put_nowait(entry)
-
-    def _locked(self) -> list[Path]:
-        """The files and folders that only this process may use."""
-        return self._files
 
     def _check(self, course: CourseText) -> None:
         self._weights.check(ArrayLayout(course.layout).shapes, course.frozen)

@@ -18,6 +18,7 @@ from p2pfl.app.terminal.options import Positional, Remainder
 from p2pfl.app.terminal.parser import parse
 from p2pfl.capacity import available_cpus
 from p2pfl.errors import CourseError, require
+from p2pfl.forks import handle_signals
 
 __all__ = ["launch_command"]
 
@@ -60,8 +61,7 @@ async def _launch(places: list[Launched], command: list[str]) -> None:
     """Run all scripts to their end. The first failure, or a signal, stops the others."""
     task = asyncio.current_task()
     assert task is not None
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    handle_signals(asyncio.get_running_loop(), (signal.SIGINT, signal.SIGTERM), task.cancel)
     try:
         async with asyncio.TaskGroup() as group:
             for place in places:

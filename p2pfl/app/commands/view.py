@@ -22,6 +22,7 @@ from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.app.terminal.shared_options import GoalOptions
 from p2pfl.errors import require
+from p2pfl.forks import handle_signals
 from p2pfl.host.status.routes import live_routes
 from p2pfl.host.token_file import new_token
 from p2pfl.link.address import Address, is_loopback, parse_address
@@ -72,9 +73,8 @@ async def _serve(where: Address, folders: Mapping[str, Path], chosen: list[str],
         token,
     )
     stop = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        with suppress(NotImplementedError):  # on Windows, Ctrl-C raises KeyboardInterrupt instead
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    with suppress(NotImplementedError):  # on Windows, Ctrl-C raises KeyboardInterrupt instead
+        handle_signals(asyncio.get_running_loop(), (signal.SIGINT, signal.SIGTERM), stop.set)
     with closing(await PagePort.open(where, Pages(routes=routes))) as port:
         url = f"{port.address}/live{f'?token={token}' * bool(token)}#{urlencode({'run': chosen}, doseq=True) or 'runs'}"
         sys.stdout.write(f"open {url}\nCtrl-C stops serving the page\n")

@@ -17,8 +17,9 @@ from p2pfl.app.terminal.parser import parse
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError
+from p2pfl.forks import handle_signals
 from p2pfl.node.access.contacts import CONTACTS, Contacts, FindContacts, relay_transport
-from p2pfl.node.access.invitation import RELAY_KEY
+from p2pfl.node.invitation import RELAY_KEY
 from p2pfl.node.events import PeerJoined
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -94,8 +95,7 @@ def relay_command(arguments: list[str]) -> int:
 async def _serve(node: RelayNode) -> None:
     with node.events() as events:
         async with node:
-            for number in (signal.SIGINT, signal.SIGTERM):
-                asyncio.get_running_loop().add_signal_handler(number, node.begin_stop)
+            handle_signals(asyncio.get_running_loop(), (signal.SIGINT, signal.SIGTERM), node.begin_stop)
             async for event in events:
                 sys.stdout.write(f"{event}\n")
                 sys.stdout.flush()

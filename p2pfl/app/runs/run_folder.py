@@ -49,7 +49,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.method_results import result_files
 from p2pfl.app.runs.reservation import LOG, reserved
 from p2pfl.atomic import lock_file, whole_file
-from p2pfl.errors import ConfigError, JournalError, P2pflError
+from p2pfl.errors import ConfigError, JournalError, P2pflError, require_posix
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.json_lines import Lines, RecentLines, object_of, rows_of
 from p2pfl.journal.ledger import LEDGER
@@ -275,6 +275,7 @@ class RunFolder:
 
         This comes first, so that files of a running process are never changed.
         """
+        require_posix("a run")
         self._clients: Lines | None = None  # few runs have any
         self._local: Lines | None = None
         self._log = self._opened(LOG, "a")

@@ -13,11 +13,13 @@ import math
 import os
 import socket
 import ssl
+import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.tcp.admission import Doorkeeper, Turned
+from p2pfl.link.tcp.sockets import NodeSocket
 
 __all__ = ["Door"]
 
@@ -69,10 +71,11 @@ class Door:
         sockets: list[socket.socket] = []
         try:
             for family, kind, protocol, _, address in dict.fromkeys(found):
-                each = socket.socket(family, kind, protocol)
+                each = NodeSocket(family, kind, protocol)
                 sockets.append(each)
                 each.setblocking(False)
-                each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                if sys.platform != "win32":  # there, a restart does not need it, and two nodes could share the port
+                    each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
                     each.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
                 each.bind(address)
@@ -87,6 +90,9 @@ class Door:
         """Accept no new connections. Existing ones stay open."""
         for task in (*self._accepting, *self._shaking, *self._leaving):
             task.cancel()
+        for each in self.sockets:
+            with suppress(OSError):  # only Linux allows it
+                each.shutdown(socket.SHUT_RDWR)  # frees the port even if a child was forked a moment ago
         for each in (*self.sockets, *self._accepted):
             self._close(each)
 

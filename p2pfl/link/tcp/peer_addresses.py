@@ -19,6 +19,7 @@ from p2pfl.errors import ConfigError, PeerUnreachable
 from p2pfl.link.address import PATH, Address, ip_of, is_loopback, parse_address
 from p2pfl.link.tcp.interfaces import is_own_address
 from p2pfl.link.tcp.port_signs import node_listens_at
+from p2pfl.link.tcp.sockets import socket_for
 
 __all__ = ["check_advertised", "guarded_socket", "heard_address", "is_heard_path", "resolve_heard", "why_not_own"]
 
@@ -64,9 +65,9 @@ def guarded_socket(*, near: bool) -> Callable[[tuple[Any, ...]], socket.socket]:
     """A socket factory for addresses from `getaddrinfo`. The factory raises OSError for those that are not allowed."""
 
     def make(found: tuple[Any, ...]) -> socket.socket:
-        family, kind, protocol, _, where = found
+        where = found[4]
         _check_resolved(Address(str(where[0]), where[1]), near)
-        return socket.socket(family, kind, protocol)
+        return socket_for(found)
 
     return make
 

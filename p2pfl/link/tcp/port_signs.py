@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import os
 import socket
 import sys
 import tempfile
@@ -16,6 +17,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from p2pfl.link.address import ip_of
+from p2pfl.link.tcp.sockets import NodeSocket
 
 __all__ = ["node_listens_at", "put_up_signs"]
 
@@ -30,14 +32,19 @@ def put_up_signs(bound: Iterable[socket.socket]) -> ExitStack:
     for host, port, *_ in (each.getsockname() for each in bound if _UNIX):
         try:
             name = _name(host, port)
-            sign = signs.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+            sign = signs.enter_context(NodeSocket(socket.AF_UNIX, socket.SOCK_DGRAM))
             if not _ABSTRACT:
                 Path(name).unlink(missing_ok=True)  # of a node that was killed
-                signs.callback(Path(name).unlink, missing_ok=True)
+                signs.callback(_take_down, Path(name), os.getpid())
             sign.bind(name)
         except OSError as error:
             log.info("other nodes of this host may need a relay to reach port %d: %s", port, error)
     return signs
+
+
+def _take_down(sign: Path, owner: int) -> None:
+    if os.getpid() == owner:  # a forked child leaves it to its parent
+        sign.unlink(missing_ok=True)
 
 
 def node_listens_at(host: str, port: int) -> bool:

@@ -19,6 +19,7 @@ import aiohttp
 from aiohttp import WSMsgType, web
 
 from p2pfl.errors import LinkClosed, LinkTruncated, RemoteProtocolError
+from p2pfl.forks import keep_from_children
 from p2pfl.link.base import CloseCode, error_of_close
 from p2pfl.wire.frame import OversizeError
 
@@ -64,7 +65,10 @@ class BinarySocket:
         # bytes that arrived right after the upgrade
         came = ws._reader is not None and bool(ws._reader._buffer or ws._reader.is_eof())
         self._shortcut = _Shortcut(self.transport, self._aiohttp, spare, passing=came)
-        tune(ws.get_extra_info("socket"))
+        connection = ws.get_extra_info("socket")
+        if connection is not None:
+            tune(connection)
+            keep_from_children(connection)  # an application's server may have accepted it
 
     @property
     def arriving(self) -> int:
@@ -78,6 +82,8 @@ class BinarySocket:
             self.transport.write(header + message)
         else:
             self.transport.writelines((header, message))
+            # Before Python 3.12.9 and 3.13.2, `writelines` never pauses the sender (CVE-2024-12254). This call does.
+            self.transport.set_write_buffer_limits(_WRITE_BUFFER)
         try:
             await self._aiohttp._drain_helper()  # returns at once unless the write buffer is full
         except (OSError, aiohttp.ClientError) as error:
@@ -207,6 +213,8 @@ class _Shortcut(asyncio.BufferedProtocol):
             self._buffer = self._spare.pop() if self._spare else memoryview(bytearray(_READ_BUFFER))
         elif not self._whole and self._begin + max(self._size, _HEADER) > len(self._buffer):
             self._make_room(self._buffer)
+        elif self._end == len(self._buffer):  # Windows' loop delivers the rest of a read even after a pause
+            self._make_room(self._buffer, is_in_use=True)
         return self._buffer[self._end :]
 
     def buffer_updated(self, nbytes: int) -> None:
@@ -217,7 +225,7 @@ class _Shortcut(asyncio.BufferedProtocol):
             # frees the buffer, or a hundred peers that answer at once would need a hundred buffers
             self._whole.append(bytes(self._whole.pop()))
             self._give_back()
-        elif self._whole and self._buffer is not None and self._end == len(self._buffer):
+        elif self._whole and self._buffer is not None and self._end == len(self._buffer) and not self._paused:
             self._paused = True
             self._transport.pause_reading()
         if self._whole or self._passing:
@@ -256,11 +264,14 @@ class _Shortcut(asyncio.BufferedProtocol):
             self._begin, self._size = end, 0
         return True
 
-    def _make_room(self, buffer: memoryview) -> None:
-        """Move the incomplete frame to the start of the buffer, or into a larger one if necessary."""
+    def _make_room(self, buffer: memoryview, *, is_in_use: bool = False) -> None:
+        """Move the incomplete frame to the start of the buffer, or into a new one if necessary.
+
+        `is_in_use`: the buffer has messages that nobody has received yet.
+        """
         under_way = buffer[self._begin : self._end]
-        if self._size > len(buffer):
-            buffer = self._buffer = memoryview(bytearray(self._size))
+        if is_in_use or self._size > len(buffer):
+            buffer = self._buffer = memoryview(bytearray(max(self._size, _READ_BUFFER)))
         buffer[: len(under_way)] = under_way
         self._begin, self._end = 0, len(under_way)
 

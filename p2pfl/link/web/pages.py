@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import ssl
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -100,6 +101,8 @@ async def open_port(
 
 def system_words(error: OSError) -> str:
     """The system's message for an error. asyncio's own message repeats the address and hides the reason."""
+    if sys.platform == "win32" and error.strerror:  # its numbers for sockets are unknown to `os.strerror`
+        return error.strerror.rstrip(".")
     return os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
 
 

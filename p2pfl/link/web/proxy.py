@@ -12,12 +12,14 @@ import os
 import re
 import socket
 from contextlib import suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from urllib.parse import unquote, urlsplit
 
 from p2pfl.errors import ConfigError, PeerUnreachable
 from p2pfl.link.address import Address, is_loopback
+from p2pfl.link.tcp.sockets import connect_to
 from p2pfl.link.web.pages import system_words
 
 __all__ = ["HttpProxy", "ProxyFailed", "proxy_for"]
@@ -44,18 +46,18 @@ class HttpProxy:
         if self.login:
             lines.append(f"Proxy-Authorization: Basic {base64.b64encode(self.login.encode()).decode()}")
         try:
-            reader, writer = await asyncio.open_connection(self.address.host, self.address.port, limit=_MAX_ANSWER)
+            connection = await connect_to(self.address.host, self.address.port)
         except OSError as error:
             raise self.failure(target, f"cannot be reached ({system_words(error)})") from error
-        try:
-            writer.write("\r\n".join((*lines, "", "")).encode())
-            # no bytes follow the answer, because the dialling end of a link speaks first
-            self._check(target, await reader.readuntil(b"\r\n\r\n"))
-            return socket.socket(fileno=socket.dup(writer.get_extra_info("socket").fileno()))
-        except (OSError, EOFError, asyncio.LimitOverrunError) as error:
-            raise self.failure(target, "gave no complete answer") from error
-        finally:
-            writer.transport.abort()
+        with ExitStack() as on_failure:
+            on_failure.enter_context(connection)
+            try:
+                answer = await _ask(connection, "\r\n".join((*lines, "", "")).encode())
+            except (OSError, EOFError) as error:
+                raise self.failure(target, "gave no complete answer") from error
+            self._check(target, answer)
+            on_failure.pop_all()
+        return connection
 
     def _check(self, target: Address, answer: bytes) -> None:
         if (found := _STATUS.match(answer)) is None:
@@ -73,6 +75,22 @@ class HttpProxy:
     def failure(self, target: Address, what: str, mend: str = "correct HTTPS_PROXY") -> ProxyFailed:
         """The error for something that the proxy did. It never contains the login."""
         return ProxyFailed(f"{target}: the proxy {self.address.label} {what}; {mend}, or add {target.host} to NO_PROXY")
+
+
+async def _ask(connection: socket.socket, request: bytes) -> bytes:
+    """Send a request, and read the head of the answer. Raises OSError, and EOFError if it is cut off or too long.
+
+    No bytes follow the head, because the dialling end of a link speaks first.
+    """
+    loop = asyncio.get_running_loop()
+    await loop.sock_sendall(connection, request)
+    answer = b""
+    while b"\r\n\r\n" not in answer:
+        part = await loop.sock_recv(connection, _MAX_ANSWER)
+        if not part or len(answer) > _MAX_ANSWER:
+            raise EOFError
+        answer += part
+    return answer
 
 
 def proxy_for(target: Address) -> HttpProxy | None:

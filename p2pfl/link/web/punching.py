@@ -12,8 +12,10 @@ import socket
 from contextlib import ExitStack, suppress
 
 from p2pfl.errors import LinkTruncated, PeerUnreachable
+from p2pfl.forks import keep_from_children
 from p2pfl.link.address import Address
 from p2pfl.link.base import CloseCode, error_of_close
+from p2pfl.link.tcp.sockets import NodeSocket
 from p2pfl.link.web.binary import CLOSE_SECONDS, MAX_MESSAGE, tune
 
 __all__ = ["PunchedSocket", "punch"]
@@ -37,7 +39,7 @@ async def punch(local: Address, remote: Address, seconds: float) -> PunchedSocke
 
 async def _connect(local: Address, remote: Address) -> PunchedSocket:
     with ExitStack() as on_failure:
-        connection = on_failure.enter_context(socket.socket(socket.AF_INET6 if ":" in local.host else socket.AF_INET))
+        connection = on_failure.enter_context(NodeSocket(socket.AF_INET6 if ":" in local.host else socket.AF_INET))
         connection.setblocking(False)
         tune(connection)
         connection.bind((local.host, local.port))
@@ -53,6 +55,8 @@ class PunchedSocket:
         self.arriving = 0
         self._reader = reader
         self._writer = writer
+        if (connection := writer.get_extra_info("socket")) is not None:
+            keep_from_children(connection)
 
     async def send(self, message: bytes | bytearray) -> None:
         """See MessageSocket."""

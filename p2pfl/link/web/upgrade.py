@@ -17,6 +17,7 @@ from p2pfl.errors import HandshakeFailed, LinkError, LinkFault, LinkRefused, Pee
 from p2pfl.link.address import Address
 from p2pfl.link.encrypted.handshake import Versions, choose_subprotocol, offered_subprotocols
 from p2pfl.link.tcp.peer_addresses import guarded_socket, resolve_heard
+from p2pfl.link.tcp.sockets import connect_to, socket_for
 from p2pfl.link.web.binary import CLOSE_SECONDS, MAX_MESSAGE
 from p2pfl.link.web.pages import system_words
 from p2pfl.link.web.proxy import HttpProxy, ProxyFailed, proxy_for
@@ -45,7 +46,7 @@ class Upgrade:
         tls = (given or TlsSettings()).client_context() if target.tls else None
         if tls is not None:
             tls.check_hostname = named
-        sockets = None if near is None else guarded_socket(near=near)
+        sockets = socket_for if near is None else guarded_socket(near=near)
         redirects = aiohttp.TraceConfig()
         redirects.on_request_redirect.append(self._refuse_redirect)
         self.session = aiohttp.ClientSession(
@@ -106,16 +107,14 @@ class _ProxyConnector(aiohttp.BaseConnector):
     async def _create_connection(self, req: aiohttp.ClientRequest, traces: object, timeout: object) -> ResponseHandler:  # noqa: ASYNC109 - as in aiohttp
         target, tls = self._target, self._tls
         name = None if tls is None else target.host
-        connect = self._loop.create_connection
         try:
             if self._near is not None:  # the proxy would resolve a peer's name without any check
                 target = await resolve_heard(target, near=self._near)
             if proxy_for(target) is None:
-                made = await connect(self._factory, target.host, target.port, ssl=tls, server_hostname=name)
+                connection = await connect_to(target.host, target.port)
             else:
-                made = await connect(
-                    self._factory, sock=await self._proxy.connect(target), ssl=tls, server_hostname=name
-                )
+                connection = await self._proxy.connect(target)
+            made = await self._loop.create_connection(self._factory, sock=connection, ssl=tls, server_hostname=name)
         except ssl.SSLError as error:
             raise aiohttp.ClientConnectorSSLError(req.connection_key, error) from error
         except socket.gaierror as error:
@@ -145,7 +144,10 @@ def _unconnected(target: Address, error: OSError) -> LinkError:
             "lasts, enable TLS 1.3 in the proxy or load balancer there"
         )
     remedy = "check that the node is running there, and the port"
-    return PeerUnreachable(f"{target}: {system_words(error)}", remedy=remedy, fault=_FAULTS.get(error.errno))
+    fault = _FAULTS.get(error.errno)
+    if isinstance(error, ConnectionRefusedError):  # Windows' loop gives it another number
+        fault = "refused"
+    return PeerUnreachable(f"{target}: {system_words(error)}", remedy=remedy, fault=fault)
 
 
 def _declined(target: Address, error: aiohttp.WSServerHandshakeError, versions: Versions) -> LinkError:

@@ -28,11 +28,15 @@ from p2pfl.app.terminal.early_stop import sigterm_restored
 from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.errors import P2pflError, RunReplaced
+from p2pfl.forks import handle_signals
 from p2pfl.host.duplicate_identity import HostNode, TwinGuard
-from p2pfl.host.folder_identities import KeyOwner
+from p2pfl.app.host.service.folder_identities import KeyOwner
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.isolation_timeout import isolated
-from p2pfl.host.link_options import TransportType, make_transport
+from p2pfl.host.addresses import HostAddresses
+from p2pfl.host.host import open_host
+from p2pfl.host.known_addresses import dial_remembered
+from p2pfl.host.link_options import TransportType, own_identity
 from p2pfl.host.rendezvous import Rendezvous
 from p2pfl.host.version_info import own_software
 from p2pfl.link.address import Address, is_loopback, parse_address
@@ -69,43 +73,30 @@ class NodeProcess:
 
         Raises UserError for addresses, keys, trust policies and certificates that cannot work.
         """
-        relays = options.relays
-        for address in (*options.listen, *options.advertise, *options.peers, *relays):
-            parse_address(address)  # the node would dial an invalid address for ever
-        for address in (*options.peers, *relays):
-            proxy_for(parse_address(address))  # the same for an invalid proxy
-        for address in options.advertise:
-            check_advertised(address, name="--advertise")
+        addresses = _addresses(options)
+        addresses.check("--advertise")
         self._options = options
         self._previews = isinstance(options, SiteOptions) and options.dry_run
         self._resumes = resumes and not self._previews
         quiet = options.logs.log == "json"
         self.display = Display(as_json=options.json, total=0, quiet=quiet, bar=bar, verbose=options.verbose)
-        self._twins = TwinGuard()
-        caps = {**self._twins.caps, **REVISIONS}
-        transport, held = make_transport(options, _key_owner(options, data), caps, transport_type)
+        security = options.security()
+        identity, held = own_identity(options.identity, _key_owner(options, data))
         with held:  # releases the identity if the node cannot be made
-            fresh, who = options.fresh, transport.peer_id
+            fresh, who = options.fresh, identity.peer_id
             self._remembered = {} if fresh else remembered(options.runs, who, options.run, options.peers)
-            self.node = HostNode(
-                transport=transport,
-                listen=options.listen,
-                peers=[address for address in options.peers if address not in relays],
-                name=options.name,
-                advertise=options.advertise,
-                # quick redials, because a whole round may wait for one link
-                settings=NodeSettings(steady_seconds=5.0, quick_redials=120, hole_punching=options.hole_punching),
+            self._host = open_host(
+                identity, security, addresses, name=options.name, caps=REVISIONS, transport_type=transport_type
             )
-            self.node.dispatch.expecting = True  # this node learns its role from its peers
+            self.node = self._host.node
             self.node.dispatch.private = (Exception,)
-            self.probed = Probed(self.node, own_software())
-            self.node.add(self._twins, self.probed)
-            self._access = SiteAccess(self.node, options, relays)
+            self.probed = self._host.probed
+            self._access = SiteAccess(self.node, options, addresses.relays)
             held.callback(self._access.close)
-            self._rendezvous = Rendezvous(self.node, options) if options.finds_peers else None
-            self._monitor = Monitor(self.node, options.monitor, options.runs, proxied=_proxied(options))
+            is_proxied = addresses.is_proxied(has_certificate=security.has_certificate)
+            self._monitor = Monitor(self.node, options.monitor, options.runs, proxied=is_proxied)
             self.board = self._monitor.board
-            transport.pages = self._monitor.pages
+            self._host.serve(self._monitor.pages)
             self._held = held.pop_all()
 
     def close(self) -> None:
@@ -121,9 +112,8 @@ class NodeProcess:
             self.node.observe(narrator)
             watching = asyncio.create_task(self._watch(events))
             try:
-                async with self._monitor, self.node as node, self._monitor.up():
-                    for address, owner in self._remembered.items():
-                        node.dialler.want_address(address, heard=True, owner=owner)
+                async with self._monitor, self._host.running(lambda: self._access.run) as node, self._monitor.up():
+                    dial_remembered(node, self._remembered)
                     self.display.line(f"peer id {node.id}")
                     self.display.row("node", id=node.id, addresses=node.addresses, metrics=self._monitor.where)
                     if self._monitor.where:
@@ -144,9 +134,7 @@ class NodeProcess:
     def _guarded(self, node: Node) -> AbstractAsyncContextManager[None]:
         """End a block if the node is alone for too long, has a twin, or is removed from the course."""
         alone = partial(isolated, node, self._options.patience_seconds, resuming=bool(self._remembered))
-        dialled = partial(self._twins.dialled, node, self._options.peers)
-        meeting = [partial(self._rendezvous.watch, lambda: self._access.run)] if self._rendezvous else []
-        return interrupted_by(alone, self._twins.proven, dialled, self._access.watch, *meeting)
+        return interrupted_by(alone, self._host.trouble, self._access.watch)
 
     async def _watch(self, events: Any) -> None:
         patience = Patience()
@@ -167,10 +155,10 @@ class NodeProcess:
             self.display.line(f"live page http{'s' * port.tls}://{Address(host, port.port).label}/live{query}")
 
 
-def _proxied(options: ProcessOptions) -> bool:
-    """Whether the node advertises an address that only a proxy can serve: one with TLS, or one for a local port."""
-    local = any(is_loopback(parse_address(address).host) for address in options.listen)
-    return any(local or (parse_address(address).tls and not options.tls_cert) for address in options.advertise)
+def _addresses(options: ProcessOptions) -> HostAddresses:
+    return HostAddresses(
+        options.listen, options.advertise, options.peers, options.relays, options.discover, options.hole_punching
+    )
 
 
 def _key_owner(options: ProcessOptions, data: str) -> KeyOwner:
@@ -270,10 +258,9 @@ async def _with_signals(program: HostProgram, *, supervised: bool = False) -> Ru
             work.cancel()
         asked.add(sender)
 
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stop, "user")
+    handle_signals(loop, (signal.SIGINT, signal.SIGTERM), partial(stop, "user"))
     if supervised:
-        loop.add_signal_handler(PASSED_ON, stop, "supervisor")
+        handle_signals(loop, (PASSED_ON,), partial(stop, "supervisor"))
     try:
         return await program.run()
     except asyncio.CancelledError:

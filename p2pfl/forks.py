@@ -1,0 +1,162 @@
+"""Keeps a node's locks, sockets and signal handlers from forked children, such as the workers of a DataLoader.
+
+A child with these would keep the node's folder and port in use, hide its death from its peers, and pass its own SIGTERM
+on to the node. So each is recorded where it is made, and one hook drops them all in the child.
+
+The child's descriptors are replaced by /dev/null, and not closed. Its copies of the Python objects then stay valid, and
+nothing that they do, such as a flush, an unlock or a shutdown, reaches the parent.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import cache
+from typing import TYPE_CHECKING
+from weakref import ref
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+    from _typeshed import HasFileno
+
+__all__ = ["forks_delayed", "handle_signals", "is_dropped", "keep_from_children"]
+
+
+@dataclass(slots=True)
+class _Descriptor:
+    """An open file or socket of a node."""
+
+    owner: Callable[[], HasFileno | None]
+    inode: tuple[int, int]
+    is_dropped: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _SignalHandler:
+    """A handler of ours. It lasts until its loop is closed, or the user sets another."""
+
+    loop: ref[AbstractEventLoop]
+    installed: object
+
+
+# The system reuses the lowest free numbers, so this has no more entries than the process had open files at its peak.
+_descriptors: dict[int, _Descriptor] = {}
+_handlers: dict[int, _SignalHandler] = {}
+_blocked: dict[int, set[int]] = {}  # for each thread that is forking, the signals that we have blocked
+_lock = threading.RLock()
+
+
+@contextmanager
+def forks_delayed() -> Iterator[None]:
+    """Let other threads fork only after the block, so that no child gets a descriptor before it is recorded."""
+    with _lock:
+        _install_hook()
+        yield
+
+
+def keep_from_children(owner: HasFileno) -> None:
+    """Drop an open file or socket in every child that is forked before it is closed."""
+    number = owner.fileno()
+    if not hasattr(os, "fork") or number < 0:
+        return
+    with forks_delayed():
+        _descriptors[number] = _Descriptor(_reference_to(owner), _inode_of(number))
+
+
+def is_dropped(owner: HasFileno) -> bool:
+    """Whether this process is a forked child, in which this file or socket has been dropped."""
+    found = _descriptors.get(owner.fileno())
+    return found is not None and found.is_dropped and found.owner() is owner
+
+
+def handle_signals(loop: AbstractEventLoop, numbers: Iterable[int], handler: Callable[[], object]) -> None:
+    """Handle signals on a loop until it is closed. A forked child reacts to them as a new Python process does.
+
+    Raises NotImplementedError on Windows.
+    """
+    with forks_delayed():
+        for number in numbers:
+            loop.add_signal_handler(number, handler)
+            _handlers[number] = _SignalHandler(ref(loop), signal.getsignal(number))
+
+
+def _reference_to(owner: HasFileno) -> Callable[[], HasFileno | None]:
+    """A reference that keeps nothing open."""
+    try:
+        return ref(owner)
+    except TypeError:  # a transport's view of its socket, which the transport closes in any case
+        return lambda: owner
+
+
+def _inode_of(number: int) -> tuple[int, int]:
+    status = os.fstat(number)
+    return status.st_dev, status.st_ino
+
+
+# -- the hook ----------------------------------------------------------------------------------------------------------
+
+
+@cache
+def _install_hook() -> None:
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=_begin_fork, after_in_parent=_end_fork, after_in_child=_start_child)
+
+
+def _begin_fork() -> None:
+    """Block our signals: one that reached the child before its hook would be passed on to the parent's loop."""
+    _lock.acquire()
+    ours = set(_handlers)
+    _blocked[threading.get_ident()] = ours - signal.pthread_sigmask(signal.SIG_BLOCK, ours)
+
+
+def _end_fork() -> None:
+    blocked = _blocked.pop(threading.get_ident(), None)
+    if blocked is not None:  # otherwise the hook was installed while this fork was under way
+        _lock.release()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
+
+
+def _start_child() -> None:
+    try:
+        _drop_handlers()
+        _drop_descriptors()
+    finally:
+        _end_fork()
+
+
+def _drop_handlers() -> None:
+    for number, handler in _handlers.items():
+        loop = handler.loop()
+        if loop is None or loop.is_closed():
+            continue
+        signal.set_wakeup_fd(-1)
+        if signal.getsignal(number) is not handler.installed:
+            continue
+        if number == signal.SIGINT:
+            signal.signal(number, signal.default_int_handler)
+        else:
+            signal.signal(number, signal.SIG_DFL)
+    _handlers.clear()
+
+
+def _drop_descriptors() -> None:
+    still_open = [number for number in _descriptors if _is_open(number)]
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for number in still_open:
+        os.dup2(nothing, number, inheritable=False)
+        _descriptors[number].is_dropped = True
+    os.close(nothing)
+
+
+def _is_open(number: int) -> bool:
+    """Whether a number still stands for what was recorded. After a close, it may belong to a file of the user."""
+    descriptor = _descriptors[number]
+    owner = descriptor.owner()
+    with suppress(OSError, ValueError):  # a closed file has no number
+        return owner is not None and owner.fileno() == number and _inode_of(number) == descriptor.inode
+    return False

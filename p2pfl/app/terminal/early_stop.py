@@ -1,15 +1,14 @@
-"""Lets SIGTERM end a node that is not running yet."""
+"""Lets SIGTERM end a node that is not running yet. This module loads before all slow ones."""
 
 from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
+from typing import NoReturn
 
 from p2pfl.app.terminal.exit_codes import Exit
 
-__all__ = ["exit_on_sigterm", "sigterm_restored"]
+__all__ = ["exit_on_sigterm", "exits_on_sigterm"]
 
 
 def exit_on_sigterm() -> None:
@@ -18,15 +17,13 @@ def exit_on_sigterm() -> None:
     Without a handler, the system would drop the signal in process 1 of a container. A node that is loading has no
     peer to say goodbye to, and its files survive an end at any moment.
     """
-    signal.signal(signal.SIGTERM, lambda number, frame: os._exit(Exit.DONE))
+    signal.signal(signal.SIGTERM, _exit)
 
 
-@contextmanager
-def sigterm_restored() -> Iterator[None]:
-    """Bring the handler of SIGTERM back after the block, since an event loop that closes leaves none."""
-    before = signal.getsignal(signal.SIGTERM)
-    try:
-        yield
-    finally:
-        if callable(before):
-            signal.signal(signal.SIGTERM, before)
+def exits_on_sigterm() -> bool:
+    """Whether `exit_on_sigterm` is in force."""
+    return signal.getsignal(signal.SIGTERM) is _exit
+
+
+def _exit(number: int, frame: object) -> NoReturn:
+    os._exit(Exit.DONE)

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from p2pfl.app.host.service.contact import remembered
+from p2pfl.app.host.service.event_loop import run_until_stopped
 from p2pfl.app.host.service.logs import StderrLog
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
@@ -24,7 +25,6 @@ from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.runs.run_folder import RunFolder, read_mark
 from p2pfl.app.status.monitor import Monitor
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.terminal.early_stop import sigterm_restored
 from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.errors import P2pflError, RunReplaced
@@ -205,8 +205,8 @@ def run_program(
                 program = make(options)
                 log.follow(program.node)
                 try:
-                    with sigterm_restored(), asyncio.Runner(loop_factory=loop_factory(options.loop)) as runner:
-                        folder = runner.run(_with_signals(program, supervised=supervised))
+                    work = _with_signals(program, supervised=supervised)
+                    folder = run_until_stopped(work, loop_factory(options.loop))
                     if folder is None or not _goes_on(folder, more):
                         break
                     options = replace(options, fresh=False)

@@ -1,0 +1,56 @@
+"""Runs the event loop of a node's process, so that a request to stop works before, in and after it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, NoReturn, TypeVar
+
+from p2pfl.app.terminal.early_stop import exit_on_sigterm, exits_on_sigterm
+from p2pfl.app.terminal.exit_codes import Exit
+
+__all__ = ["run_until_stopped"]
+
+ResultT = TypeVar("ResultT")
+
+_THREADS_SECONDS = 2.0  # for abandoned threads; with the goodbye, that stays below the 10 s after which Docker kills
+
+
+def run_until_stopped(
+    main: Coroutine[Any, Any, ResultT | None], loop_factory: Callable[[], asyncio.AbstractEventLoop]
+) -> ResultT | None:
+    """`asyncio.run` for a coroutine that returns None if nothing is left to do, as after a request to stop.
+
+    A thread that still loads data or a model cannot be cancelled. A node's own process then ends without it.
+    """
+    is_own_process = exits_on_sigterm()
+    try:
+        with asyncio.Runner(loop_factory=loop_factory) as runner:
+            result = runner.run(main)
+            if result is None and is_own_process:
+                _close_or_exit(runner)
+            return result
+    finally:
+        if is_own_process:  # a closed loop leaves no handler, and the node may load again for another run
+            exit_on_sigterm()
+
+
+def _close_or_exit(runner: asyncio.Runner) -> None:
+    timer = threading.Timer(_THREADS_SECONDS, _exit)
+    timer.start()
+    try:
+        runner.close()
+    finally:
+        timer.cancel()
+        timer.join()
+
+
+def _exit() -> NoReturn:
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        with suppress(OSError):
+            stream.flush()
+    os._exit(Exit.DONE)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from p2pfl.app.status.slow_peers import SlowPeers
-from p2pfl.group.census import PeerCensus
+from p2pfl.group.status.census import PeerCensus
 from p2pfl.node.node import Node
 
 __all__ = ["PeerWatch", "seat_name"]

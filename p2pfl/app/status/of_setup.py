@@ -10,7 +10,7 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.status.census import PeerWatch
 from p2pfl.app.status.facts import CourseFacts
-from p2pfl.group.census import PeerCensus
+from p2pfl.group.status.census import PeerCensus
 from p2pfl.node.node import Node
 from p2pfl.node.seats import peer_at, was_linked
 from p2pfl.rounds.endless import planned_rounds

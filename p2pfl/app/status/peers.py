@@ -10,7 +10,7 @@ from itertools import islice
 
 from p2pfl.app.status.rounds import MAX_MEMBERS, RoundTracker
 from p2pfl.errors import LinkFault
-from p2pfl.group.census import PeerCensus
+from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.status.seat_history import SeatHistory
 from p2pfl.host.status.status import MemberState, MemberStatus, Turnover
 from p2pfl.link.encrypted.sealed import SealedLink

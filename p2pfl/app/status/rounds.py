@@ -13,7 +13,7 @@ from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews, TurnoverLog
 from p2pfl.group.agreement.events import LeaderElected
-from p2pfl.group.census import PeerCensus
+from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.status.elements import DrawnResult
 from p2pfl.host.status.seat_history import SeatHistory
 from p2pfl.host.status.words import short

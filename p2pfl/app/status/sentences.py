@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from p2pfl.app.status.curve import metric_title
 from p2pfl.app.status.facts import CourseFacts
-from p2pfl.group.census import PeerCensus
+from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.status.status import MemberStatus, NodeStatus, Phrase
 from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
 

@@ -22,7 +22,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import FitJob
-from p2pfl.group.census import PeerCensus
+from p2pfl.group.status.census import PeerCensus
 from p2pfl.journal.json_lines import rows_of
 from p2pfl.learn.params import model_hash
 from p2pfl.node.events import Waiting

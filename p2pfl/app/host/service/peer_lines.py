@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.words import measured
-from p2pfl.group.census import PeerCensus
+from p2pfl.group.status.census import PeerCensus
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.naming import seat_called
 from p2pfl.node.node import Node

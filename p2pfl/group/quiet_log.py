@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import sys
 from collections.abc import Callable, Collection
 
-from p2pfl.link.ways import shown
 from p2pfl.node.events import (
     Event,
     HandlerFailed,
     Observer,
+    PeerJoined,
     PeerLost,
     PeerRefused,
     PeerUnreached,
     UpdateMissing,
     Waiting,
 )
+from p2pfl.node.naming import called, without_ids
 from p2pfl.node.node import Node
+from p2pfl.node.outages import Outages
 from p2pfl.node.waiting import Patience
 
 __all__ = ["QuietLog"]
@@ -30,60 +34,113 @@ _MAX_REFUSALS = 100
 class QuietLog(Observer):
     """Hosts start, die and return at any time, so a failed dial is a warning only once a wait has become long.
 
-    Python prints warnings even if a program has not set up logging. All other events keep their levels.
+    Python prints warnings even if a program has not set up logging. If they go to a terminal, somebody is watching:
+    then a wait for a missing host is a warning at once, and so are the loss of a peer and its return. All other events
+    keep their levels.
     """
 
     def __init__(self, node: Node, listed: Collection[str], is_member: Callable[[], bool]) -> None:
         self._is_member = is_member
         self._node = node
         self._listed = listed
+        self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
         self._patience = Patience()
-        self._unreached: dict[str, str] = {}  # the latest reason, by listed address
-        self._warned_of: dict[str, str] = {}  # the same, as it was logged
+        self._warning_patience = Patience()
+        self._outages = Outages(node, lambda address: address in listed)
+        self._waits: list[Waiting] = []  # those of one report, which share a line
+        self._untold: dict[str, PeerUnreached] = {}  # by listed address: causes that are told with the next long wait
+        self._gone: set[str] = set()  # the ids of the peers whose loss was a warning
         self._refusals: set[str] = set()
 
     def push(self, event: Event) -> None:
+        is_news = self._outages.tells(event)
         match event:
             case HandlerFailed():  # it is logged anyway, with its traceback
                 pass
+            case PeerUnreached() | PeerRefused() if not is_news:
+                self._log(logging.DEBUG, event)
             case PeerUnreached():
-                log.info("%s", event)
-                if event.address in self._listed:
-                    self._unreached[event.address] = event.reason
-            case UpdateMissing(cause="lost"):
-                log.info("%s", event)
+                self._unreached(event)
             case PeerRefused():
                 self._refused(event)
-            case Waiting() if event.seconds >= (_STEP_SECONDS if self._is_member() else _JOINING_SECONDS):
-                self._warn(event)
+            case PeerLost():
+                self._lost(event)
+            case PeerJoined(peer) if peer in self._gone:
+                self._gone.remove(peer)
+                log.warning("%s is back", called(peer, self._node.members) or peer[:10])
+            case UpdateMissing(cause="lost"):
+                self._log(logging.INFO, event)
             case Waiting():
-                log.log(event.level, "%s", event)
+                self._collect(event)
+            case _ if self._patience.tells(event):
+                self._log(event.level, event)
             case _:
-                log.log(event.level if self._patience.tells(event) else logging.DEBUG, "%s", event)
-        if isinstance(event, PeerLost):
-            self._forget(event.peer)
+                self._log(logging.DEBUG, event)
+
+    def _log(self, level: int, event: Event) -> None:
+        if log.isEnabledFor(level):
+            log.log(level, "%s", without_ids(event, self._node.members))
+
+    def _unreached(self, event: PeerUnreached) -> None:
+        is_listed = event.address in self._listed
+        if is_listed and self._is_terminal:
+            self._log(logging.WARNING, event)
+            return
+        self._log(logging.INFO, event)
+        if is_listed and event.fault == "other":  # the line of the wait has the other causes
+            self._untold[event.address] = event
 
     def _refused(self, event: PeerRefused) -> None:
         """A refused host keeps dialling, so each reason is a warning once."""
         is_new = event.reason not in self._refusals and len(self._refusals) < _MAX_REFUSALS
         if is_new:
             self._refusals.add(event.reason)
-        log.log(logging.WARNING if is_new else logging.INFO, "%s", event)
+        self._log(logging.WARNING if is_new else logging.INFO, event)
 
-    def _warn(self, wait: Waiting) -> None:
-        if not self._patience.tells(wait):
-            return
-        log.warning("%s", wait)
+    def _lost(self, event: PeerLost) -> None:
+        node = self._node
+        for address, answered in node.dialler.answered.items():
+            if answered == event.peer:  # it has been linked since that failure
+                self._untold.pop(address, None)
+        is_member = node.members.seat_of(event.peer) is not None
+        has_died = node.is_running and not node.peer(event.peer).has_left
+        if self._is_terminal and is_member and has_died:
+            self._gone.add(event.peer)
+            self._log(logging.WARNING, event)
+        else:
+            self._log(event.level, event)
+
+    def _collect(self, wait: Waiting) -> None:
+        if not self._waits:
+            asyncio.get_running_loop().call_soon(self._tell_waits)
+        self._waits.append(wait)
+
+    def _tell_waits(self) -> None:
+        """Tell all waits in one line. The latest comes first, since the earlier ones usually follow from it."""
+        waits = sorted(self._waits, key=lambda wait: wait.seconds)
+        self._waits = []
+        longest = waits[-1]  # it sets the pace of the lines, since the others come and go
+        wait = Waiting(", and for ".join(dict.fromkeys(wait.what for wait in waits)), longest.seconds)
+        if not self._is_warning(longest.seconds):
+            self._log(logging.INFO if self._patience.tells(longest) else logging.DEBUG, wait)
+        elif self._warning_patience.tells(longest):
+            log.warning("%s", self._outages.line(wait))
+            self._tell_causes()
+
+    def _is_warning(self, seconds: float) -> bool:
+        if not self._is_member():
+            return self._is_terminal or seconds >= _JOINING_SECONDS
+        if seconds >= _STEP_SECONDS:
+            return True
+        if not self._is_terminal:
+            return False
+        # a member that answers its pings may simply be training
+        return bool(self._outages.silent()) or self._outages.has_lost_peer(seconds + _STEP_SECONDS)
+
+    def _tell_causes(self) -> None:
         answered = self._node.dialler.answered
         linked = {peer.id for peer in self._node.peers}
-        for address, reason in self._unreached.items():
-            if answered.get(address) not in linked and self._warned_of.get(address) != reason:
-                self._warned_of[address] = reason
-                log.warning("no link to %s: %s", shown(address), reason)
-
-    def _forget(self, peer_id: str) -> None:
-        """The earlier reasons are outdated, since this peer has been linked."""
-        for address, answered in self._node.dialler.answered.items():
-            if answered == peer_id:
-                self._unreached.pop(address, None)
-                self._warned_of.pop(address, None)
+        for address, failure in self._untold.items():
+            if answered.get(address) not in linked:
+                self._log(logging.WARNING, failure)
+        self._untold.clear()

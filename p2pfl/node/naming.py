@@ -93,15 +93,15 @@ def peer_name(event: Event, members: Membership) -> str:
 
 def with_name(event: Event, members: Membership) -> str:
     """The line of an event, as in "Kiel (0123456789) is gone"."""
-    line = _with_seats_named(event, members)
+    sentence = _with_seats_named(event, members)
     peer_id = str(getattr(event, "peer", ""))
     if isinstance(event, PeerUnreached):  # through a relay, its address begins with the start of an id
         start = event.address.partition(" ")[0]
         peer_id = next((member.id for member in members if member.id[:10] == start), "")
     name = plain(known_name(peer_id, members))
     if not name or isinstance(event, PeerNamed):
-        return line
-    return line.replace(peer_id[:10], f"{name} ({peer_id[:10]})", 1)
+        return sentence
+    return sentence.replace(peer_id[:10], f"{name} ({peer_id[:10]})", 1)
 
 
 def without_ids(event: Event, members: Membership) -> str:
@@ -109,16 +109,16 @@ def without_ids(event: Event, members: Membership) -> str:
 
     The id stays beside the name of a peer that causes trouble, because a peer chooses its name itself.
     """
-    line = _with_seats_named(event, members)
+    sentence = _with_seats_named(event, members)
     blamed = getattr(event, "peer", "") if isinstance(event, Trouble) else ""
     for member in members:
         start = member.id[:10]
-        if start in line and (name := called(member.id, members)):
+        if start in sentence and (name := called(member.id, members)):
             name = f"{name} ({start})" if member.id == blamed else name
             label = f"{known_name(member.id, members)} ({start})"
             pattern = rf"{re.escape(label)}|(?<![\w/]){re.escape(start)}\b"
-            line = name.join(re.split(pattern, line))
-    return line
+            sentence = name.join(re.split(pattern, sentence))
+    return sentence
 
 
 def _with_seats_named(event: Event, members: Membership) -> str:

@@ -101,6 +101,13 @@ class Peer:
         return bool(self.connections)
 
     @property
+    def silent_seconds(self) -> float:
+        """The time since a linked peer was last heard; 0 without a link, and on links without pings."""
+        if self.active is None or math.isinf(self.node.settings.session.silence_seconds):
+            return 0.0
+        return self.active.session.silent_seconds(asyncio.get_running_loop().time())
+
+    @property
     def has_left(self) -> bool:
         """Whether its last link ended with a goodbye. False in quarantine, and after its removal."""
         return not self.connected and self.lost_at is None and not self.quarantine_seconds and not self.removed

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from p2pfl.errors import LinkClosed
 from p2pfl.link.base import Tunnelling
 from p2pfl.node.events import Event, Trouble, Waiting, WaitKind
-from p2pfl.text import some
+from p2pfl.node.naming import seat_called
+from p2pfl.text import joined, some
 
 if TYPE_CHECKING:
     from p2pfl.node.peer import Peer
@@ -218,7 +219,15 @@ def missing_seats(node: Services, seats: Sequence[int], needed: int) -> str:
     """A description of what is missing to link to `needed` more of these seats."""
     unknown = [seat for seat in seats if node.members.at(seat) is None]
     silent = [seat for seat in seats if (member := node.members.at(seat)) is not None and not member.addresses]
-    words = [f"links to {needed} more of the seats {_ranges(seats)}"]
+    named = [seat for seat in seats if _has_name(node, seat)]
+    if not named:
+        words = [f"links to {needed} more of the seats {_ranges(seats)}"]
+    elif needed < len(seats):
+        words = [f"links to {needed} more of {_names(node, seats)}"]
+    else:
+        words = [f"links to {_names(node, seats)}"]
+    unknown = [seat for seat in unknown if seat not in named]
+    not_listening = _names(node, silent) if named else _ranges(silent)
     if unknown:
         words.append(f"no node with seat {_ranges(unknown)} is known")
         own = node.members.own.run
@@ -228,10 +237,24 @@ def missing_seats(node: Services, seats: Sequence[int], needed: int) -> str:
         mend = "let one end of each link listen"
         if isinstance(node.transport, Tunnelling):
             mend = "let one end of each link listen, or link both to a peer that relays"
-        words.append(f"neither this node nor {_ranges(silent)} listens: {mend}")
+        words.append(f"neither this node nor {not_listening} listens: {mend}")
     elif silent:
-        words.append(f"{_ranges(silent)} must dial this node")
+        words.append(f"{not_listening} must dial this node")
     return "; ".join(words)
+
+
+def _has_name(node: Services, seat: int) -> bool:
+    return seat_called(seat, node.members) != f"seat {seat}"
+
+
+def _names(node: Services, seats: Sequence[int]) -> str:
+    """The names of the nodes in these seats, and then the seats whose nodes have none."""
+    names = [seat_called(seat, node.members) for seat in seats if _has_name(node, seat)]
+    nameless = [seat for seat in seats if not _has_name(node, seat)]
+    if not nameless:
+        return joined(names)
+    noun = "seat" if len(nameless) == 1 else "seats"
+    return " and ".join(filter(None, [joined(names), f"{noun} {_ranges(nameless)}"]))
 
 
 def _ranges(seats: Sequence[int]) -> str:

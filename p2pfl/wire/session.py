@@ -286,6 +286,10 @@ class Session:
 
     # -- keepalive -------------------------------------------------------------------------------------------------
 
+    def silent_seconds(self, now: float) -> float:
+        """The time since the last bytes of the peer."""
+        return now - self._alive_at
+
     def excuse(self, now: float) -> None:
         """Restart the silence timer, because this node's own clock or event loop was blocked."""
         self._heard_at = self._alive_at = now

@@ -394,7 +394,7 @@ async def test_who_may_not_join_is_told_why_and_the_node_lives_on(
     blameless(hub)
 
 
-async def test_nobody_at_the_address_is_tried_again_and_told_in_one_line(
+async def test_nobody_at_the_address_is_told_in_the_line_of_the_wait(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with socket.socket() as closed:  # bound and not listening: nobody else gets the port
@@ -402,14 +402,9 @@ async def test_nobody_at_the_address_is_tried_again_and_told_in_one_line(
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         joining = asyncio.create_task(joined(tmp_path / "lonely", "--peers", address))
         line = await shown(capsys, "no link to")
-        await shown(capsys, "no link to")
         joining.cancel()
         await asyncio.wait((joining,))
-    assert re.fullmatch(
-        rf"no link to {address}: ws://{address}/p2pfl/v1: Connection refused; check that the node is running "
-        r"there, and the port \(next try in \d\.\d s\)",
-        line,
-    )
+    assert re.fullmatch(rf"waiting for .* \(\d+ s\); no link to {address} \(connection refused\)", line)
 
 
 def test_a_port_in_use_is_one_line_and_exit_code_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from p2pfl import MemoryNetwork, Node, PeerLost, PeerRefused, PeerUnreached, Waiting
+from p2pfl.group import quiet_log
 from p2pfl.group.quiet_log import QuietLog
 from p2pfl.node.events import UpdateMissing
 from tests.group.members import Hosts, until
+
+REFUSED = PeerUnreached("north", "refused", 1.0, fault="refused")
 
 
 def log_of(*, is_member):
@@ -18,32 +22,68 @@ def log_of(*, is_member):
     return QuietLog(node, ["north"], lambda: is_member)
 
 
-@pytest.mark.parametrize(("is_member", "times"), [(False, [10, 20, 40, 80, 160]), (True, [60, 120])])
-def test_a_long_wait_is_told_ever_less_often_and_its_cause_once(is_member, times, caplog):
-    log = log_of(is_member=is_member)
-    for seconds in range(5, 200, 5):
-        log.push(PeerUnreached("north", "refused", 1.0))
-        log.push(PeerUnreached("unlisted", "refused", 1.0))
-        log.push(Waiting("north", seconds))
-    first, *later = (f"waiting for north ({seconds} s)" for seconds in times)
-    assert caplog.messages == [first, "no link to north: refused", *later]
+@pytest.fixture
+def terminal(monkeypatch):
+    monkeypatch.setattr(quiet_log, "sys", SimpleNamespace(stderr=SimpleNamespace(isatty=lambda: True)))
 
 
-def test_a_cause_from_before_a_link_is_not_told(caplog):
-    log = log_of(is_member=True)
-    for event in (PeerUnreached("north", "refused", 1.0), PeerLost("id", "silent"), Waiting("north", 60)):
+async def push(log, *events):
+    for event in events:
         log.push(event)
+    await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize(("is_member", "times"), [(False, [10, 20, 40, 80, 160]), (True, [60, 120])])
+async def test_a_long_wait_is_told_ever_less_often_and_its_cause_once(is_member, times, caplog):
+    log = log_of(is_member=is_member)
+    wrong_key = PeerUnreached("north", "wrong key", 1.0)
+    for seconds in range(5, 200, 5):
+        await push(log, wrong_key, PeerUnreached("unlisted", "wrong key", 1.0), Waiting("north", seconds))
+    first, *later = (f"waiting for north ({seconds} s)" for seconds in times)
+    assert caplog.messages == [first, str(wrong_key), *later]
+
+
+async def test_a_cause_from_before_a_link_is_not_told(caplog):
+    log = log_of(is_member=True)
+    await push(log, PeerUnreached("north", "wrong key", 1.0), REFUSED, PeerLost("id", "silent"), Waiting("north", 60))
     assert caplog.messages == ["waiting for north (60 s)"]
 
 
-def test_each_reason_for_a_refusal_is_told_once(caplog):
+@pytest.mark.usefixtures("terminal")
+async def test_a_terminal_shows_the_first_report_in_one_line(caplog):
+    await push(log_of(is_member=False), REFUSED, Waiting("a leader", 6), Waiting("north", 5))
+    assert caplog.messages == ["waiting for north, and for a leader (connection refused; 6 s)"]
+
+
+@pytest.mark.usefixtures("terminal")
+async def test_a_terminal_shows_a_members_short_wait_only_after_a_loss(caplog):
+    log = log_of(is_member=True)
+    await push(log, Waiting("the result", 5))
+    assert caplog.messages == []
+    await push(log, PeerLost("id", "silent"), Waiting("the result", 10))
+    assert caplog.messages == ["waiting for the result (10 s)"]
+
+
+@pytest.mark.usefixtures("terminal")
+async def test_a_terminal_shows_a_death_and_a_return_but_no_goodbye(caplog):
+    network = MemoryNetwork()
+    node = Node(transport=network.transport("here"), listen="here")
+    node.observe(QuietLog(node, [], lambda: True))
+    async with node, Node(transport=network.transport("id"), peers="here", name="north", seat=1):
+        await asyncio.sleep(1)
+        network.cut("here", "id")
+        await asyncio.sleep(30)
+    assert [line.partition(":")[0] for line in caplog.messages] == ["north is gone", "north is back"]
+
+
+async def test_each_reason_for_a_refusal_is_told_once(caplog):
     log = log_of(is_member=True)
     for reason in ("key", "key", "version", "key"):
         log.push(PeerRefused("south", reason))
     assert caplog.messages == ["turned south away: key", "turned south away: version"]
 
 
-def test_a_lost_update_is_no_warning_but_an_unusable_one_is(caplog):
+async def test_a_lost_update_is_no_warning_but_an_unusable_one_is(caplog):
     log = log_of(is_member=True)
     log.push(UpdateMissing(1, "north", "it has died", "lost"))
     log.push(unusable := UpdateMissing(1, "north", "it is malformed", "unusable"))

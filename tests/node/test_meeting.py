@@ -60,7 +60,7 @@ async def test_two_that_do_not_listen_wait_and_say_so() -> None:
             async with asyncio.timeout(12):
                 await x.meet([2])
         assert [event.what for event in log.of(Waiting)] == [
-            "links to 1 more of the seats 2; neither this node nor 2 listens: let one end of each link listen"
+            "links to y; neither this node nor y listens: let one end of each link listen"
         ] * 2
 
 

@@ -40,11 +40,13 @@ NAMES = {  # these find an id, an option or a setting in any sentence, whatever 
     "app/course/config.py:_readable_tables",
     "node/naming.py:with_name",
     "node/naming.py:without_ids",
+    "node/outages.py:line",
     "sim/faults/history.py:__str__",
 }
 REPEATS = {  # these leave out a sentence that was said already
     "app/host/joining/policy_check.py:has_warned",
     "app/site/terms_page.py:_readers",
+    "node/outages.py:is_new_cause",
 }
 SEARCHES = {
     "startswith", "endswith", "partition", "rpartition", "split", "rsplit", "replace", "removeprefix", "removesuffix",

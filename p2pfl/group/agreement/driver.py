@@ -624,8 +624,7 @@ class ConsensusDriver:
         node = self._node
         there = {self._machine.seat, *(voter.seat for voter in self._machine.linked_voters)}
         seats = [seat for seat in self.voters if seat not in there]
-        names = ", ".join(member.name for seat in seats if (member := node.members.last_at(seat)) and member.name)
-        return missing_seats(node, seats, self._machine.lacking_voters) + (names and f" ({names})")
+        return missing_seats(node, seats, self._machine.lacking_voters)
 
 
 def _future(ticket: Ticket) -> asyncio.Future[object]:

@@ -18,6 +18,7 @@ from p2pfl.group.agreement.settings import disagreement
 from p2pfl.journal.disk import Disk
 from p2pfl.node.events import Trouble
 from p2pfl.node.peer import Peer
+from p2pfl.text import joined
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -243,11 +244,18 @@ class Founding:
                 return f"the host at {where} to begin the run"
             return f"the host at {where}, which may have begun the run; if it is gone for good, {self._remedy}"
         voting = {self._node.id, *(peer for peer, stance in heard.items() if stance.phase == "voting")}
-        missing = ", ".join(address for address in hosts.addresses if hosts.id_at(address) not in voting)
-        needed = f"{self._needed} of the {hosts.size} listed hosts to agree on a new run"
-        if elsewhere := [address for peer, address in hosts.linked.items() if peer.id in self._elsewhere]:
-            return f"{needed}; missing: {missing}; with another value of run or gone: {', '.join(elsewhere)}"
-        return f"{needed}; down, or with other settings or an unfinished run: {missing}" if missing else needed
+        missing = [address for address in hosts.addresses if hosts.id_at(address) not in voting]
+        needed = f"{self._needed} of the {hosts.size} listed hosts"
+        if not missing:
+            return f"{needed} to agree on a new run"
+        words = f"{joined(missing)}, since a new run needs {needed}"
+        linked = hosts.linked
+        elsewhere = [address for peer, address in linked.items() if peer.id in self._elsewhere]
+        if elsewhere := [*self.hosts.elsewhere, *elsewhere]:
+            return f"{words}; with another value of run or gone: {joined(elsewhere)}"
+        if apart := [address for address in linked.values() if address in missing]:
+            return f"{words}; starting, or with other settings or an unfinished run: {joined(apart)}"
+        return words
 
 
 def _stored_promise(disk: Disk, name: str, remedy: str) -> Bid | None:

@@ -23,6 +23,7 @@ from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.text import joined
 
 __all__ = ["StepLeader"]
 
@@ -138,7 +139,7 @@ class StepLeader:
         if have_all_reported and await self._let_join(reports, calls, is_needed=False):
             return ""
         if working:
-            return f"{', '.join(peer.name for peer in working)} to call the group"
+            return f"{joined([peer.name for peer in working])} to call the group"
         return self._obstacle(calls) or await self._serve(reports, calls)
 
     def _obstacle(self, calls: Reports) -> str:

@@ -8,7 +8,7 @@ neighbour must confirm the round if a second one answers.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -23,13 +23,14 @@ from p2pfl.errors import (
     RemoteProtocolError,
 )
 from p2pfl.node.connection import Connection
-from p2pfl.node.events import Trouble
+from p2pfl.node.events import SeatEvent, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.text import joined
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -69,7 +70,7 @@ class Pull(Request[Pulled], reveals=Reveals.NOTHING):
 
 
 @dataclass(frozen=True, slots=True)
-class WentOnAlone(Trouble):
+class WentOnAlone(Trouble, SeatEvent):
     """The node started late or returned, but its neighbours are gone.
 
     It continues alone from this round, counted from 1.
@@ -83,6 +84,12 @@ class WentOnAlone(Trouble):
             return f"no other node answers, so the course may be over; this node continues alone in round {self.round}"
         seats = ", ".join(map(str, self.seats))
         return f"none of the neighbours in seats {seats} is linked; it continues alone in round {self.round}"
+
+    def line(self, name: Callable[[int], str]) -> str:
+        if not self.seats:
+            return str(self)
+        names = joined([name(seat) for seat in self.seats])
+        return f"none of the neighbours is linked ({names}); it continues alone in round {self.round}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import is_finite
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import Cause, UpdateMissing
+from p2pfl.node.naming import seat_called
 from p2pfl.node.node import Node
 from p2pfl.node.pace import hang_up
 from p2pfl.node.peer import Peer, require_seat
@@ -150,7 +151,7 @@ class Mixer(Stepping):
         seconds = self._settings.deadline_seconds or self._clock.deadline
         self._awaited = set()
         try:
-            with node.waiting(self._awaited_models, kind="models"):
+            with node.waiting(lambda: self._awaited_models(node), kind="models"):
                 async with asyncio.timeout(seconds and seconds + self._settings.round_seconds):
                     await self._hear(node, graph, box, ours)
         except TimeoutError:
@@ -159,10 +160,13 @@ class Mixer(Stepping):
         else:
             self._clock.note(asyncio.get_running_loop().time() - self._clock.began)
 
-    def _awaited_models(self) -> str:
+    def _awaited_models(self, node: Node) -> str:
         """Words for what the round waits for. They name the neighbours, once these are few."""
-        seats = ", ".join(f"seat {seat}" for seat in sorted(self._awaited)) if len(self._awaited) <= _NAMED else ""
-        return f"the models of round {self._round + 1}" + (seats and f" from {seats}")
+        models = f"the models of round {self._round + 1}"
+        if not 0 < len(self._awaited) <= _NAMED:
+            return models
+        names = ", ".join(seat_called(seat, node.members) for seat in sorted(self._awaited))
+        return f"{models} from {names}"
 
     async def _ours(self, node: Node, round: int, shared: Tensor) -> Model | RoundsDone:
         """The message that we send in this round: our model, unless we must not sign it."""

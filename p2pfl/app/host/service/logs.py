@@ -13,9 +13,10 @@ import orjson
 
 from p2pfl.errors import P2pflError
 from p2pfl.host.status.progress import CourseProgress
-from p2pfl.node.events import Event, Observer
+from p2pfl.node.events import Event, Observer, Waiting
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
+from p2pfl.node.outages import Outages
 from p2pfl.node.waiting import Patience
 from p2pfl.text import one_line, printable
 
@@ -129,6 +130,7 @@ class NodeLog(Observer):
         self._log = logging.getLogger("p2pfl.events")
         self._progress = CourseProgress()
         self._patience = Patience()
+        self._outages = Outages(node, node.dialler.wants)
         node.observe(self)
 
     def fields(self) -> dict[str, object]:
@@ -138,10 +140,16 @@ class NodeLog(Observer):
     def push(self, event: Event) -> None:
         """Called by the node."""
         self._progress.push(event)
-        if self._patience.tells(event):
-            self._log.log(
-                event.level, "%s", with_name(event, self._node.members), extra={"event": type(event).__name__}
-            )
+        if not self._patience.tells(event):
+            return
+        level = event.level if self._outages.tells(event) else logging.DEBUG
+        if self._log.isEnabledFor(level):
+            self._log.log(level, "%s", self._line(event), extra={"event": type(event).__name__})
+
+    def _line(self, event: Event) -> str:
+        if isinstance(event, Waiting):
+            return self._outages.line(event)
+        return with_name(event, self._node.members)
 
 
 def _sound(text: str) -> str:

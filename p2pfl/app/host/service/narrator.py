@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
 from p2pfl.app.host.service.peer_lines import PeerLines
-from p2pfl.app.host.service.site_access import OUTDATED
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews
 from p2pfl.app.terminal.console import Display
@@ -18,11 +17,11 @@ from p2pfl.app.terminal.words import measured
 from p2pfl.errors import LinkClosed, NotAdmitted
 from p2pfl.group.agreement.events import LeaderElected, VotersChanged
 from p2pfl.host.status.words import round_of, span
-from p2pfl.link.ways import through
 from p2pfl.node import events
 from p2pfl.node.introductions import PeerRouted
 from p2pfl.node.naming import called, with_name, without_ids
 from p2pfl.node.node import Node
+from p2pfl.node.outages import Outages
 from p2pfl.node.overlay.events import NeighboursChanged
 from p2pfl.node.pace import PeerPaceChanged
 from p2pfl.node.waiting import Patience
@@ -41,7 +40,6 @@ _ROUTINE = (
 )  # fmt: skip
 _OF_PEERS = (LeaderElected, VotersChanged, SlowPeersChanged, PeerPaceChanged)  # the news about the peers tell of them
 _QUIET_SECONDS = 30.0
-_RESTART_SECONDS = 60.0  # for which a lost peer may be starting again
 _LINE_SECONDS = 1.0  # between the lines of two rounds in an endless course
 
 
@@ -49,9 +47,12 @@ class Narrator(events.Observer):
     """An observer of a node. `facts` returns those of its course. `stored`: addresses that may be dead for good."""
 
     def __init__(self, node: Node, display: Display, facts: Callable[[], CourseFacts], stored: Collection[str]) -> None:
-        self._node, self._display, self._facts, self._stored = node, display, facts, stored
+        self._node = node
+        self._display = display
+        self._facts = facts
         self._peers = PeerLines(node, facts, lambda text: display.line(text), self._show)
-        self._unreached: set[str] = set()  # addresses and ids that were reported
+        self._outages = Outages(node, lambda address: node.dialler.wants(address) and address not in stored)
+        self._waited_at = -math.inf  # the time of the last line of a wait, on the loop's clock
         self._printed = -math.inf  # the time of the last line of a round, on the loop's clock
         self._began: float | None = None  # that of the first round
         self._patience = Patience()
@@ -60,39 +61,54 @@ class Narrator(events.Observer):
         self._over = False  # whether the run is over on this node, so that the loss of a peer is no news
         self._active = -math.inf  # the time of the last news of a round
         self._spent = False  # whether this node has stopped training, although it is still asked
-        self._lost: dict[str, float] = {}  # by id: when a peer was lost a short time ago, on the loop's clock
         self._has_rounds = False  # whether this node has heard of a round
         self._ended = -1  # the last round whose end this node has reported
 
     def push(self, event: events.Event) -> None:
         """Called by the node."""
-        display, line = self._display, with_name(event, self._node.members)
+        display = self._display
+        is_news = self._outages.tells(event)
         self._has_rounds |= isinstance(event, (events.RoundStarted, events.RoundAsked, events.RoundEnded))
-        if isinstance(event, events.PeerLost):
-            self._lost = self._lately_lost() | {event.peer: asyncio.get_running_loop().time()}
         self._spent |= isinstance(event, events.BudgetSpent)
         if self._spent and isinstance(event, events.RoundAsked):
             self._active = time.monotonic()
             return
         only_counts = only_counts_round(event, has_metrics=self._facts().shape.kind.measures_rounds)
-        if not only_counts or display.verbose:
+        is_due = self._patience.tells(event)
+        is_repeated = not is_news or (isinstance(event, events.Waiting) and not is_due)
+        line = self._line(event, is_due=is_due)
+        if display.verbose or not (only_counts or is_repeated):
             display.log(line)
         if isinstance(event, (events.Trouble, events.Waiting)) and not self._over:
             self._tell_goodbyes()
-        if not self._patience.tells(event):
+        if not is_due:
             return
         if display.verbose:
             display.line(line)
-        elif not (
-            self._is_busy(event) or self._is_upkeep(event) or self._is_restart(event) or self._is_repeated(event)
-        ):
+        elif is_news and not (self._is_busy(event) or self._is_upkeep(event)):
             self._greet()
-            if self._facts().peers is None or not self._tell_as_peer(event):
+            if isinstance(event, events.Waiting):
+                self._tell_wait(event, line)
+            elif self._facts().peers is None or not self._tell_as_peer(event):
                 self._tell(event, only_counts=only_counts)
         if self._may_change_peers(event) and (news := self._peers.news()):
             self._tell_goodbyes()
             display.log(news)
             self._peers.line(news)
+
+    def _line(self, event: events.Event, *, is_due: bool) -> str:
+        if not isinstance(event, events.Waiting):
+            return with_name(event, self._node.members)
+        if is_due and event.kind != "end":
+            return self._outages.line(event)
+        return without_ids(event, self._node.members)
+
+    def _tell_wait(self, wait: events.Waiting, line: str) -> None:
+        """Peers that are too few for a sum are mostly too few for a leader, and one line is enough for both."""
+        now = asyncio.get_running_loop().time()
+        if wait.kind != "too_few" or now >= self._waited_at + _LINE_SECONDS:
+            self._waited_at = now
+            self._peers.line(line)
 
     def _may_change_peers(self, event: events.Event) -> bool:
         """Whether to look at the peers after this event. Not while they gather at the start, or leave at the end."""
@@ -132,11 +148,13 @@ class Narrator(events.Observer):
             self._peers.line(self._goodbyes.pop(0))
 
     def _greet(self) -> None:
+        members = self._node.members
         for peer in tuple(self._nameless):
-            if name := called(peer, self._node.members):
+            member = members.get(peer)
+            if member is not None and (member.name or members.seat_of(peer) is not None):
                 self._nameless.remove(peer)
                 self._tell_goodbyes()
-                self._peers.line(f"{name} joined")
+                self._peers.line(f"{called(peer, members)} joined")
 
     def _is_busy(self, event: events.Event) -> bool:
         """Whether a client reports its wait for the end of the course, while a round or another wait tells more."""
@@ -150,32 +168,6 @@ class Narrator(events.Observer):
         if isinstance(event, (NeighbourNews, events.PeerRefused)) and self._node.members.is_open:
             return self._over
         return self._node.members.is_open and isinstance(event, (events.PeerJoined, events.PeerLost, NeighboursChanged))
-
-    def _lately_lost(self) -> dict[str, float]:
-        since = asyncio.get_running_loop().time() - _RESTART_SECONDS
-        return {peer: moment for peer, moment in self._lost.items() if moment > since}
-
-    def _is_restart(self, event: events.Event) -> bool:
-        """Whether a dial has failed whose peer was lost just now, which has had its own line."""
-        if not isinstance(event, events.PeerUnreached):
-            return False
-        node, address = self._node, event.address
-        owners = {member.id for member in node.members if address in member.addresses}
-        owners.add(ends[1] if (ends := through(address)) else node.dialler.answered.get(address, ""))
-        return not owners.isdisjoint(self._lately_lost())
-
-    def _is_repeated(self, event: events.Event) -> bool:
-        """Whether an address has failed once more whose node may be gone for good, or needs an upgrade."""
-        if not isinstance(event, (events.PeerUnreached, events.PeerRefused)):
-            return False
-        shape = self._facts().shape
-        may_be_gone = event.address in self._stored or shape.settings.is_elected or shape.all_add
-        if not (may_be_gone if isinstance(event, events.PeerUnreached) else event.reason in OUTDATED.values()):
-            return False
-        where = ends[1] if (ends := through(event.address)) else event.address  # once for all relays
-        told = where in self._unreached
-        self._unreached.add(where)
-        return told
 
     def _tell_as_peer(self, event: events.Event) -> bool:
         """Returns whether the event is one that a peer tells in its own way."""

@@ -143,24 +143,38 @@ async def test_only_an_endless_course_skips_lines(
         assert len(lines(capsys)) == printed
 
 
-@pytest.mark.parametrize(("address", "printed"), [("old:1", 1), ("given:1", 3)])
-async def test_a_stored_address_is_reported_once(
-    address: str, printed: int, capsys: pytest.CaptureFixture[str]
-) -> None:
-    async with linked() as (hub, _, _):
+@pytest.mark.parametrize("address", ["old:1", "given:1"])
+async def test_a_cause_that_needs_action_is_reported_once(address: str, capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked() as (hub, _, log):
         lines(capsys)
         for _ in range(3):
-            hub.emit(events.PeerUnreached(address, "refused", 1))
-        assert len(lines(capsys)) == printed
+            hub.emit(events.PeerUnreached(address, "wrong key", 1))
+            hub.emit(events.PeerRefused(address, "wrong key"))
+        assert len(lines(capsys)) == 2
+        assert sum("wrong key" in line for line in log) == 2
 
 
-async def test_failed_dials_are_news_only_if_a_lost_peer_stays_away(capsys: pytest.CaptureFixture[str]) -> None:
-    async with linked() as (hub, peer, _):
+async def test_a_dead_peer_fills_neither_the_terminal_nor_the_log(capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked() as (hub, peer, log):
         await peer.stop()
-        for seconds, printed in ((1, 0), (60, 1)):
-            await asyncio.sleep(seconds)
+        await asyncio.sleep(1)
+        lines(capsys)
+        log.clear()
+        for seconds in range(5, 3600, 5):
+            await asyncio.sleep(5)
             hub.emit(events.PeerUnreached(way("relay", ID), "refused", 1))
-            assert sum("no link" in line for line in lines(capsys)) == printed
+            hub.emit(events.Waiting("the peer", seconds))
+        for told in (lines(capsys), log):
+            assert sum("no link" in line for line in told) == 3  # after 10, 20 and 40 minutes
+            assert sum("waiting" in line for line in told) == 10
+
+
+async def test_one_line_is_enough_for_too_few_peers(capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked() as (hub, _, _):
+        lines(capsys)
+        hub.emit(events.Waiting("north, to elect a leader", 5))
+        hub.emit(events.Waiting("north, for a sum", 5, kind="too_few"))
+        assert lines(capsys) == ["waiting for north, to elect a leader (5 s)"]
 
 
 def test_a_new_site_joins_and_a_known_one_continues() -> None:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Any
 
 from p2pfl.errors import ConfigError, JournalError, UserError
@@ -21,6 +21,10 @@ from p2pfl.group.calls.results import GroupState, LoopEnd
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.runs import GroupSeat, ProgramEnd
 from p2pfl.group.site import GroupSite
+from p2pfl.group.status.attendance import Attendance, Seated
+from p2pfl.group.status.board import GroupBoard, ProgramState
+from p2pfl.group.status.roll_call import RollCall
+from p2pfl.group.status.watching import watched
 from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.sums.masked.pledges import Pledges
 
@@ -47,31 +51,66 @@ async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[Gr
     node = site.node
     hosts = HostList(node, (address for address in site.hosts if address not in site.run.gone))
     admitter = Admitter(hosts, site.run, is_masked=is_masked)
-    node.add(admitter)
+    attendance = Attendance(hosts, admitter.is_elsewhere)
+    program = ProgramState()
+    node.add(admitter, attendance)
     watching = node.spawn(admitter.report_older_releases())
     watching.add_done_callback(lambda task: task.cancelled() or task.exception())  # it fails when the node stops
     try:
-        member = GroupMember(site, hosts, admitter, await admitter.take_seat(), is_masked=is_masked)
-        async with member.running():
-            yield member
+        async with _shown(site, hosts, attendance, program, is_masked=is_masked):
+            seat = await _seat_of(admitter, attendance)
+            member = GroupMember(site, hosts, admitter, seat, attendance, program, is_masked=is_masked)
+            async with member.running():
+                yield member
     finally:
         watching.cancel()
-        node.remove(admitter, admitter.founding)
+        node.remove(admitter, attendance, admitter.founding)
         if site.network is None:  # the user's node stays linked
             node.members.leave_run()
+
+
+def _shown(
+    site: GroupSite, hosts: HostList, attendance: Attendance, program: ProgramState, *, is_masked: bool
+) -> AbstractAsyncContextManager[None]:
+    """A member has a status only if there is a place in which to show it."""
+    owns_port = site.network is not None
+    if site.folder is None and not owns_port and not site.monitor.metrics_listen:
+        return nullcontext()
+    board = GroupBoard(hosts, attendance, program, site.run.name, site.folder, is_masked=is_masked)
+    return watched(board, site.monitor, owns_port=owns_port, is_proxied=site.is_proxied)
+
+
+async def _seat_of(admitter: Admitter, attendance: Attendance) -> GroupSeat:
+    """Wait for a seat. A host whose settings do not fit tells the others, before it raises ConfigError."""
+    try:
+        return await admitter.take_seat()
+    except ConfigError:
+        await attendance.excuse_at_start("settings")
+        await attendance.finish_telling()
+        raise
 
 
 class GroupMember:
     """Has a seat, and does all that the group needs of it, whether or not its program makes a call."""
 
     def __init__(
-        self, site: GroupSite, hosts: HostList, admitter: Admitter, seat: GroupSeat, *, is_masked: bool
+        self,
+        site: GroupSite,
+        hosts: HostList,
+        admitter: Admitter,
+        seat: GroupSeat,
+        attendance: Attendance,
+        program: ProgramState,
+        *,
+        is_masked: bool,
     ) -> None:
         """Raises JournalError."""
         run = site.run
         self.site = site
         self.node = site.node
         self.hosts = hosts
+        self.attendance = attendance
+        self.program = program
         self.is_new = admitter.is_new
         """Whether this is the member's first start in the run."""
         self.program_end = run.program_end()
@@ -123,21 +162,32 @@ class GroupMember:
         caller = self.caller
         spreader = commits.consensus.spreader
         roles = [commits.consensus, commits.replica, commits.slicer, caller, caller.steps, caller.departures]
-        roles += [spreader, SpreadSumMember(spreader, caller)]
+        roll_call = RollCall(node, commits, caller.steps.maker)
+        roles += [spreader, SpreadSumMember(spreader, caller), roll_call]
         self.site.step = lambda: commits.state.step + 1
         node.add(*roles)
         try:
             await node.members.announce(seat=self._seat.seat, run=self._admitter.label(self._seat))
             for work in (commits.consensus.run(node), caller.steps.lead(), caller.report(), self._gather()):
                 self._start(work)
+            seated = Seated(commits, caller.departures, roll_call, lambda: bool(caller.steps.awaited_hosts()))
+            self._start(self.attendance.watch(seated))
+            self._start(self._raise_trouble())
             self._admitter.consensus = commits.consensus
+            self.site.dialling.consensus = commits.consensus
             with node.waiting(lambda: f"a majority of the group, and its leader{self.advice()}"):
                 await self._hear_group()
             caller.history.entered = self.state.newest_version
+            self.program.entered = self.state.newest_version
+            node.notify_change()
             yield
         finally:
             await self._stop()
             node.remove(*roles)
+        await self.attendance.finish_telling()
+
+    async def _raise_trouble(self) -> None:
+        raise await self.site.trouble()
 
     async def _hear_group(self) -> None:
         """Wait for a leader. A member does without one if it has finished, or if the others have left meanwhile."""
@@ -168,7 +218,7 @@ class GroupMember:
             return [address for address in hosts.addresses if hosts.id_at(address) not in there]
 
         def is_any_elsewhere() -> bool:
-            return not self.state.version and any(self._admitter.is_elsewhere(peer.id) for peer in hosts.linked)
+            return not self.state.version and bool(hosts.elsewhere)
 
         steps.awaited_hosts = missing
         await wait_while(self.node, is_any_elsewhere, _LINGERING_SECONDS)
@@ -221,6 +271,8 @@ class GroupMember:
         node = self.node
         steps = self.caller.steps
         departures = self.caller.departures
+        self.attendance.look()  # the last step may have been the first one without a host
+        self.program.has_left = True
         steps.is_leaving = True
         self._admitter.consensus = None
         node.notify_change()

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from p2pfl.errors import InvalidTree, P2pflError, UserError, require
+from p2pfl.errors import InvalidTree, JournalError, P2pflError, PolicyError, UserError, require
 from p2pfl.group.agreement.founding import SETTLE_SECONDS
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.departures import Grace
@@ -105,7 +105,7 @@ class Program:
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """A member makes one call at a time. If its tree is invalid, the others do not wait for it."""
+        """A member makes one call at a time. If its tree is invalid, the others do not wait for it, and hear why."""
         if self._is_calling:
             raise UserError("another call of this group is under way; await it first, or put both trees into one dict")
         self._is_calling = True
@@ -116,6 +116,13 @@ class Program:
         except InvalidTree:
             self._caller.is_absent = True
             self._node.notify_change()
+            self.member.attendance.excuse("tree")
+            raise
+        except PolicyError:
+            self.member.attendance.excuse("policy")
+            raise
+        except JournalError:
+            self.member.attendance.excuse("disk")
             raise
         finally:
             self._is_calling = False

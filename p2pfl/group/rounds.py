@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import weakref
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
@@ -61,7 +61,7 @@ class GroupRounds(Generic[ModelT]):
     """The rounds of one model, for `async for`. When the loop ends, the model has the last common state."""
 
     def __init__(
-        self, begin: Callable[[GroupRounds[Any]], Program], model: ModelT, count: int, momentum: float
+        self, begin: Callable[[GroupRounds[Any]], Awaitable[Program]], model: ModelT, count: int, momentum: float
     ) -> None:
         """`begin`: is called before the first round. Raises ConfigError."""
         is_count = isinstance(count, int | np.integer) and count >= 0
@@ -138,10 +138,12 @@ class GroupRounds(Generic[ModelT]):
 
     async def _open(self) -> None:
         """Get the common state. In a new loop, that is the model of the member with the lowest seat."""
-        self._program = program = self._begin(self)
+        self._program = program = await self._begin(self)
         with program.turn():
             self._stage = program.position.stage + 1
             program.move_to(self._stage)
+            program.member.program.stage = self._stage
+            program.member.program.count = self._count
             form, addend = await program.copy(self._model.tree(), 1.0)
             frozen = await asyncio.to_thread(self._model.frozen_digest)
             statistics = self._model.statistics(form.layout) if self._momentum else ()

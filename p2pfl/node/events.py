@@ -28,10 +28,10 @@ from p2pfl.link.ways import shown
 from p2pfl.text import plain
 
 __all__ = [
-    "AggregationFailed", "BudgetSpent", "Cause", "ClockWrong", "CourseEnded", "Event", "EventStream", "HandlerFailed",
-    "Listening", "MessageIgnored", "Observer", "Observers", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerNamed",
-    "PeerRefused", "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded", "RoundStarted", "SeatEvent",
-    "Trouble", "UpdateMissing", "WaitKind", "Waiting",
+    "AggregationFailed", "BudgetSpent", "Bystander", "Cause", "ClockWrong", "CourseEnded", "Event", "EventStream",
+    "HandlerFailed", "Listening", "MessageIgnored", "Observer", "Observers", "PeerJoined", "PeerLost", "PeerMisbehaved",
+    "PeerNamed", "PeerRefused", "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded", "RoundStarted",
+    "SeatEvent", "Trouble", "UpdateMissing", "WaitKind", "Waiting",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.events")
@@ -368,6 +368,13 @@ class Observer(Protocol):
         return
 
 
+class Bystander:
+    """Marks an observer that reports to nobody, so a node without others still logs its events."""
+
+    has_left = False
+    """Once this is set, the node drops it."""
+
+
 class Observers:
     """The observers of one node. If there are none, events are logged, so that no problem stays unseen."""
 
@@ -394,7 +401,13 @@ class Observers:
                 self._untold += 1
                 return
             event, self._untold = replace(event, more=event.more + self._untold), 0
-        if not self._all and not isinstance(event, HandlerFailed):  # it is logged anyway, with its traceback
+        is_unseen = True
+        for observer in tuple(self._all):
+            if not isinstance(observer, Bystander):
+                is_unseen = False
+            elif observer.has_left:
+                self.discard(observer)
+        if is_unseen and not isinstance(event, HandlerFailed):  # it is logged anyway, with its traceback
             log.log(event.level, "%s", event)
         for observer in tuple(self._all):
             observer.push(event)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
@@ -19,15 +18,15 @@ from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
 from p2pfl.app.status.stored import saved_status, stored_status
+from p2pfl.app.status.stored_group import group_status, is_of_group
 from p2pfl.app.status.text import status_text
 from p2pfl.app.terminal.console import plain_console
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, PeerUnreachable, require
-from p2pfl.host.status.status import NodeStatus, Phrase
-from p2pfl.host.status.status_file import SAVE_SECONDS
-from p2pfl.host.status.words import clock
+from p2pfl.host.status.status import NodeStatus
+from p2pfl.host.status.status_file import SILENT_SECONDS, aged, silent
 from p2pfl.host.token_file import read_token
 from p2pfl.link.address import PATH, parse_address
 from p2pfl.link.web.pages import system_words
@@ -39,9 +38,7 @@ __all__ = ["status_command"]
 Statuses = AsyncGenerator[NodeStatus, None]
 
 _EVERY_SECONDS = 1.0
-_SILENT_SECONDS = 15.0
 _MAX_BYTES = 16 << 20  # of one status
-_ENDED = ("finished", "stopped")
 _REFUSALS: dict[int, str] = {
     HTTPStatus.UNAUTHORIZED: "needs its token; copy the node's token file, and name it with --live-token FILE",
     HTTPStatus.FORBIDDEN: "answers only its own user; start it with --live-token FILE, and give a copy of it here",
@@ -57,7 +54,8 @@ class StatusOptions:
     """Show how a run stands: its round, members and their links, accuracy, traffic, privacy, disk and memory."""
 
     target: Positional[str] = ""
-    """The address of a node, such as :7700, or a run folder; by default the run in --runs that was written last."""
+    """The address of a node, such as :7700, a run folder, or the folder of a group's member; by default the run in
+    --runs that was written last."""
     watch: bool = False
     """Update every second, until the run has finished."""
     json: bool = False
@@ -77,10 +75,16 @@ class StatusOptions:
 def status_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(StatusOptions, arguments, "p2pfl status")
-    folder = _folder(options.target, options.runs)
-    statuses = _of_node(options) if folder is None else _of_folder(folder)
-    asyncio.run(_show(statuses, watch=options.watch, as_json=options.json))
+    asyncio.run(_show(_statuses(options), watch=options.watch, as_json=options.json))
     return Exit.DONE
+
+
+def _statuses(options: StatusOptions) -> Statuses:
+    """Raises ConfigError."""
+    if options.target and is_of_group(Path(options.target)):
+        return _of_group(Path(options.target))
+    folder = _folder(options.target, options.runs)
+    return _of_node(options) if folder is None else _of_folder(folder)
 
 
 async def _show(statuses: Statuses, *, watch: bool, as_json: bool) -> None:
@@ -107,7 +111,7 @@ def _folder(target: str, runs: Path) -> Path | None:
         require(bool(files), f"there is no run in {runs}; give a run folder, or an address such as :7700")
         return max(files, key=lambda path: path.stat().st_mtime).parent
     found = next((path for path in (Path(target), runs / target) if (path / "course.json").is_file()), None)
-    neither = f"{target} is neither a run folder nor an address; write runs/NAME, or HOST:PORT"
+    neither = f"{target} is neither a run folder nor an address; write runs/NAME, a group's folder, or HOST:PORT"
     require(found is not None or ":" in target or target.isdecimal(), neither)
     return found
 
@@ -117,18 +121,14 @@ async def _of_folder(folder: Path) -> Statuses:
         status = saved_status(folder)
         if status is None or (status.state != "finished" and (folder / REPORT).exists()):
             status = stored_status(folder)
-        age = time.time() - (folder / STATUS).stat().st_mtime if (folder / STATUS).exists() else 0.0
-        yield _silent(status) if age > SAVE_SECONDS + _SILENT_SECONDS else status
+        yield aged(status, folder / STATUS)
         await asyncio.sleep(_EVERY_SECONDS)
 
 
-def _silent(status: NodeStatus) -> NodeStatus:
-    """The last status of a node that no longer reports."""
-    if status.state in _ENDED:
-        return status
-    sentence = [Phrase(f"No news from this node since {clock(status.time, status.utc_offset_seconds)}")]
-    detail = "It was killed, is cut off, or its disk is full. These values are from then."
-    return msgspec.structs.replace(status, state="stopped", sentence=sentence, detail=detail, troubles=[], ends=None)
+async def _of_group(folder: Path) -> Statuses:
+    while True:
+        yield group_status(folder)
+        await asyncio.sleep(_EVERY_SECONDS)
 
 
 async def _of_node(options: StatusOptions) -> Statuses:
@@ -144,7 +144,7 @@ async def _of_node(options: StatusOptions) -> Statuses:
     async with aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(ssl=tls),
         headers={"Authorization": f"Bearer {token}"} if token else {},
-        timeout=aiohttp.ClientTimeout(connect=_SILENT_SECONDS, sock_read=_SILENT_SECONDS),
+        timeout=aiohttp.ClientTimeout(connect=SILENT_SECONDS, sock_read=SILENT_SECONDS),
         read_bufsize=_MAX_BYTES,
     ) as session:
         while True:
@@ -155,7 +155,7 @@ async def _of_node(options: StatusOptions) -> Statuses:
             except PeerUnreachable:
                 if last is None:
                     raise
-                yield _silent(last)
+                yield silent(last)
             await asyncio.sleep(_EVERY_SECONDS)
 
 

@@ -8,7 +8,7 @@ import signal
 import sys
 import threading
 import webbrowser
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 
 from p2pfl.app.runs.summaries import run_names
 from p2pfl.app.status.sent import read_sent
+from p2pfl.app.status.stored_group import group_status, is_of_group
 from p2pfl.app.status.stored_runs import answer_about, folder_named, runs_in
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
@@ -38,7 +39,7 @@ class ViewOptions(GoalOptions):
     """Show a stored run in the browser, or compare several. The page is served until you press Ctrl-C."""
 
     runs: Positional[tuple[Path, ...]] = (Path("runs"),)
-    """The folders of runs, or a folder of runs to list."""
+    """The folders of runs, a folder of runs to list, or the folder of a group's member."""
     listen: str = ":0"
     """The address of the page, as HOST:PORT; by default a free port for this host only."""
     browser: bool = True
@@ -50,10 +51,26 @@ def view_command(arguments: list[str]) -> int:
     options = parse(ViewOptions, arguments, "p2pfl view")
     require("/" not in options.listen, f"--listen is {options.listen!r}; write HOST:PORT, or :PORT for this host")
     address, goal = parse_address(options.listen), Goal(options.metric, options.best, target=options.target)
-    folders, chosen = _folders(options.runs)
-    if chosen:
-        answer_about(folders, chosen, goal)  # a mistake is reported here, not in the browser
-    asyncio.run(_serve(address, folders, chosen, goal, browser=options.browser))
+    token = "" if is_loopback(address.host) and tells_users() else new_token()
+    if any(map(is_of_group, options.runs)):
+        require(len(options.runs) == 1, "the folder of a group cannot be compared with others; give it alone")
+        status = partial(group_status, options.runs[0])
+        status()  # a mistake is reported here, not in the browser
+        routes = live_routes(status, None, token=token)
+        fragment = "now"
+    else:
+        folders, chosen = _folders(options.runs)
+        if chosen:
+            answer_about(folders, chosen, goal)  # as above
+        routes = live_routes(
+            None,
+            partial(answer_about, folders, goal=goal),
+            lambda run, skip: read_sent(folder_named(folders, run), skip),
+            token,
+        )
+        fragment = urlencode({"run": chosen}, doseq=True) or "runs"
+    query = f"?token={token}" if token else ""
+    asyncio.run(_serve(address, Pages(routes=routes), f"/live{query}#{fragment}", browser=options.browser))
     return 0
 
 
@@ -64,19 +81,12 @@ def _folders(paths: Sequence[Path]) -> tuple[dict[str, Path], list[str]]:
     return folders, [name for name, path in folders.items() if path in paths]
 
 
-async def _serve(where: Address, folders: Mapping[str, Path], chosen: list[str], goal: Goal, *, browser: bool) -> None:
-    token = "" if is_loopback(where.host) and tells_users() else new_token()
-    routes = live_routes(
-        None,
-        partial(answer_about, folders, goal=goal),
-        lambda run, skip: read_sent(folder_named(folders, run), skip),
-        token,
-    )
+async def _serve(where: Address, pages: Pages, path: str, *, browser: bool) -> None:
     stop = asyncio.Event()
     with suppress(NotImplementedError):  # on Windows, Ctrl-C raises KeyboardInterrupt instead
         handle_signals(asyncio.get_running_loop(), (signal.SIGINT, signal.SIGTERM), stop.set)
-    with closing(await PagePort.open(where, Pages(routes=routes))) as port:
-        url = f"{port.address}/live{f'?token={token}' * bool(token)}#{urlencode({'run': chosen}, doseq=True) or 'runs'}"
+    with closing(await PagePort.open(where, pages)) as port:
+        url = port.address + path
         sys.stdout.write(f"open {url}\nCtrl-C stops serving the page\n")
         sys.stdout.flush()
         if browser and _has_desktop():  # some browsers return only when they are closed

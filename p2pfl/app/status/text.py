@@ -34,12 +34,20 @@ def _troubles(status: NodeStatus) -> Iterator[str]:
 
 def _numbers(status: NodeStatus) -> Iterator[tuple[str, ...]]:
     machine, privacy, ended = status.machine, status.privacy, status.last_round_ended
-    yield "round", round_of(status.round, status.rounds) if status.rounds or status.round else _UNKNOWN
+    group = status.group
+    unit = "round" if group is None else group.unit
+    yield unit, round_of(status.round, status.rounds) if status.rounds or status.round else _UNKNOWN
+    if group is not None and status.state not in ("finished", "stopped"):
+        yield "leader", group.leader or "none"
+        yield "waits for", ", ".join(group.waits_for) or "nobody"
     if ended is not None:
         ago = "" if status.state in ("finished", "stopped") else f", {span(status.time - ended)} ago"
-        yield "last round ended", f"{clock(ended, status.utc_offset_seconds)}{ago}"
+        yield f"last {unit} ended", f"{clock(ended, status.utc_offset_seconds)}{ago}"
     values = (f"{point.value:.4f} after round {point.round}" for point in reversed(status.curve))
-    if status.result is None:
+    if group is not None:
+        if status.curve:
+            yield f"last {unit} took", f"{status.curve[-1].value:.2f} s"
+    elif status.result is None:
         yield status.metric.replace("_", " "), next(values, status.curve_note or _UNKNOWN)
     if status.turnover is not None:
         yield status.turnover.title, f"{status.turnover.present:,} ({status.turnover.totals})"
@@ -63,7 +71,7 @@ def _sizes(form: str, *counts: int | None) -> str:
 def _members(status: NodeStatus) -> list[str]:
     """A table of the nodes that this one sees, the missing and relayed ones first."""
     everybody = filter(None, (status.coordinator, *status.members))
-    seen = [member for member in everybody if member.state != "unknown" or member.link != "none"]
+    seen = [member for member in everybody if status.group or member.state != "unknown" or member.link != "none"]
     if not seen or status.state in ("finished", "stopped"):
         return []
     seen.sort(key=lambda member: (member.state != "missing", member.link != "relayed"))
@@ -88,9 +96,13 @@ def _member(member: MemberStatus, status: NodeStatus) -> tuple[str, ...]:
     if status.peers is not None and member.state != "missing":
         flags = {"leads": member.leads, "slow": member.slow, "left out": member.left_out}
         state = ", ".join(word for word, is_set in flags.items() if is_set) or "alive"
+    if member.note:
+        state += f": {member.note}"
+    if member.awaited:
+        state += ", awaited"
     progress = "" if member.progress is None else f", {member.progress:.0%}"
     return (
-        str(member.seat),
+        str(member.seat) if member.seat >= 0 else "-",
         short(member.name),
         "-" if status.simulated else member.id[:10],
         link,

@@ -79,6 +79,7 @@ class NodeMonitor:
 
     async def __aexit__(self, *ending: object) -> None:
         self._kept.close()
+        self.metrics.has_left = True
         if self.port is not None:
             self.port.close()
 

@@ -20,9 +20,18 @@ from prometheus_client.core import GaugeMetricFamily as Gauge
 from prometheus_client.core import InfoMetricFamily, Metric, SummaryMetricFamily
 
 from p2pfl.host.status.progress import CourseProgress
-from p2pfl.host.status.status import NodeStatus
+from p2pfl.host.status.status import AbsenceReason, GroupSummary, NodeStatus
 from p2pfl.node.diagnostics.loop_lag import LoopLag
-from p2pfl.node.events import Cause, Event, PeerLost, PeerMisbehaved, PeerRefused, PeerUnreached, UpdateMissing
+from p2pfl.node.events import (
+    Bystander,
+    Cause,
+    Event,
+    PeerLost,
+    PeerMisbehaved,
+    PeerRefused,
+    PeerUnreached,
+    UpdateMissing,
+)
 from p2pfl.node.node import Node
 from p2pfl.text import plain
 
@@ -49,7 +58,7 @@ class StatusSource(Protocol):
         """Whether the node will hear of the end of the current round."""
 
 
-class NodeMetrics:
+class NodeMetrics(Bystander):
     """The metrics of one node. They have their own registry, separate from other nodes and the embedding program.
 
     `exposition()` returns the page. Use `registry` to add metrics, or to serve them in another way.
@@ -204,6 +213,29 @@ def _of_status(board: StatusSource) -> Iterator[Metric]:
         if member.since is not None and member.seat <= MAX_PEERS:
             lost.add_metric([str(member.seat)], member.since)
     yield lost
+    if status.group is not None:
+        yield from _of_group(status, status.group)
+
+
+def _of_group(status: NodeStatus, group: GroupSummary) -> Iterator[Metric]:
+    yield Gauge("p2pfl_group_member", "Whether this node has entered its group.", group.is_member)
+    yield Gauge("p2pfl_group_step", "The number of the group's sums and means.", group.step)
+    yield Gauge("p2pfl_group_awaited", "Hosts that hold up the others.", len(group.waits_for))
+    if status.peers is not None and group.is_member:
+        yield Gauge("p2pfl_group_members", "This member and those that are linked with it.", status.peers.alive)
+        yield Gauge(
+            "p2pfl_group_may_fail", "Further members that may fail; negative if too many have.", status.peers.may_fail
+        )
+        yield Gauge("p2pfl_group_leader_seat", "The seat of the leader; no sample without one.", status.peers.leader)
+    awaited = Gauge("p2pfl_group_peer_awaited", "1 for a member that holds up the others.", labels=["peer"])
+    for member in status.members:
+        if member.awaited and member.id and 0 <= member.seat <= MAX_PEERS:
+            awaited.add_metric([member.id], 1)
+    yield awaited
+    left_out = Gauge("p2pfl_group_left_out", "Hosts that the group goes on without.", labels=["reason"])
+    for reason in get_args(AbsenceReason):
+        left_out.add_metric([reason], sum(host.reason == reason for host in group.left_out))
+    yield left_out
 
 
 @cache

@@ -23,9 +23,9 @@ from p2pfl.host.status.elements import DrawnResult
 from p2pfl.journal.sent import SentItem
 
 __all__ = [
-    "BudgetStatus", "ChangeKind", "CurvePoint", "MachineStatus", "MemberChange", "MemberState", "MemberStatus",
-    "NodeStatus", "PeerSummary", "Phrase", "PrivacyAnswer", "PrivacyStatus", "RunState", "TroubleRow", "Turnover",
-    "Viewpoint",
+    "AbsenceReason", "AbsentHost", "BudgetStatus", "ChangeKind", "CurvePoint", "GroupSummary", "MachineStatus",
+    "MemberChange", "MemberState", "MemberStatus", "NodeStatus", "PeerSummary", "Phrase", "PrivacyAnswer",
+    "PrivacyStatus", "RunState", "TroubleRow", "Turnover", "Viewpoint",
 ]  # fmt: skip
 
 
@@ -66,6 +66,7 @@ class MemberStatus(Struct, kw_only=True):
     """One node of the course."""
 
     seat: int
+    """Negative for a host of a group that has no seat."""
     name: str
     id: str = ""
     state: MemberState = "unknown"
@@ -95,6 +96,10 @@ class MemberStatus(Struct, kw_only=True):
     """Among peers: the leader waits for its training much longer than for the others."""
     left_out: bool = False
     """Among peers: it is alive, but in none of the latest sums."""
+    awaited: bool = False
+    """In a group: the others wait for it."""
+    note: str = ""
+    """In a group: why it does not take part, in a few words."""
 
 
 class PeerSummary(Struct, frozen=True, kw_only=True):
@@ -109,6 +114,36 @@ class PeerSummary(Struct, frozen=True, kw_only=True):
     """The votes that commit a round."""
     fewest: int
     """The fewest updates with which a round can end."""
+
+
+AbsenceReason = Literal["unlinked", "outside", "elsewhere", "settings", "tree", "policy", "disk", "idle"]
+
+
+class AbsentHost(Struct, frozen=True, kw_only=True):
+    """A host that a group goes on without."""
+
+    name: str
+    reason: AbsenceReason
+    """`outside`: it is linked, but has not joined. `elsewhere`: it is in another run. `idle`: it makes no call."""
+    id: str = ""
+    address: str = ""
+    """Its place in `peers`, if that is known."""
+
+
+class GroupSummary(Struct, kw_only=True):
+    """The things that only the member of a `Group` has."""
+
+    is_member: bool = False
+    """Whether the group has been entered."""
+    unit: Literal["round", "step"] = "step"
+    """The things that the status counts as rounds, from 1: those of the latest loop, or else the group's sums."""
+    step: int = 0
+    """The number of the group's sums and means."""
+    leader: str = ""
+    """Its name; empty during an election."""
+    waits_for: list[str] = []
+    """The names of the hosts that hold up the others."""
+    left_out: list[AbsentHost] = []
 
 
 ChangeKind = Literal["joined", "left", "lost", "parted"]
@@ -243,7 +278,9 @@ class NodeStatus(Struct, kw_only=True):
     Among peers there is no middle, so these are all peers.
     """
     peers: PeerSummary | None = None
-    """Only in a course among peers."""
+    """Only in a course among peers, and in a group."""
+    group: GroupSummary | None = None
+    """Only in a group."""
     turnover: Turnover | None = None
     """Only in an open course, and not at a client."""
     spectral_gap: float | None = None

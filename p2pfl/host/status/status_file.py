@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import msgspec
 
-from p2pfl.host.status.status import NodeStatus
+from p2pfl.host.status.status import NodeStatus, Phrase
+from p2pfl.host.status.words import clock
 
-__all__ = ["SAVE_SECONDS", "read_status"]
+__all__ = ["SAVE_SECONDS", "SILENT_SECONDS", "aged", "read_status", "silent"]
 
 SAVE_SECONDS = 2.0
 """How often a running node writes its status."""
+SILENT_SECONDS = 15.0
+"""A node whose status is overdue for so long no longer reports. A link ends after a third of that."""
 
 
 def read_status(path: Path) -> NodeStatus | None:
@@ -20,3 +24,21 @@ def read_status(path: Path) -> NodeStatus | None:
         return msgspec.json.decode(path.read_bytes(), type=NodeStatus)
     except (OSError, msgspec.DecodeError):
         return None
+
+
+def aged(status: NodeStatus, path: Path) -> NodeStatus:
+    """The status from a file, which says so if its node no longer writes that file."""
+    is_old = path.exists() and time.time() - path.stat().st_mtime > SAVE_SECONDS + SILENT_SECONDS
+    return silent(status) if is_old else status
+
+
+def silent(status: NodeStatus) -> NodeStatus:
+    """The last status of a node that no longer reports."""
+    if status.state in ("finished", "stopped"):
+        return status
+    sentence = [Phrase(f"No news from this node since {clock(status.time, status.utc_offset_seconds)}")]
+    cause = "It was killed, is cut off, or its disk is full."
+    if status.group is not None:
+        cause = "It was killed or is frozen, its program blocks its event loop, or its disk is full."
+    detail = f"{cause} These values are from then."
+    return msgspec.structs.replace(status, state="stopped", sentence=sentence, detail=detail, troubles=[], ends=None)

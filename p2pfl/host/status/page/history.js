@@ -5,6 +5,7 @@ const MOST_ABSENT = 8;
 const ROW_FONT = "650 11.5px";
 
 const hasEnded = (status) => ["finished", "stopped"].includes(status.state);
+const roundWord = (status) => status.group?.unit ?? "round";
 const roundsMissed = (member) => sum(member.missed.map(([first, last]) => last - first + 1));
 
 function historyFigure(status, width) {
@@ -25,13 +26,13 @@ function historyFigure(status, width) {
   return figure({
     id: "history", title: hasEnded(status) ? "The whole run" : "The run so far", width, height: bottom + room + 42,
     note: historyNote(status, name, members, curve),
-    summary: last ? `${name}: ${metricValue(last.value)} after round ${last.round}.` : empty,
+    summary: last ? `${name}: ${metricValue(last.value)} after ${roundWord(status)} ${last.round}.` : empty,
     shapes: [
       metricCurve(curve, plot),
       !last && label("middle halo", { x: width / 2 + 20, y: bottom / 2 + 10 }, empty),
       rows.map((member, n) => memberRow(status, member, plot, bottom + 22 + n * ROW_HEIGHT)),
       many && !rows.length && label("", { x: left, y: bottom + 25 }, "Nobody has missed a round."),
-      roundAxis(plot, axisY),
+      roundAxis(plot, axisY, roundWord(status)),
     ],
     stops: roundStops(status, members, curve, plot),
     tables: [
@@ -97,7 +98,7 @@ function roundStops(status, members, curve, plot) {
       present > 0 && (status.view === "client" && !status.peers ? "this node took part" : `${grouped(present)} took part`),
       absent.length > 0 && `without ${absent.length > 3 ? `${grouped(absent.length)} nodes` : absent.join(", ")}`,
     ].filter(Boolean).join(", ");
-    return `Round ${round}: ${facts || (round === status.round && !hasEnded(status) ? "going on" : "not known")}`;
+    return `${capitalised(roundWord(status))} ${round}: ${facts || (round === status.round && !hasEnded(status) ? "going on" : "not known")}`;
   };
   return rounds.map((round) => ({ key: round, x: plot.x(round), text: () => text(round) }));
 }
@@ -157,12 +158,12 @@ function memberRow(status, member, { left, rounds, x }, y) {
     current && hasUpdate(member) && bar(member.state === "here" ? "now" : "awaited", status.round));
 }
 
-function roundAxis({ left, right, rounds, x }, y) {
+function roundAxis({ left, right, rounds, x }, y, word) {
   const step = Math.max(1, roundStep((rounds * 64) / (right - left)));
   const ticks = [...new Set([1, ...sequence(step, rounds, step)])];
   const kind = (round) => (round >= 1000 && x(round) > right - 16 ? "end" : "middle");
   return [
-    label("end", { x: left - 10, y }, "round"),
+    label("end", { x: left - 10, y }, word),
     ticks.map((round) => label(kind(round), { x: x(round), y }, grouped(round))),
   ];
 }

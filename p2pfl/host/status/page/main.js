@@ -64,7 +64,8 @@ function showNews() {
   render();
   const { state, members = [], coordinator } = live.status ?? {};
   const missing = [...members, coordinator].filter((member) => member && isMissing(member));
-  const news = JSON.stringify([live.lost, state, missing.map((member) => member.seat), live.status?.peers?.leader]);
+  const seats = [...missing, ...members.filter((member) => member.left_out)].map((member) => member.seat);
+  const news = JSON.stringify([live.lost, state, seats, live.status?.peers?.leader]);
   if (news !== live.news) speak(page.querySelector("h1").textContent);
   live.news = news;
 }
@@ -111,7 +112,8 @@ function frame({ title, about, sentence, detail, body, footnote, lost }) {
     el("header", {},
       el("strong", {}, title || "p2pfl"),
       el("p", {}, about),
-      el("nav.tabs", {}, live.offered && link("#now", "Now", !showsRuns()), link("#runs", "Runs", showsRuns()))),
+      !live.status?.group && // a group shows no stored runs
+        el("nav.tabs", {}, live.offered && link("#now", "Now", !showsRuns()), link("#runs", "Runs", showsRuns()))),
     el("main", { class: lost && "lost" },
       el("div.headline", {},
         el("h1", {}, sentence.map(({ text, urgent }) => (urgent ? el("bdi.urgent", {}, text) : text))),

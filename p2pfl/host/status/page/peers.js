@@ -1,13 +1,14 @@
 // The picture "The peers": all on one circle, with none in the middle.
 
 const isGone = (member) => isMissing(member) && member.link === "none";
-const isLagging = (member) => member.slow || member.left_out;
+const isLagging = (member) => member.slow || member.left_out || member.awaited;
 
 /** What a peer does, in a few words; empty if there is nothing to say. */
 function peerState(status, member) {
+  if (member.note) return member.note;
   if (isGone(member)) return member.since === null ? "no link" : memberState(status, member);
   const lag = member.slow ? "slow" : member.left_out && "left out of the sums";
-  return [member.leads && "leads", lag, memberCarrier(member)].filter(Boolean).join(", ");
+  return [member.leads && "leads", member.awaited && "awaited", lag, memberCarrier(member)].filter(Boolean).join(", ");
 }
 
 function drawPeers(status, canvas) {

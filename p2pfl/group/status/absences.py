@@ -1,0 +1,54 @@
+"""The reasons why a group goes on without a host, in words."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from p2pfl.host.status.status import AbsenceReason
+from p2pfl.node.events import Trouble
+
+__all__ = ["ABSENCE_WORDS", "AbsenceWords", "Excuse", "HostLeftOut"]
+
+Excuse = Literal["tree", "settings", "policy", "disk"]
+"""The reasons that only the host itself knows."""
+
+
+class AbsenceWords(NamedTuple):
+    """`brief` fits beside a name. `cause` and `advice` are sentences, without a capital letter and a full stop."""
+
+    brief: str
+    cause: str
+    advice: str
+
+
+ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
+    "unlinked": AbsenceWords("no link", "it has no link to this host", "check that it runs, its address and its key"),
+    "outside": AbsenceWords(
+        "has not joined", "it is linked, but has not joined this run", "give all hosts the same run and gone"
+    ),
+    "elsewhere": AbsenceWords("another run", "it takes part in another run", "give all hosts the same run"),
+    "settings": AbsenceWords(
+        "other settings", "its settings or its folder do not fit this group", "give all hosts the same masked and run"
+    ),
+    "tree": AbsenceWords(
+        "its tree is refused",
+        "its model or tree differs from the others', or has a number that cannot be added",
+        "its own error names the tensor",
+    ),
+    "policy": AbsenceWords("its policy refuses", "its policy refuses the sums of this group", "ask its operator"),
+    "disk": AbsenceWords("cannot save", "it cannot write to its folder", "check its disk"),
+    "idle": AbsenceWords("makes no call", "it is linked, but its program makes no call", "see whether that hangs"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class HostLeftOut(Trouble):
+    """The group goes on without another host."""
+
+    host: str
+    reason: AbsenceReason
+
+    def __str__(self) -> str:
+        words = ABSENCE_WORDS[self.reason]
+        return f"WARNING: {self.host} is left out, because {words.cause}; {words.advice}"

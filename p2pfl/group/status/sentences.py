@@ -1,0 +1,90 @@
+"""Words the status of a group's member: the sentence that says how the run stands, and the lines around it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from p2pfl.group.status.census import PeerCensus
+from p2pfl.host.status.status import GroupSummary, MemberStatus, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus
+from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
+
+__all__ = ["add_ending", "add_sentences", "group_about", "group_privacy"]
+
+_NAMED = 3  # members that the sentence names
+
+
+def group_about(name: str, *, is_masked: bool) -> str:
+    """The line above the sentence. `name`: that of the member."""
+    how = "with masked sums" if is_masked else "without masks"
+    return f"A group of equal peers, {how}. Seen from {short(name)}."
+
+
+def group_privacy(*, is_masked: bool, has_folder: bool) -> PrivacyStatus:
+    """The answers follow from `masked`, since a group has no other protection."""
+    record = "sent.jsonl in this member's folder lists each message."
+    if not has_folder:
+        record = "Without a folder, no message is recorded."
+    spent = PrivacyAnswer("None: no noise is added", "A result can itself tell about the data.")
+    if not is_masked:
+        readers = PrivacyAnswer("The leader", "Any member can become the leader.")
+        return PrivacyStatus(left=PrivacyAnswer("Values without masks", record), readers=readers, spent=spent)
+    return PrivacyStatus(
+        left=PrivacyAnswer("Masked values", f"First weights travel without a mask. {record}"),
+        readers=PrivacyAnswer("No single member", "The leader gets only sums, as long as it keeps to the protocol."),
+        spent=spent,
+    )
+
+
+def add_sentences(status: NodeStatus, group: GroupSummary, census: PeerCensus | None, waits: str) -> None:
+    """Fill in the texts of a member that runs. `waits`: that for which its node has waited longest."""
+    own_wait = waits and as_sentence(f"this member waits for {waits}")
+    awaited = [member for member in status.members if member.awaited]
+    if census is None or not group.is_member:
+        status.sentence = [Phrase("Waiting for "), *_names(awaited)] if awaited else [Phrase("Joining the group")]
+        status.detail = own_wait
+        return
+    current = f"{group.unit} {round_of(status.round, status.rounds)}".capitalize()
+    if awaited:
+        status.sentence = [Phrase(f"{current} waits for "), *_names(awaited)]
+    elif census.leader is None:
+        status.sentence = [Phrase(f"{current} waits for a leader")]
+    elif status.state == "waiting":
+        status.sentence = [Phrase(f"{current} waits for more members")]
+    else:
+        verb = "is over" if status.ends == status.time else "is going on"
+        status.sentence = [Phrase(f"{current} {verb}. "), *_presence(status, census)]
+    names = {member.seat: "this member" if member.own else member.name for member in status.members}
+    leader = census.leader_words(lambda seat: names.get(seat, group.leader))
+    parts = [f"Now {leader}; {census.margin_words()}.", as_sentence(census.need_words())]
+    if status.state == "waiting":
+        parts.append(own_wait)
+    elif status.ends is not None and status.ends > status.time:
+        parts.append(f"At this pace the rounds end at about {clock(status.ends)}.")
+    status.detail = " ".join(filter(None, parts))
+    status.round_text = as_sentence(census.alive_words())
+
+
+def add_ending(status: NodeStatus, group: GroupSummary, moment: float) -> None:
+    """Fill in the texts of a member that has ended at this moment."""
+    done = counted(status.round, group.unit)
+    if status.rounds and status.round < status.rounds:
+        done = f"{status.round:,} of {counted(status.rounds, group.unit)}"
+    if status.state == "finished":
+        status.sentence = [Phrase(f"Finished at {clock(moment)}, after {done}")]
+        status.detail = "This member has left the group in order."
+    else:
+        status.sentence = [Phrase(f"Stopped at {clock(moment)}, after {done}")]
+        status.detail = "Its program has failed or was stopped. The same program with this folder continues the run."
+
+
+def _presence(status: NodeStatus, census: PeerCensus) -> list[Phrase]:
+    absent = [member for member in status.members if member.left_out or member.state == "missing"]
+    if not absent:
+        return [Phrase(as_sentence(census.alive_words()))]
+    verb = "is" if len(absent) == 1 else "are"
+    state = "left out" if any(member.left_out for member in absent) else "missing"
+    return [*_names(absent), Phrase(f" {verb} {state}.")]
+
+
+def _names(members: Sequence[MemberStatus]) -> list[Phrase]:
+    return [Phrase(listed([member.name for member in members], _NAMED), urgent=True)]

@@ -1,0 +1,70 @@
+"""Shows the status of a group's member: in its folder, and on the pages of its ports."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+
+import msgspec
+
+from p2pfl.errors import JournalError, LinkClosed
+from p2pfl.group.status.board import GroupBoard
+from p2pfl.host.status.status_file import SAVE_SECONDS
+from p2pfl.host.token_file import MonitorOptions
+from p2pfl.journal.disk import Folder
+
+__all__ = ["GROUP_STATUS", "watched"]
+
+GROUP_STATUS = "group.status"  # the folder may hold a status.json of the user's
+
+
+@asynccontextmanager
+async def watched(
+    board: GroupBoard, options: MonitorOptions, *, owns_port: bool, is_proxied: bool
+) -> AsyncIterator[None]:
+    """Show a member during the block, and leave its last status in its folder. Raises UserError and ListenFailed.
+
+    `owns_port`: whether the pages of the node's port are the group's. `is_proxied`: see NodeMonitor.
+    """
+    async with AsyncExitStack() as held:
+        board.node.observe(board)
+        if owns_port or options.metrics_listen:
+            from p2pfl.group.status.pages import serving  # noqa: PLC0415 - loads aiohttp and prometheus_client
+
+            await held.enter_async_context(serving(board, options, owns_port=owns_port, is_proxied=is_proxied))
+        tasks = [asyncio.create_task(_follow(board)), asyncio.create_task(_keep_saved(board))]
+        try:
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
+            board.end()
+            _save(board)
+            await asyncio.wait(tasks)
+
+
+async def _follow(board: GroupBoard) -> None:
+    with suppress(LinkClosed):  # the node has stopped, which the member's calls report
+        while True:
+            board.follow()
+            await board.node.change()
+
+
+async def _keep_saved(board: GroupBoard) -> None:
+    """The file is limited by the real time, since virtual time may pass a million times faster."""
+    saved = -math.inf
+    while board.folder is not None:
+        if time.monotonic() - saved >= SAVE_SECONDS / 2:
+            saved = time.monotonic()
+            _save(board)
+        await asyncio.sleep(SAVE_SECONDS)
+
+
+def _save(board: GroupBoard) -> None:
+    """A few kilobytes without a sync need no thread. On a full disk the older file stays, and readers see its age."""
+    if board.folder is not None:
+        with suppress(JournalError):
+            Folder(board.folder).store(GROUP_STATUS, msgspec.json.encode(board.status()), durable=False)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from contextlib import AsyncExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -11,10 +10,10 @@ from typing import Any, Self, TypeVar
 from p2pfl.errors import UserError
 from p2pfl.group.blocking import BlockingRounds, LoopThread, calling_line
 from p2pfl.group.calls.identity import Operation
-from p2pfl.group.member import GroupMember, become_member
+from p2pfl.group.entry import GroupEntry
 from p2pfl.group.program import Program, checked_name, checked_weight
 from p2pfl.group.rounds import GroupRounds
-from p2pfl.group.site import GroupOptions, open_site
+from p2pfl.group.site import GroupOptions
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.node.node import Node, address_tuple
 from p2pfl.privacy.policy import Policy
@@ -56,6 +55,13 @@ class Group:
         policy: Policy | str | Path | None = None,
         run: str = "",
         gone: str | Sequence[str] = (),
+        wait: bool = True,
+        advertise: str | Sequence[str] = (),
+        dial_only: bool = False,
+        allow: str | Path | Sequence[str] | None = None,
+        tls_cert: str | Path | None = None,
+        tls_key: str | Path | None = None,
+        tls_ca: str | Path | None = None,
         metrics_open: bool = False,
         metrics_off: bool = False,
         metrics_listen: str = "",
@@ -64,10 +70,15 @@ class Group:
         """`peers`: the addresses of all hosts, with this one's. A majority of them founds the group. A later member
         needs only one address, or an invitation.
 
-        `listen`: this host's address, or a port such as ":7700". That is opened on all interfaces, unless all of
-        `peers` are on this host. `network_key`: the file that `p2pfl key` has made, or an invitation as a file or a
-        text; without it, only nodes on this host are trusted. `relays`: the addresses of `p2pfl relay`. `node`: a
-        running node of your own in place of these three.
+        `listen`: this host's address, or a port such as ":7700"; by default its port in `peers`, unless `dial_only`. A
+        bare port is opened on all interfaces, unless all of `peers` are on this host. `advertise`: the address at which
+        others reach it through a proxy, if that is not in `peers`. `relays`: the addresses of `p2pfl relay`.
+
+        `network_key`: the file that `p2pfl key` has made, or an invitation as a file or a text. `allow`: the ids of the
+        only peers to trust, or a file with them. With neither, only nodes on this host are trusted. `tls_cert`,
+        `tls_key` and `tls_ca`: PEM files, for TLS around the links.
+
+        `node`: a running node of your own in place of all these. Groups with different names in `run` can share it.
 
         `folder`: keeps this member's identity, its votes, the latest results and sent.jsonl. Without it, a restarted
         process is a new member. `masked`: False lets the leader see every value, and needs no three members. `policy`:
@@ -76,13 +87,26 @@ class Group:
         `run`: the name of the run. Members meet only within one run, and a folder keeps several. `gone`: hosts of
         `peers` that are lost for good, so that the run has no majority. All others then go on with its latest state.
 
-        Nothing is opened before the context is entered. Entering waits until this node is a member.
+        `metrics_open`, `metrics_off`, `metrics_listen` and `live_token` decide who can read /healthz, /metrics and the
+        live page, as the options of `p2pfl node` do.
+
+        Nothing is opened before the context is entered. Entering waits until this node is a member. With `wait=False`,
+        and while the application of a mounted node starts, the first call or `ready` waits instead.
         """
+        securing = {
+            "network_key": network_key,
+            "allow": allow,
+            "tls_cert": tls_cert,
+            "tls_key": tls_key,
+            "tls_ca": tls_ca,
+        }
         self._options = GroupOptions(
             node=node,
             peers=address_tuple("peers", peers),
             listen=address_tuple("listen", listen),
-            network_key=network_key,
+            advertise=address_tuple("advertise", advertise),
+            dial_only=dial_only,
+            securing={name: value for name, value in securing.items() if value is not None},
             relays=address_tuple("relays", relays),
             folder=folder,
             masked=masked,
@@ -93,14 +117,16 @@ class Group:
                 metrics_open, metrics_off, metrics_listen, None if live_token is None else Path(live_token).expanduser()
             ),
         )
-        self._stack = AsyncExitStack()
-        self._is_entered = False
+        self._waits = wait
+        self._entry: GroupEntry | None = None
         self._is_open = False
-        self._member: GroupMember
-        self._program: Program
         self._rounds: GroupRounds[Any] | None = None  # the last loop that has begun
 
     # -- calls -------------------------------------------------------------------------------------------------------
+
+    async def ready(self) -> None:
+        """Wait until this node is a member, as every call does. Only a group that was entered at once needs that."""
+        await self._open_entry().admitted()
 
     def rounds(self, model: TreeT, count: int, *, momentum: float = 0) -> GroupRounds[TreeT]:
         """The rounds of a model, until the group has made `count`. Each begins with the common state.
@@ -110,19 +136,19 @@ class Group:
 
         The loop raises InvalidTree if the run has another model.
         """
-        self._check_open()
+        self._open_entry()
         return GroupRounds(self._begin_rounds, model, count, momentum)
 
-    def _begin_rounds(self, rounds: GroupRounds[Any]) -> Program:
-        self._check_open()
+    async def _begin_rounds(self, rounds: GroupRounds[Any]) -> Program:
+        program = await self._open_entry().admitted()
         if self._rounds is not None and self._rounds.is_open:
             raise UserError("another loop of rounds is under way; end it first, or put both models into one module")
         self._rounds = rounds
-        return self._program
+        return program
 
     async def finish(self) -> None:
         """End the loop of rounds for all members, after this member's present round."""
-        self._check_open()
+        self._open_entry()
         if self._rounds is None:
             raise UserError("finish ends a loop of rounds, and none has begun; call it within group.rounds")
         await self._rounds.finish()
@@ -151,29 +177,31 @@ class Group:
         return await self._call("sum", tree, 1, name, calling_line())
 
     async def _call(self, operation: Operation, tree: TreeT, weight: float, name: str, line: Hashable) -> TreeT:
-        self._check_open()
-        return await self._program.call(operation, tree, checked_weight(weight), checked_name("name", name), line)
+        program = await self._open_entry().admitted()
+        return await program.call(operation, tree, checked_weight(weight), checked_name("name", name), line)
 
     # -- what a member knows -----------------------------------------------------------------------------------------
 
     @property
     def node(self) -> Node:
-        """This member's node. Its `id` stands for it in `members`, and its `events` tell what the group does."""
-        self._check_entered()
-        return self._member.node
+        """This member's node. Its `id` stands for it in `members`, and its `events` tell what the group does.
+
+        In a named run on a node of your own, it is a guest of that node: it has the same id, and links of its own.
+        """
+        return self._entered().site.node
 
     @property
     def members(self) -> tuple[str, ...]:
         """The ids of this member and of those that are linked with it, in the order in which they were admitted."""
-        self._check_entered()
-        return self._member.ids
+        member = self._entered().member
+        return () if member is None else member.ids
 
     @property
     def leader(self) -> str | None:
         """The id of the member that coordinates the steps; None during an election."""
-        members = self.node.members
-        lead = self._member.commits.consensus.leadership
-        record = None if lead is None else members.at(lead.seat)
+        member = self._entered().member
+        lead = None if member is None else member.commits.consensus.leadership
+        record = None if lead is None else self.node.members.at(lead.seat)
         return None if record is None else record.id
 
     @property
@@ -184,50 +212,52 @@ class Group:
     @property
     def step(self) -> int:
         """The number of the group's sums and means, up to the result of this member's last call."""
-        self._check_entered()
-        return self._program.history.step
+        program = self._entered().program
+        return 0 if program is None else program.history.step
 
     @property
     def contributors(self) -> tuple[str, ...]:
         """The ids of the members whose values are in the result of this member's last call."""
-        self._check_entered()
-        return () if self._program.last is None else self._program.last.contributors
+        last = self._entered().last
+        return () if last is None else last.contributors
 
     @property
     def counted(self) -> bool:
         """Whether the result of this member's last call has the value of that call."""
-        self._check_entered()
-        return self._program.last is not None and self._program.last.is_counted
+        last = self._entered().last
+        return last is not None and last.is_counted
 
     @property
     def latest(self) -> Any:
         """A new copy of the result of this member's last call; None before the first."""
-        last = self._program.last if self._is_entered else None
+        last = None if self._entry is None else self._entry.last
         return None if last is None else last.form.rebuilt(last.result.content)
 
     def invitation(self) -> str:
         """A line with which another host joins, as its `network_key`. It holds the key, so send it in a safe way."""
-        self._check_open()
-        if (network := self._member.site.network) is None:
+        entry = self._open_entry()
+        if (network := entry.site.network) is None:
             raise UserError("a group on a node of your own does not know its key; give the others its address")
-        hosts = self._member.hosts
+        if entry.member is None:
+            raise UserError("only a member can invite; call `group.ready()` first")
+        hosts = entry.member.hosts
         return network.invitation_to(self.node.id, None if hosts.position is None else hosts.addresses[hosts.position])
 
     # -- life --------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        if self._is_entered:
+        if self._entry is not None:
             raise UserError("a group can be entered only once; create a new Group for each start")
-        self._is_entered = True
+        self._entry = entry = GroupEntry(self._options)
+        node = self._options.node
         try:
-            site = await self._stack.enter_async_context(open_site(self._options))
-            self._member = await self._stack.enter_async_context(become_member(site, is_masked=self._options.masked))
-        except BaseException:
-            self._is_entered = False
-            await self._stack.aclose()
+            await entry.open()
+            if self._waits and (node is None or not node.is_port_pending):
+                await entry.admitted()
+        except BaseException as error:
+            self._entry = None
+            await entry.close(type(error))
             raise
-        self._program = Program(self._member)
-        site.is_member = True
         self._is_open = True
         return self
 
@@ -235,13 +265,9 @@ class Group:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._is_open = False
-        async with self._stack:
-            if self._rounds is not None:
-                self._rounds.close()
-            if kind is None or issubclass(kind, Exception):
-                await self._member.finish_founding()
-            if kind is None:
-                await self._member.take_leave(self._program.ended_loops)
+        if self._rounds is not None:
+            self._rounds.close()
+        await self._entered().close(kind)
 
     def __enter__(self) -> BlockingGroup:
         if self._options.node is not None:
@@ -263,14 +289,16 @@ class Group:
         finally:
             self._thread.stop()
 
-    def _check_entered(self) -> None:
-        if not self._is_entered:
+    def _entered(self) -> GroupEntry:
+        if self._entry is None:
             raise UserError("the group has not been entered; use it within `with Group(...) as group:`")
+        return self._entry
 
-    def _check_open(self) -> None:
-        self._check_entered()
+    def _open_entry(self) -> GroupEntry:
+        entry = self._entered()
         if not self._is_open:
             raise UserError("the group has been left; call it within `with Group(...) as group:`")
+        return entry
 
     def __repr__(self) -> str:
         return (
@@ -287,6 +315,9 @@ class BlockingGroup:
 
     def rounds(self, model: TreeT, count: int, *, momentum: float = 0) -> BlockingRounds[TreeT]:
         return BlockingRounds(self._group.rounds(model, count, momentum=momentum), self._thread)
+
+    def ready(self) -> None:
+        self._thread.run(self._group.ready())
 
     def finish(self) -> None:
         self._thread.run(self._group.finish())

@@ -2,33 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyfile import try_to_lock
-from p2pfl.errors import ConfigError, UserError, require
+from p2pfl.errors import ConfigError, P2pflError, UserError, require
+from p2pfl.group.calls.step_maker import FEWEST_MASKED
+from p2pfl.group.dialling import MemberDialling
 from p2pfl.group.own_node import GroupNetwork
 from p2pfl.group.quiet_log import QuietLog
 from p2pfl.group.runs import KeptRun
 from p2pfl.group.site_rules import RowsUncounted, checked_policy
+from p2pfl.host.own_port import listen_as_listed
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.owned import create_owned, make_owned_folder
 from p2pfl.journal.sent import SentLog
 from p2pfl.journal.sent_files import SENT, SENT_EARLIER
+from p2pfl.node.guests import guest_of
 from p2pfl.node.node import Node
+from p2pfl.node.security import FolderIdentity
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.wire.codec import Body, Incoming
 from p2pfl.wire.reveals import Reveals
 
+if TYPE_CHECKING:
+    from p2pfl.host.host import Host
+
 __all__ = ["GroupOptions", "GroupSite", "open_site"]
 
+log = logging.getLogger("p2pfl.events")
 _LOCK = "group.lock"  # it also marks the folder as that of a group
-_IDENTITY = "identity.key"
 _SUMS = "group.sums"
 
 
@@ -39,8 +49,11 @@ class GroupOptions:
     node: Node | None
     peers: tuple[str, ...]
     listen: tuple[str, ...]
-    network_key: str | Path | None
+    advertise: tuple[str, ...]
+    dial_only: bool
     relays: tuple[str, ...]
+    securing: Mapping[str, Any]
+    """The arguments of `LinkSecurity.of` that are given, except `folder`."""
     folder: str | Path | None
     masked: bool
     policy: Policy | str | Path | None
@@ -61,12 +74,21 @@ class GroupSite:
     """None for a node of the user's own."""
     folder: Path | None
     monitor: MonitorOptions
+    dialling: MemberDialling
+    host: Host | None = None
+    """None for a node of the user's own."""
     is_proxied: bool = False
     """Whether a proxy on this host may forward requests to the node's port."""
     step: Callable[[], int] = int
     """The number of the step that is under way, for sent.jsonl; 0 until this node has a seat."""
     is_member: bool = False
-    """Whether the group has been entered."""
+    """Whether this node has been admitted."""
+
+    async def trouble(self) -> P2pflError:
+        """Wait for a reason why this member cannot go on, such as another host with its identity."""
+        if self.host is None:
+            return await asyncio.Future[P2pflError]()
+        return await self.host.trouble()
 
 
 @asynccontextmanager
@@ -74,7 +96,8 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
     """Raises UserError and ListenFailed."""
     policy = checked_policy(options.policy, is_masked=options.masked, has_folder=options.folder is not None)
     network = _network_of(options)
-    _check_gone(options.gone, options.peers if network is None else network.hosts)
+    hosts = options.peers if network is None else network.hosts
+    _check_gone(options.gone, hosts)
     folder = _path(options.folder)
     async with AsyncExitStack() as held:
         minimums = policy.floors
@@ -82,17 +105,19 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
             held.enter_context(_taken(folder))
             if policy.sessions_per_hour:
                 minimums = replace(minimums, record=SumRecord(folder / _SUMS))
+        run = KeptRun(folder, options.run, options.gone)
+        host = None
         if network is None:
-            node = _usable(options.node)
-            hosts = options.peers
-            for address in hosts:
-                node.dialler.want_address(address)
+            node = await held.enter_async_context(_on_node(_usable(options.node), run))
         else:
-            identity = Identity.generate() if folder is None else held.enter_context(_identity_in(folder))
-            node = await held.enter_async_context(network.node(identity, folder))
-            hosts = network.hosts
-        site = GroupSite(node, hosts, KeptRun(folder, options.run, options.gone), minimums, network, folder, options.monitor)
+            host = await held.enter_async_context(_on_own_host(network, run, options))
+            node = host.node
+        dialling = MemberDialling(node, hosts, run.disk)
+        others_want = node.dialler.wanted if network is None else ()
+        await held.enter_async_context(dialling.running(others_want))
+        site = GroupSite(node, hosts, run, minimums, network, folder, options.monitor, dialling, host)
         if network is not None:
+            site.is_proxied = network.is_proxied
             node.observe(QuietLog(node, (*network.hosts, *network.relays), lambda: site.is_member))
         if folder is not None:
             held.enter_context(_SentTap(site).writing_to(folder))
@@ -113,11 +138,47 @@ def _path(folder: str | Path | None) -> Path | None:
 
 def _network_of(options: GroupOptions) -> GroupNetwork | None:
     if options.node is None:
-        return GroupNetwork.of(options.peers, options.listen, options.network_key, options.relays)
-    has_links = bool(options.listen or options.network_key or options.relays)
-    require(not has_links, "listen, network_key and relays are for a group without a node of yours; leave them out")
+        require(not (options.dial_only and options.listen), "dial_only and listen exclude each other; leave one out")
+        securing = {"network_key": None, **options.securing, "folder": options.folder}
+        return GroupNetwork.of(
+            options.peers, options.listen, relays=options.relays, advertise=options.advertise, **securing
+        )
+    given = [name for name in ("listen", "advertise", "dial_only", "relays") if getattr(options, name)]
+    if given := [*given, *options.securing]:
+        raise ConfigError(f"a node of yours sets up its links itself, and {' and '.join(given)} cannot; leave them out")
     require(bool(options.peers), "peers is empty; list the addresses of all hosts")
     return None
+
+
+@asynccontextmanager
+async def _on_own_host(network: GroupNetwork, run: KeptRun, options: GroupOptions) -> AsyncIterator[Host]:
+    with ExitStack() as held:
+        own = FolderIdentity(options.folder)
+        own.lock(held)
+        async with network.running(own.identity, run.tag, is_named=bool(run.name)) as host:
+            if not (network.listen or options.dial_only):
+                fewest = FEWEST_MASKED if options.masked else FEWEST_MASKED - 1
+                has_certificate = network.security.has_certificate
+                listed = [address for address in network.hosts if address not in run.gone]
+                if failure := await listen_as_listed(host.node, listed, fewest, has_certificate=has_certificate):
+                    log.warning("this member only dials, since its port in peers is not free: %s", failure)
+                host.node.dialler.hurry()
+            yield host
+
+
+@asynccontextmanager
+async def _on_node(node: Node, run: KeptRun) -> AsyncIterator[Node]:
+    """The run without a name takes the node's own seat. Any other has a guest, which leaves the node as it is."""
+    mend = "give each of its groups a name of its own in run="
+    require(run.tag not in node.runs, f"node is in another group with run={run.name!r}; {mend}")
+    if run.name:
+        async with guest_of(node, run.tag) as guest:
+            yield guest
+        return
+    is_free = node.seat is None and node.dispatch.tap is None and not node.runs.is_confined
+    require(is_free, f"node is part of a course or of another group; {mend}")
+    with node.runs.entered(run.tag):
+        yield node
 
 
 def _usable(node: Node | None) -> Node:
@@ -126,8 +187,6 @@ def _usable(node: Node | None) -> Node:
     if not node.is_running:
         raise UserError("node is not running; enter it first, as in `async with node, Group(node, peers=HOSTS)`")
     node.home.check()
-    is_free = node.seat is None and node.dispatch.tap is None
-    require(is_free, "node is part of a course or of another group; give this group a node of its own")
     return node
 
 
@@ -147,16 +206,6 @@ def _taken(folder: Path) -> Iterator[None]:
             raise ConfigError(f"folder: {folder} cannot be written ({error.strerror}); name another one") from error
         require(is_free, f"folder: {folder} is in use by a running member; give each member a folder of its own")
         yield
-
-
-@contextmanager
-def _identity_in(folder: Path) -> Iterator[Identity]:
-    """The identity is locked as every node locks its own, since two nodes with one would end each other's links."""
-    path = folder / _IDENTITY
-    identity = Identity.load_or_create(path)
-    with ExitStack() as held:
-        require(try_to_lock(path, held), f"folder: {path} is in use by a running node; name another folder")
-        yield identity
 
 
 class _SentTap:

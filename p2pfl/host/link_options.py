@@ -2,30 +2,28 @@
 
 from __future__ import annotations
 
+import itertools
 import shlex
-from collections.abc import Callable
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import IdentityError
-from p2pfl.host.folder_identities import KeyOwner, key_files
-from p2pfl.link.address import parse_address
-from p2pfl.link.base import LinkLimits
-from p2pfl.link.trust import HubTrust, parse_trust
+from p2pfl.link.trust import parse_trust
 from p2pfl.link.web.tls import TlsSettings
-from p2pfl.node.access.guard import SHOWN
-from p2pfl.node.access.invitation import admission_of, network_secret
+from p2pfl.node.invitation import network_secret
+from p2pfl.node.security import LinkSecurity, TransportType, inviter_trust
 
 if TYPE_CHECKING:
     from p2pfl.link.web.websocket import WebSocketTransport
 
-__all__ = ["IdentityOptions", "TransportType", "make_transport", "own_identity"]
+__all__ = ["IdentityOptions", "KeyChooser", "TransportType", "key_files", "make_transport", "own_identity"]
 
-TransportType = Callable[..., "WebSocketTransport"] | None
+_PADDING = 4096  # bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +82,20 @@ class IdentityOptions:
             return None
         return TlsSettings(self.tls_cert, self.tls_key, self.tls_ca)
 
+    def security(self) -> LinkSecurity:
+        """Read the files that these options name. Raises UserError."""
+        key, invitation = network_secret(self.network_key)
+        trust = parse_trust(
+            self.policies,
+            allow=self.allow,
+            allow_file=self.allow_file,
+            known_peers=self.known_peers,
+            insecure_open=self.insecure_open,
+        )
+        if invitation is not None and (invitation.personal is None or invitation.personal.leads_to_inviter):
+            trust &= inviter_trust(invitation, self.known_peers.with_name("successors"))
+        return LinkSecurity(trust, key, invitation, self.network, self.tls, _PADDING if self.pad else 0)
+
     def for_others(self, peer_id: str) -> str:
         """The options that others need, beside an address, to connect to this node (`peer_id`) and to each other."""
         said = [f"--network {shlex.quote(self.network)}"] if self.network != "p2pfl" else []
@@ -96,7 +108,22 @@ class IdentityOptions:
         return "".join(f" {each}" for each in said)
 
 
-def own_identity(path: Path | None, owner: KeyOwner | None = None) -> tuple[Identity, ExitStack]:
+class KeyChooser(Protocol):
+    """Chooses among the identities of a folder that several nodes share."""
+
+    def candidates(self) -> Iterator[Path]:
+        """Key files for this node, the best first."""
+
+    def keep(self, file: Path) -> None:
+        """Note that this node has this key."""
+
+
+def key_files() -> Iterator[Path]:
+    """The names of this folder's identities, without end."""
+    return (Path(".p2pfl", f"identity-{n}.key" if n > 1 else "identity.key") for n in itertools.count(1))
+
+
+def own_identity(path: Path | None, owner: KeyChooser | None = None) -> tuple[Identity, ExitStack]:
     """Load or create an identity, and lock its file until the returned ExitStack is closed.
 
     The lock prevents two nodes with one identity, which would end each other's links. Without a path, this takes the
@@ -116,38 +143,11 @@ def own_identity(path: Path | None, owner: KeyOwner | None = None) -> tuple[Iden
 
 def make_transport(
     options: IdentityOptions,
-    owner: KeyOwner | None = None,
+    owner: KeyChooser | None = None,
     caps: dict[str, object] | None = None,
     transport_type: TransportType = None,
 ) -> tuple[WebSocketTransport, ExitStack]:
-    """Make the transport of this host, and an ExitStack to close at the end. Raises UserError for invalid options."""
-    from p2pfl.link.web.websocket import WebSocketTransport  # noqa: PLC0415 - loads aiohttp
-
-    key, invitation = network_secret(options.network_key)
-    personal = None if invitation is None else invitation.personal
-    trust = parse_trust(
-        options.policies,
-        allow=options.allow,
-        allow_file=options.allow_file,
-        known_peers=options.known_peers,
-        insecure_open=options.insecure_open,
-    )
-    if invitation is not None:
-        successors = options.known_peers.with_name("successors")
-        if personal is None or personal.leads_to_inviter:
-            trust &= HubTrust(parse_address(invitation.address).place, invitation.hub, successors=successors)
-    if options.tls is not None:
-        options.tls.client_context()  # loads all TLS files, to report wrong ones first
+    """Make the transport of a command that is no host, and an ExitStack to close at the end. Raises UserError."""
+    security = options.security()
     identity, held = own_identity(options.identity, owner)  # last, so that invalid options leave no lock behind
-    if key is not None:
-        caps = {**(caps or {}), SHOWN: admission_of(identity, key, personal).text}
-    transport = (transport_type or WebSocketTransport)(
-        identity,
-        trust=trust,
-        network_key=key,
-        network_name=options.network,
-        tls=options.tls,
-        caps=caps,
-        limits=LinkLimits(padding=4096 if options.pad else 0),
-    )
-    return transport, held
+    return security.transport(identity, caps, transport_type), held

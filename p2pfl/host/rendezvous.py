@@ -7,13 +7,13 @@ from contextlib import aclosing
 from functools import partial
 from typing import TYPE_CHECKING
 
-from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import ConfigError, UserError, needs_package
+from p2pfl.host.addresses import HostAddresses
 from p2pfl.link.address import parse_address
 from p2pfl.node.access.contacts import ContactFinder
-from p2pfl.node.access.invitation import network_secret
 from p2pfl.node.node import Node
+from p2pfl.node.security import LinkSecurity
 
 if TYPE_CHECKING:
     from p2pfl.host.discovery import Discovery
@@ -22,20 +22,24 @@ __all__ = ["Rendezvous"]
 
 
 class Rendezvous:
-    """Finds the peers of a node that has --relay, --discover, or an invitation with relays."""
+    """Finds the peers of a node that has relays or --discover."""
 
-    def __init__(self, node: Node, options: ProcessOptions) -> None:
-        key, invitation = network_secret(options.network_key)
-        assert key is not None, "ProcessOptions requires a key"
-        self._node, self._options, self._key = node, options, key
-        self._finder = ContactFinder(node, key, options.relays, invitation.hub if invitation else "", options.tls)
+    def __init__(self, node: Node, security: LinkSecurity, addresses: HostAddresses) -> None:
+        """Raises ConfigError without a network key."""
+        if security.key is None:
+            raise ConfigError("relays need a network key; pass network_key")
+        inviter = "" if security.invitation is None else security.invitation.hub
+        self._node = node
+        self._addresses = addresses
+        self._key = security.key
+        self._finder = ContactFinder(node, security.key, addresses.relays, inviter, security.tls)
 
     async def watch(self, run: Callable[[], str]) -> UserError:
         """Stay linked to the relays, and dial other nodes while none of this one's `run` is linked.
 
-        Returns only if --discover cannot work; see `interrupted_by`.
+        Returns only if --discover cannot work.
         """
-        if not self._options.discover:
+        if not self._addresses.discover:
             return await self._finder.watch(run)
         try:
             lan = _discovery(self._key)
@@ -47,7 +51,7 @@ class Rendezvous:
     async def _nearby(self, lan: Discovery) -> list[str]:
         """Announce this node on the LAN, and give the addresses of the others there."""
         if self._node.given_addresses:
-            given = (*self._options.listen, *self._node.given_addresses)
+            given = (*self._addresses.listen, *self._node.given_addresses)
             await lan.announce(next(port for each in given if (port := parse_address(each).port)))
         return list(lan.found.values())
 

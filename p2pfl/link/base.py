@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "TRIAL", "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay", "Finishing", "Homebound",
-    "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "OverSockets", "Receiver", "Transport",
-    "Tunnelling", "error_of_close",
+    "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "OverSockets", "Receiver", "Shareable",
+    "Transport", "Tunnelling", "error_of_close",
 ]  # fmt: skip
 
 TRIAL = "trial"  # in the caps of a link that only tests an address, and carries no messages
@@ -258,6 +258,17 @@ class OverSockets(Protocol):
 
         Exactly one end is the `initiator`. The caller checks `remote`, and renews the link.
         """
+
+
+@runtime_checkable
+class Shareable(Protocol):
+    """A transport whose identity several nodes can use, each with links of its own."""
+
+    def set_cap(self, name: str, value: object) -> None:
+        """Tell this in all further handshakes. Raises ConfigError if they have no room for it."""
+
+    def for_guest(self) -> Transport:
+        """A transport with the same identity, trust and limits, and caps of its own."""
 
 
 @runtime_checkable

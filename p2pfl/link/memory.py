@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
+from copy import copy
 from typing import TYPE_CHECKING, Literal
 
 from p2pfl.errors import (
@@ -218,6 +219,14 @@ class MemoryTransport:
     def admits(self, peer_id: str) -> bool:
         """True for every peer; see Transport."""
         return True
+
+    def set_cap(self, name: str, value: object) -> None:
+        """See Shareable."""
+        self.caps = {**self.caps, name: value}
+
+    def for_guest(self) -> MemoryTransport:
+        """See Shareable."""
+        return copy(self)
 
     def check_address(self, address: str) -> None:
         """Raise ConfigError for a malformed address; see ChecksAddresses."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from p2pfl.errors import ConfigError, LinkError, LinkToSelf, P2pflError, PeerUnreachable
 from p2pfl.link.base import Tunnelling
 from p2pfl.node.events import PeerUnreached
+from p2pfl.node.run_links import InOtherRun
 
 if TYPE_CHECKING:
     from p2pfl.link.base import Link
@@ -73,6 +74,9 @@ class Dialler:
         """The wanted addresses that lead to this node itself."""
         self.twins: set[str] = set()
         """Those at which another process has this node's identity."""
+        self.elsewhere: set[str] = set()
+        """The wanted addresses at which the latest dial has found a node of other runs."""
+        self._suspended: Collection[str] = ()
         self._pauses: set[asyncio.Timeout] = set()  # see `hurry`
 
     @cached_property
@@ -195,6 +199,28 @@ class Dialler:
         if (task := self._tasks.pop(peer_id, None)) is not None:
             task.cancel()
 
+    @property
+    def wanted(self) -> set[str]:
+        """The addresses and the ids of the peers to which links are kept."""
+        return {*self._addresses, *self._tasks, *self._suspended}
+
+    def release(self, keys: Iterable[str]) -> None:
+        """Want these addresses and peers no longer. Their links stay."""
+        for key in keys:
+            self.drop(key)
+            self._addresses.pop(key, None)
+            self._owners.pop(key, None)
+            self.elsewhere.discard(key)
+
+    def suspend(self, keys: Collection[str]) -> None:
+        """Dial none of these addresses and peers, even if they are wanted, until a call without them."""
+        resumed = [address for address in self._suspended if address in self._addresses and address not in keys]
+        self._suspended = keys
+        for key in keys:
+            self.drop(key)
+        for address in resumed:
+            self.want_address(address, heard=self._addresses[address])
+
     def cancel(self) -> Collection[asyncio.Task[None]]:
         """Stop dialling. Gives the cancelled tasks."""
         self._over = True
@@ -204,6 +230,8 @@ class Dialler:
         return tasks
 
     def _want(self, key: str, addresses: Callable[[], tuple[str, ...]], peer_id: str | None, *, heard: bool) -> None:
+        if key in self._suspended:
+            return
         if key not in self._tasks and not self._over and not self._paused:  # handlers run on while the node stops
             self._tasks[key] = asyncio.get_running_loop().create_task(
                 self._keep(addresses, peer_id, heard=heard), name=f"dial {key}"
@@ -226,6 +254,8 @@ class Dialler:
             # A node that said goodbye may be replaced by another one at the same address, with another identity.
             expect = None if peer_id is None or (given and self._node.peer(peer_id).has_left) else peer_id
             link, errors = await self.race(choice, expect, heard=heard)
+            if given:
+                self._note_run(choice[0], is_elsewhere=isinstance(errors.get(choice[0]), InOtherRun))
             if link is None:
                 if math.isinf(pause := self._failed(errors, expect, backoff, turn)):
                     return
@@ -239,6 +269,11 @@ class Dialler:
                 self._node.notify_change()  # a peer that was linked before causes no other event
             if not self._node.peer(peer_id).connected:
                 await asyncio.sleep(backoff.next())  # the link was rejected after all
+
+    def _note_run(self, address: str, *, is_elsewhere: bool) -> None:
+        if is_elsewhere != (address in self.elsewhere):
+            self.elsewhere ^= {address}
+            self._node.notify_change()
 
     async def _pause(self, seconds: float) -> None:
         """Sleep, unless `hurry` is called."""

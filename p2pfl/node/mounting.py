@@ -49,12 +49,16 @@ def mount(app: web.Application | AsgiApp, node: Node, path: str = PATH) -> web.A
         async with _running(node):
             yield
 
+    async def started(app: web.Application) -> None:
+        node.is_port_pending = False
+
     # while the links are still up: aiohttp closes them before its cleanup contexts end
     async def stop(app: web.Application) -> None:
-        await node.stop()
+        await _stop_unless_member(node)
 
     app.router.add_get(path, node.websocket)
     app.cleanup_ctx.append(live)
+    app.on_startup.append(started)  # after all cleanup contexts have begun
     app.on_shutdown.append(stop)
     return app
 
@@ -62,6 +66,7 @@ def mount(app: web.Application | AsgiApp, node: Node, path: str = PATH) -> web.A
 @asynccontextmanager
 async def _running(node: Node) -> AsyncIterator[None]:
     """Enter the node and run its roles."""
+    node.is_port_pending = True
     async with node:
         task = asyncio.create_task(node.run(), name=f"run {node.name}")
         task.add_done_callback(_tell_failure)
@@ -70,6 +75,12 @@ async def _running(node: Node) -> AsyncIterator[None]:
         finally:
             await node.stop()
             await asyncio.wait((task,))
+
+
+async def _stop_unless_member(node: Node) -> None:
+    """A group that the application has entered needs the node to leave in order, so that stops afterwards."""
+    if not node.runs:
+        await node.stop()
 
 
 def _tell_failure(run: asyncio.Task[None]) -> None:
@@ -108,12 +119,15 @@ class _Mounted:
                 begun = True
                 return begin
             event = await receive()
-            await self._node.stop()  # first, because its handlers may need what the application closes next
+            await _stop_unless_member(self._node)  # first: its handlers may need what the application closes next
             return event
 
         async def send_inside(event: MutableMapping[str, Any]) -> None:
             nonlocal spoken
             spoken = True
+            self._node.is_port_pending = False
+            if event["type"].startswith("lifespan.shutdown."):
+                await self._node.stop()
             await send(event)
 
         try:
@@ -125,8 +139,7 @@ class _Mounted:
                         raise
                     log.info("the application has no lifespan of its own: %s", error)
                 if not spoken:
-                    spoken = True
-                    await send({"type": "lifespan.startup.complete"})
+                    await send_inside({"type": "lifespan.startup.complete"})
                     await receive()
                     await self._node.stop()
                     await send({"type": "lifespan.shutdown.complete"})

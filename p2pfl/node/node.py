@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import replace
+from contextlib import AbstractContextManager, ExitStack
 from functools import lru_cache, partial
+from pathlib import Path
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
-from p2pfl.errors import ConfigError, LinkFault, ListenFailed, UserError, require
-from p2pfl.link.address import Address
+from p2pfl.errors import ConfigError, LinkFault, UserError, require
 from p2pfl.link.base import (
     TRIAL,
     ChecksAddresses,
@@ -20,7 +18,6 @@ from p2pfl.link.base import (
     DialsHearsay,
     Link,
     LinkStatistics,
-    Listener,
     OverSockets,
     Transport,
 )
@@ -46,9 +43,11 @@ from p2pfl.node.naming import known_address
 from p2pfl.node.own_addresses import OwnAddresses
 from p2pfl.node.peer import Peer, tell_all
 from p2pfl.node.peers import Peers
+from p2pfl.node.ports import Ports, address_tuple
 from p2pfl.node.relay import Relay, RelayDispatch
 from p2pfl.node.replies import Asking, Caller, Replies
 from p2pfl.node.role_tasks import RoleTasks
+from p2pfl.node.run_links import RunLinks
 from p2pfl.node.services import Guard
 from p2pfl.node.settings import NodeSettings
 from p2pfl.node.shutdown import close_gracefully
@@ -59,9 +58,11 @@ from p2pfl.wire.memory import trim_regularly
 from p2pfl.wire.message import Message, Request, Statement, statement
 from p2pfl.wire.tensor import Schema, TensorSpec, schema_bytes
 
+if TYPE_CHECKING:
+    from p2pfl.node.security import FolderIdentity
+
 __all__ = ["Node", "Runs", "address_tuple"]
 
-log = logging.getLogger("p2pfl.link")
 ReplyT = TypeVar("ReplyT", bound=Message)
 ResultT = TypeVar("ResultT")
 _SMALL_BYTES = 1 << 25  # a node accepts such tensors in any shape
@@ -90,6 +91,9 @@ class Node:
     pauses = False  # see `announce_pauses`
     guard: Guard | None = None  # an AccessGuard enters itself here
     caller: Caller | None = None  # a simulated world enters one here
+    is_port_pending = False  # set while the web application on which it is mounted starts, and so accepts no link
+    _identity: FolderIdentity | None = None  # unless it was given a transport
+    _held: ExitStack | None = None  # the lock of that identity
 
     def __init__(  # noqa: PLR0913 - options, each given by its name
         self,
@@ -102,22 +106,32 @@ class Node:
         members: Membership | None = None,
         settings: NodeSettings | None = None,
         advertise: str | Sequence[str] = (),
+        network_key: str | Path | None = None,
+        folder: str | Path | None = None,
+        allow: str | Path | Sequence[str] | None = None,
+        tls_cert: str | Path | None = None,
+        tls_key: str | Path | None = None,
+        tls_ca: str | Path | None = None,
     ) -> None:
-        """`transport`: by default WebSockets on this host only, with a new identity, which trust every peer.
+        """`listen`: addresses to listen on; `peers`: addresses to keep links to; `seat`: the place in a topology, if
+        there is one; `members`: a complete membership table, which replaces the gossiped one.
 
-        `listen`: addresses to listen on; `peers`: addresses to keep links to; `seat`: the place in a topology, if there
-        is one; `members`: a complete membership table, which replaces the gossiped one.
+        `network_key`: the file that `p2pfl key` has made, or an invitation. `allow`: the ids of the only peers to
+        trust, or a file with them. With neither, the node trusts every peer, and links only within this host. `folder`:
+        keeps its identity over restarts. `tls_cert`, `tls_key` and `tls_ca`: PEM files, for TLS around the links.
+        `transport`: replaces the WebSockets that these six set up.
 
         `advertise`: the addresses that peers pass on for this node, instead of those it listens on. A node behind a
         proxy or in a web application needs one, such as `advertise="wss://hub.example/p2pfl/v1"`, because it cannot
         know its public URL. Without one, only peers that are given its address can dial it.
 
-        Raises MessageError for roles that do not fit together, and ConfigError for a name with unprintable characters
-        or a malformed address. Nothing is opened before the context is entered.
+        Raises MessageError for roles that do not fit together, and UserError for other arguments that cannot work. No
+        port or link is opened before the context is entered.
         """
         if len(name) > MAX_CHARACTERS or not name.isprintable():
             raise ConfigError(f"name is {name[:50]!r}; it must have at most {MAX_CHARACTERS} printable characters")
-        self.transport: Transport = transport or _local_websockets()
+        securing = {"allow": allow, "tls_cert": tls_cert, "tls_key": tls_key, "tls_ca": tls_ca}
+        self.transport = self._transport(transport, network_key=network_key, folder=folder, **securing)
         self.settings = settings or NodeSettings()
         self.id = self.transport.peer_id
         self.dispatch = RelayDispatch(self.emit)
@@ -127,9 +141,9 @@ class Node:
         self._roles: list[object] = []
         self._listen = address_tuple("listen", listen)
         self._dial = address_tuple("peers", peers)
-        self._advertise = address_tuple("advertise", advertise)
+        self.ports = Ports(address_tuple("advertise", advertise))
         self._check_addresses()
-        self._listeners: list[Listener] = []
+        self.runs = RunLinks(self.transport)
         self._peers = Peers(self, lambda peer_id: Peer(self, peer_id))
         self.dialler = Dialler(self)
         self._gossip = Gossip(self)
@@ -154,6 +168,18 @@ class Node:
         self._own_addresses = None if self._introductions is None else OwnAddresses(self, self.dialler)
         self.add(self.members, self.relay, *filter(None, [self._introductions, self._own_addresses]), *roles)
 
+    def _transport(self, given: Transport | None, **securing: Any) -> Transport:
+        if given is None:
+            from p2pfl.node.security import FolderIdentity, LinkSecurity  # noqa: PLC0415 - loads nacl
+
+            security = LinkSecurity.of(**securing)
+            self._identity = FolderIdentity(securing["folder"])
+            return security.transport(self._identity.identity)
+        for argument, value in securing.items():
+            if value is not None:
+                raise ConfigError(f"{argument} sets up a transport, and one is given; leave out one of the two")
+        return given
+
     @property
     def _in_process(self) -> bool:
         """Whether links stay in this process. They then have no buffers and no ports, which spares slow checks."""
@@ -165,8 +191,8 @@ class Node:
         return Introductions(self, self.transport)
 
     def _check_addresses(self) -> None:
-        if self._advertise and isinstance(self.transport, DialsHearsay):
-            for address in self._advertise:
+        if self.ports.advertised and isinstance(self.transport, DialsHearsay):
+            for address in self.ports.advertised:
                 check_advertised(address)
         if (self._listen or self._dial) and isinstance(self.transport, ChecksAddresses):
             for address in (*self._listen, *self._dial):
@@ -223,6 +249,8 @@ class Node:
         """
         if not self.pauses:
             self.pauses = True
+            for guest in self.runs.guests:
+                guest.announce_pauses()
             for peer in self._peers:
                 for connection in peer.connections:
                     connection.announce_pauses()
@@ -237,6 +265,9 @@ class Node:
                 "a node can be entered only once; create a new Node for each start. In a web application, create both "
                 "in one function, and let each test call it"
             )
+        if self._identity is not None:
+            self._held = ExitStack()
+            self._identity.lock(self._held)
         self._open = True
         self.home.enter()
         self.transport.refused = lambda address, error: self.emit(PeerRefused(address, str(error)))
@@ -257,26 +288,25 @@ class Node:
         0.0.0.0 and [::] both stand for all interfaces, with IPv4 and IPv6 as far as the host has them.
         """
         self.home.check_entered("listen")
-        for address in addresses:
-            self._listeners.append(await self.transport.listen(address, self.accept))
-        for bound in self._wildcards:
-            if (twin := replace(bound, host="0.0.0.0" if bound.host == "::" else "::")) not in self._wildcards:
-                try:
-                    self._listeners.append(await self.transport.listen(str(twin), self.accept))
-                except ListenFailed as error:
-                    log.info("this node listens on one version of IP only: %s", error)
-        listening = tuple(dict.fromkeys(address for listener in self._listeners for address in listener.addresses))
-        self.given_addresses = self._advertise or listening
-        if self.given_addresses and self._own_addresses is not None:
-            self._own_addresses.listening(self.given_addresses, () if self._advertise else self._wildcards)
-        elif self.given_addresses:
-            await self.members.announce(addresses=self.given_addresses)
-        if listening:
-            self.emit(Listening(listening))
+        await self.ports.open(self.transport, addresses, self.accept)
+        self._tell_addresses()
+        if self.ports.listeners:
+            self.emit(Listening(self.ports.addresses))
 
-    @property
-    def _wildcards(self) -> list[Address]:
-        return [bound for listener in self._listeners for bound in getattr(listener, "wildcards", ())]
+    def advertise(self, *addresses: str) -> None:
+        """Let peers pass on these addresses from now on; see the argument of this name."""
+        self.ports.advertised = addresses
+        self._tell_addresses()
+
+    def _tell_addresses(self) -> None:
+        ports = self.ports
+        self.given_addresses = ports.advertised or ports.addresses
+        if not self.given_addresses:
+            return
+        if self._own_addresses is None:
+            self.members.move(self.given_addresses)
+        else:
+            self._own_addresses.listening(self.given_addresses, () if ports.advertised else ports.wildcards)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -322,10 +352,12 @@ class Node:
         connections = [connection for peer in self._peers for connection in peer.connections]
         ending = [*self.dialler.cancel(), *self._role_tasks.cancel()]
         try:
-            await close_gracefully(
-                [*self._listeners, self.relay, self.dispatch.streams], connections, self._orphans, ending, self.settings
-            )
+            await self.runs.stop_guests()
+            parts = [*self.ports.listeners, self.relay, self.dispatch.streams]
+            await close_gracefully(parts, connections, self._orphans, ending, self.settings)
         finally:
+            if self._held is not None:
+                self._held.close()
             for task in self._tasks:
                 task.cancel()
             await asyncio.sleep(0)  # lost links are reported in the next turn of the loop
@@ -490,13 +522,23 @@ class Node:
         closed = "the node has stopped" if self._stopping.is_set() else "the node has not been entered"
         if self._open and self.guard is not None and self.guard.turns_away(link):
             return
+        if self._open and not link.initiator and not self.runs.is_own(link):
+            if (guest := self.runs.guest_for(link)) is None:
+                self.hang_up(link)  # the other end knows why
+            else:
+                guest.accept(link)
+            return
         if self._open and self._own_addresses is not None:
             self._own_addresses.arrived(link)
             if link.remote_caps.get(TRIAL):
-                link.start(DeafReceiver())
-                self.spawn(link.close())
+                self.hang_up(link)
                 return
         self._peers.take(link, "" if self._open else closed)
+
+    def hang_up(self, link: Link) -> None:
+        """Close a new link in the background, without using it."""
+        link.start(DeafReceiver())
+        self.spawn(link.close())
 
     # -- events ----------------------------------------------------------------------------------------------------
 
@@ -596,24 +638,3 @@ class Node:
         seat = "" if self.seat is None else f" seat {self.seat}"
         where = f" on {', '.join(self.addresses)}" if self.addresses else ""
         return f"<Node {self.name}{seat}{where}, {len(self.peers)} peers>"
-
-
-def address_tuple(argument: str, given: object) -> tuple[str, ...]:
-    """Convert one address or several to a tuple. Raises ConfigError for anything else, such as a port or a node."""
-    if given == ():
-        return ()
-    listed = (given,) if isinstance(given, str) else tuple(given) if isinstance(given, Iterable) else (None,)
-    addresses = tuple(address for address in listed if isinstance(address, str))
-    if len(addresses) < len(listed):
-        raise ConfigError(
-            f'{argument} is {given!r:.100}; write an address, as in {argument}="127.0.0.1:7700", or a list'
-        )
-    return addresses
-
-
-def _local_websockets() -> Transport:
-    from p2pfl.crypto.identity import Identity  # noqa: PLC0415 - loads nacl, only where sockets are used
-    from p2pfl.link.trust import Open  # noqa: PLC0415 - as above
-    from p2pfl.link.web.websocket import WebSocketTransport  # noqa: PLC0415 - loads aiohttp, as above
-
-    return WebSocketTransport(Identity.generate(), trust=Open())

@@ -173,6 +173,14 @@ class Relay:
             link = await self.doors[address].dial(address)  # a relay has a new id at each start
             self.outsiders = tuple(dict.fromkeys((*self.outsiders, link.remote)))
             return link
+        link = await self._dial_peer(address, expect, heard=heard)
+        if (objection := node.runs.objection(link)) is not None:
+            node.hang_up(link)
+            raise objection
+        return link
+
+    async def _dial_peer(self, address: str, expect: str | None, *, heard: bool) -> Link:
+        node = self._node
         ends = through(address)
         if ends is None:
             if heard and isinstance(node.transport, DialsHearsay):

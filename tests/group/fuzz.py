@@ -87,7 +87,7 @@ class Trial:
             assert len(inside) >= (3 if self.hosts.options["masked"] else 1)
             assert set(places[inside]) == {1 + place}, "calls are mixed"
             assert len(set(rounds[inside])) == 1, "rounds are mixed"
-            may_be_old = self.is_ending or self.leaving or group._program.history.is_mean_lost
+            may_be_old = self.is_ending or self.leaving or group._entry.program.history.is_mean_lost
             assert rounds[inside[0]] > (round or 0) or may_be_old, "an old result"
             assert group.counted == (tokens[number] == token)
             assert set(self.numbers_in(group)) <= set(inside)

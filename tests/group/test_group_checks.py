@@ -298,8 +298,8 @@ async def test_a_result_that_only_its_leader_has_endorsed_outlives_a_restart_of_
         await asyncio.Event().wait()
 
     async def result(group, number):
-        await until(lambda: group._member.state.step == 2)
-        return int(group._member.state.newest.content.view(np.int64)[0])
+        await until(lambda: group._entry.member.state.step == 2)
+        return int(group._entry.member.state.newest.content.view(np.int64)[0])
 
     monkeypatch.setattr(slicing, "SLICED_FROM", sliced_from)
     asked = asyncio.Event()

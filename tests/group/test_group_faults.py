@@ -275,7 +275,7 @@ async def test_a_member_that_spoils_each_sum_is_left_out_of_the_next_attempt(mon
 
 async def test_a_leader_that_can_save_its_vote_but_no_result_gives_way(monkeypatch, tmp_path):
     async def nearly_full(replica, *given):
-        if replica is hosts.groups[sick[0]]._member.commits.replica:
+        if replica is hosts.groups[sick[0]]._entry.member.commits.replica:
             raise JournalError("the disk is full")
         await save(replica, *given)
 

@@ -7,18 +7,20 @@ import logging
 import socket
 import time
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from p2pfl import ConfigError, Group, Identity, NetworkKey
 from p2pfl.app.host.relay_command import RelayNode, RelayOptions
 from p2pfl.errors import ListenFailed
-from p2pfl.group import own_node, quiet_log
+from p2pfl.group import quiet_log
 from p2pfl.group.agreement import founding
 from p2pfl.group.own_node import GroupNetwork
 from p2pfl.node.access import contacts
-from p2pfl.node.access.invitation import RELAY_KEY, Invitation, Personal, relay_key
-from p2pfl.node.access.statements import Voucher
+from p2pfl.node.invitation import RELAY_KEY, Invitation, Personal, relay_key
+from p2pfl.node.settings import NodeSettings
+from p2pfl.node.statements import Voucher
 from tests.end_to_end.process import free_port
 from tests.group.members import all_of
 
@@ -34,7 +36,7 @@ def key(tmp_path):
 @pytest.fixture
 def hurried(monkeypatch):
     """Waits are reported, and count as long, after a fraction of a second."""
-    monkeypatch.setattr(own_node, "_SETTINGS", replace(own_node._SETTINGS, report_seconds=0.1))
+    monkeypatch.setattr("p2pfl.host.host.NodeSettings", partial(NodeSettings, report_seconds=0.1))
     monkeypatch.setattr(quiet_log, "_JOINING_SECONDS", 0.3)
     monkeypatch.setattr(founding, "SETTLE_SECONDS", 0.1)
     monkeypatch.setattr("p2pfl.group.admission.SETTLE_SECONDS", 0.1)
@@ -112,7 +114,7 @@ def test_a_personal_invitation_is_refused(key, monkeypatch):
     inviter = Identity.generate().peer_id
     personal = Personal(Voucher(inviter), bytes(32), inviter, inviter)
     invitation = Invitation("127.0.0.1:1", inviter, NetworkKey.load(key), personal=personal)
-    monkeypatch.setattr(own_node, "network_secret", lambda path: (invitation.key, invitation))
+    monkeypatch.setattr("p2pfl.node.security.network_secret", lambda path: (invitation.key, invitation))
     with pytest.raises(ConfigError, match="network_key is a personal invitation"):
         GroupNetwork.of((), (), key, ())
 
@@ -143,7 +145,8 @@ async def test_a_listed_host_without_listen_is_told(caplog):
 @pytest.mark.usefixtures("hurried")
 async def test_a_minority_says_whom_it_waits_for(caplog):
     peers = addresses(3)
-    await warned(caplog, ["2 of the 3 listed hosts", f"no link to {peers[2]}"], {"peers": peers, "listen": peers[0]})
+    await warned(caplog, [f"{peers[1]} and {peers[2]}", "connection refused"], {"peers": peers, "listen": peers[0]})
+    assert all("2 of the 3 listed hosts" in line and peers[0] not in line for line in warnings(caplog))
 
 
 @pytest.mark.usefixtures("hurried")

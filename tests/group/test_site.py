@@ -184,6 +184,7 @@ async def test_a_step_takes_four_syncs_and_writes_no_result_of_another_kind(tmp_
 
     async def program(group, number):
         await group.average(model * number)
+        await asyncio.sleep(5)  # until the members' addresses are stored
         for step in range(6):
             await group.sum(step)
             if number == 1:

@@ -27,9 +27,9 @@ from p2pfl.errors import ConfigError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.access_list import AccessList, Entry
 from p2pfl.node.access.guard import SHOWN, AccessGuard
-from p2pfl.node.access.invitation import Personal, admission_of, shared_key
-from p2pfl.node.access.statements import Voucher
+from p2pfl.node.invitation import Personal, admission_of, shared_key
 from p2pfl.node.node import Node
+from p2pfl.node.statements import Voucher
 from p2pfl.studies.control import SiteClient
 from p2pfl.studies.jobs import JobView
 from p2pfl.studies.service import SiteService

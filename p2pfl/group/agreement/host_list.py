@@ -53,6 +53,11 @@ class HostList:
         return {peer: addresses[peer.id] for peer in self.node.peers if peer.id in addresses}
 
     @property
+    def elsewhere(self) -> list[str]:
+        """The addresses of the hosts that are in a run of another name, and so keep no link with this node."""
+        return [address for address in self.addresses if address in self.node.dialler.elsewhere]
+
+    @property
     def run_of_majority(self) -> str:
         """The run in which linked peers take part that are a majority of the list; empty if there is none."""
         members = (self.node.members.get(peer.id) for peer in self.linked)

@@ -22,7 +22,10 @@ class TlsSettings:
     def server_context(self) -> ssl.SSLContext:
         """The TLS settings for listening. Raises ConfigError."""
         if self.cert is None or self.key is None:
-            raise ConfigError("listening with TLS needs a certificate and its key; set tls_cert and tls_key")
+            raise ConfigError(
+                "listening with TLS needs a certificate and its key; set tls_cert and tls_key, or behind a proxy that "
+                "has them, listen at ws://HOST:PORT"
+            )
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         if self.ca is not None:
             context.verify_mode = ssl.CERT_REQUIRED

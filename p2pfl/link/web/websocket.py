@@ -14,6 +14,7 @@ import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
+from copy import copy
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Any
@@ -115,6 +116,7 @@ class WebSocketTransport:
         self._tunnelled: WeakSet[TunnelLink] = WeakSet()  # weak, because ended links need not be removed
         self._transfers = Transfers()
         self._sure = 0.0  # memory that is certainly available, in bytes; see _room
+        self._reserve = self._room  # that of this transport, also in the copies for its guests
         self._revocation = Revocation(trust, lambda: self._links)
         self._doorkeeper: Doorkeeper | None = None  # made on first use, because it needs the loop's clock
         self._openings: deque[bytes] = deque(maxlen=_RECENT_DIALS)  # to know a visitor that is this node itself
@@ -131,6 +133,16 @@ class WebSocketTransport:
     def only_here(self) -> str:
         """The reason why the trust policy allows links on this host only; see Homebound."""
         return self._security.at_the_door.only_here
+
+    def set_cap(self, name: str, value: object) -> None:
+        """See Shareable."""
+        self._security = replace(self._security, caps={**self._security.caps, name: value})
+
+    def for_guest(self) -> WebSocketTransport:
+        """See Shareable. Both count their links and their memory together."""
+        guest = copy(self)
+        guest._doorkeeper = self._doors
+        return guest
 
     def check_address(self, address: str) -> None:
         """Raise ConfigError for a malformed address; see ChecksAddresses."""
@@ -291,7 +303,7 @@ class WebSocketTransport:
     ) -> SealedLink:
         """Run the handshake and create the link. See `shake`."""
         channel = await shake(wire, handshake, self.limits, message)
-        link = SealedLink(wire, channel, self.limits, self._room, self._transfers)
+        link = SealedLink(wire, channel, self.limits, self._reserve, self._transfers)
         link.here = here
         self._established[wire] = link
         self._revocation.watch()
@@ -347,7 +359,7 @@ class WebSocketTransport:
         return [*self._established.values(), *(link for link in self._tunnelled if not link.ended)]
 
     def _tunnel(self, socket: MessageSocket, relay: str, channel: SecureChannel) -> TunnelLink:
-        link = TunnelLink(socket, relay, channel, self.limits, self._room, self._transfers)
+        link = TunnelLink(socket, relay, channel, self.limits, self._reserve, self._transfers)
         link.here = isinstance(socket, TunnelSocket) and socket.here
         self._tunnelled.add(link)
         self._revocation.watch()

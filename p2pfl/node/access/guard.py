@@ -20,9 +20,10 @@ from typing import TYPE_CHECKING
 from p2pfl.errors import ImpossibleValue, LinkError, NotAdmitted, require
 from p2pfl.link.base import DeafReceiver, Link
 from p2pfl.node.access.access_list import AccessList, Entry
-from p2pfl.node.access.statements import Admission, Removal
 from p2pfl.node.events import PeerRefused, Trouble
+from p2pfl.node.invitation import SHOWN
 from p2pfl.node.peer import Peer
+from p2pfl.node.statements import Admission, Removal
 from p2pfl.wire.codec import Body, encode
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
 
 __all__ = ["SHOWN", "AccessDigest", "AccessGuard", "AccessNews", "RemovalUnconfirmed", "SiteRemoved"]
 
-SHOWN = "admission"  # the key of a node's admission in the capabilities of its handshakes
 _BATCH = 16  # statements in one message
 _MAX_QUOTED = 200
 _MAX_UNCONFIRMED = 100

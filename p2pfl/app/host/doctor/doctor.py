@@ -20,16 +20,16 @@ from p2pfl.app.terminal.parser import parse
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.crypto.identity import Identity, short_id
 from p2pfl.errors import IdentityError, require
-from p2pfl.host.folder_identities import key_files
-from p2pfl.host.link_options import IdentityOptions, make_transport, own_identity
+from p2pfl.host.link_options import IdentityOptions, key_files, make_transport, own_identity
 from p2pfl.host.version_info import own_software
 from p2pfl.link.address import parse_address
 from p2pfl.link.base import Link
 from p2pfl.link.trust import Tofu
 from p2pfl.link.web.proxy import proxy_for
-from p2pfl.node.access.invitation import network_secret
+from p2pfl.node.invitation import network_secret
 from p2pfl.node.membership import Member
 from p2pfl.node.node import Node
+from p2pfl.node.run_links import ANY_RUN
 from p2pfl.node.settings import NodeSettings
 
 __all__ = ["DoctorOptions", "check_links", "diagnose", "doctor_command", "report"]
@@ -106,7 +106,7 @@ def _as_invited(links: IdentityOptions) -> IdentityOptions:
 
 async def check_links(options: DoctorOptions, course: str, display: Display) -> int:
     """Run the command in a running loop. `course`: the hash that all nodes should have; empty: that of most nodes."""
-    transport, held = make_transport(_as_invited(options.links))
+    transport, held = make_transport(_as_invited(options.links), caps=ANY_RUN)
 
     async def knock_at(address: str) -> Sequence[Knock] | None:
         target = parse_address(address, tls=options.links.tls is not None)
@@ -116,6 +116,7 @@ async def check_links(options: DoctorOptions, course: str, display: Display) -> 
         opened.enter_context(held)
         members, settings = Hearsay(Member(transport.peer_id)), NodeSettings(relay=False)
         node = await opened.enter_async_context(Node(transport=transport, members=members, settings=settings))
+        node.runs.visit_all()
         port = None
 
         def hang_up(link: Link) -> None:

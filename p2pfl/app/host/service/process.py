@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 
 from p2pfl.app.host.service.contact import remembered
 from p2pfl.app.host.service.event_loop import run_until_stopped
+from p2pfl.app.host.service.folder_identities import KeyOwner
 from p2pfl.app.host.service.logs import StderrLog
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
@@ -29,24 +30,16 @@ from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.errors import P2pflError, RunReplaced
 from p2pfl.forks import handle_signals
-from p2pfl.host.duplicate_identity import HostNode, TwinGuard
-from p2pfl.app.host.service.folder_identities import KeyOwner
-from p2pfl.host.interruption import interrupted_by
-from p2pfl.host.isolation_timeout import isolated
 from p2pfl.host.addresses import HostAddresses
 from p2pfl.host.host import open_host
+from p2pfl.host.interruption import interrupted_by
+from p2pfl.host.isolation_timeout import isolated
 from p2pfl.host.known_addresses import dial_remembered
 from p2pfl.host.link_options import TransportType, own_identity
-from p2pfl.host.rendezvous import Rendezvous
-from p2pfl.host.version_info import own_software
-from p2pfl.link.address import Address, is_loopback, parse_address
-from p2pfl.link.tcp.peer_addresses import check_advertised
-from p2pfl.link.web.proxy import proxy_for
-from p2pfl.node.diagnostics.probe import Probed
+from p2pfl.link.address import Address, parse_address
 from p2pfl.node.events import Listening, RoundEnded, RoundStarted
 from p2pfl.node.naming import peer_name
 from p2pfl.node.node import Node
-from p2pfl.node.settings import NodeSettings
 from p2pfl.node.waiting import Patience
 
 __all__ = ["HostProgram", "NodeProcess", "Preview", "loop_factory", "run_program"]

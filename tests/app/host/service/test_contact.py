@@ -7,8 +7,9 @@ from unittest.mock import Mock
 import orjson
 
 from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.host.service.contact import _addresses, remembered, remembering
+from p2pfl.app.host.service.contact import remembered, remembering
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
+from p2pfl.host.known_addresses import addresses_to_keep
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.membership import Member
 from tests.node.kit import QUIET, make, until
@@ -37,7 +38,7 @@ async def test_no_node_names_all_places_that_are_kept(tmp_path: Path) -> None:
     async with make(MemoryNetwork(), "a", settings=QUIET) as node:
         greedy = Member("greedy", addresses=tuple(f"memory:{n}" for n in range(16)), version=1)
         node.members.learn([greedy, Member("b", addresses=("memory:b", "memory:b2"), seat=1, version=1)])
-        kept = list(_addresses(node))
+        kept = list(addresses_to_keep(node, node.members, {}, replaces=True))
     assert len(kept) == 16
     assert kept[:4] == ["memory:b", "memory:0", "memory:b2", "memory:1"]
 

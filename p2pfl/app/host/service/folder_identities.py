@@ -12,17 +12,13 @@ import msgspec
 
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import IdentityError
+from p2pfl.host.link_options import key_files
 from p2pfl.journal.owned import write_owned
 
 __all__ = ["KeyOwner", "key_files"]
 
 log = logging.getLogger("p2pfl.app")
 _GAPS = 1000  # numbers of key files that may have been deleted
-
-
-def key_files() -> Iterator[Path]:
-    """The names of this folder's identities, without end."""
-    return (Path(".p2pfl", f"identity-{n}.key" if n > 1 else "identity.key") for n in itertools.count(1))
 
 
 @dataclass(frozen=True, slots=True)

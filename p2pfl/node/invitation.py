@@ -29,16 +29,17 @@ from p2pfl.crypto.keyfile import read_secret
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, IdentityError, ImpossibleValue, require
 from p2pfl.link.address import parse_address
-from p2pfl.node.access.statements import Admission, Voucher
+from p2pfl.node.statements import Admission, Voucher
 from p2pfl.text import decode_text
 
 __all__ = [
-    "MAX_NAME_BYTES", "RELAY_KEY", "HandshakeKeys", "Invitation", "Personal", "admission_of", "is_invitation",
-    "network_secret", "relay_key", "shared_key",
+    "MAX_NAME_BYTES", "RELAY_KEY", "SHOWN", "HandshakeKeys", "Invitation", "Personal", "admission_of",
+    "is_invitation", "network_secret", "relay_key", "shared_key",
 ]  # fmt: skip
 
 MAX_NAME_BYTES = 50  # a node shows its invitation in handshakes, which have little room
 RELAY_KEY = "relay-"  # the start of its text, so that nobody gives a relay the network key by mistake
+SHOWN = "admission"  # the key of a node's admission in the capabilities of its handshakes
 _MAX_ADDRESSES = 5
 _START = re.compile(r"p2pfl([0189])")  # cannot occur within an invitation: base32 lacks these digits
 _VERSION, _PERSONAL, _RELAYED = "1", "8", "9"

@@ -98,6 +98,8 @@ _PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status"
 """The commands that need neither the file locks nor the signals of POSIX."""
 _NODES = ("node", "host", "join", "client", "serve", "relay", "flower host", "flower join")
 """The commands that run a node, for which SIGTERM is a regular way to end."""
+_BEYOND_CORE = ("fastexcel", "networkx", "pandas", "polars", "rich", "torch", "uvloop")
+"""The packages of the usual install that requirements-core.txt leaves out."""
 
 
 def usage() -> str:
@@ -152,7 +154,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             raise UserError(f"there is no command {name!r}; {_advice(name)}")
         if name not in _PORTABLE:
             require_posix(f"p2pfl {name}")
-        return _called(command, rest)
+        with _needing_packages(name):
+            return _called(command, rest)
     except P2pflError as error:
         code = exit_of(error)
         sys.stderr.write(f"{'error' if code is Exit.MISTAKE else 'failed'}: {error}\n")
@@ -162,6 +165,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except BrokenPipeError:  # the reader of our output has closed it, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else the flush at exit would fail again
         return Exit.FAILED
+
+
+@contextmanager
+def _needing_packages(name: str) -> Iterator[None]:
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        if error.name not in _BEYOND_CORE:
+            raise
+        raise UserError(f"p2pfl {name} needs {error.name}; install p2pfl with all its dependencies") from error
 
 
 def _advice(name: str) -> str:

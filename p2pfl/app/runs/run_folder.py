@@ -65,7 +65,7 @@ from p2pfl.text import one_line
 
 __all__ = [
     "RunFolder", "RunMark", "all_unfinished", "finished_trials", "name_aside", "read_mark", "reported_runs",
-    "reserved", "runs_of", "set_aside", "unfinished", "write_mark",
+    "require_writable", "reserved", "runs_of", "set_aside", "unfinished", "write_mark",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.app")
@@ -295,18 +295,7 @@ class RunFolder:
 
     def _unwritable(self, error: Exception) -> P2pflError:
         self.close()
-        cause = error.__cause__ or error
-        if isinstance(cause, BlockingIOError):
-            return ConfigError(
-                f"{self.path} is in use by a running process; wait for its end, or give --run another name"
-            )
-        if isinstance(cause, OSError) and cause.errno in _PASSING:
-            return JournalError(
-                f"{self.path} cannot be written ({cause.strerror}); free the disk, then start this command again"
-            )
-        if isinstance(cause, OSError):
-            return ConfigError(f"--runs: {self.path} cannot be written ({cause.strerror}); {remedy_for(cause)}")
-        return ConfigError(f"--runs: {self.path} cannot be written ({error}); name another folder")
+        return _refusal(self.path, error)
 
     def metrics(self, **row: object) -> None:
         """Add a line to metrics.jsonl."""
@@ -405,6 +394,27 @@ class RunFolder:
 
     def __repr__(self) -> str:
         return f"<RunFolder {self.path}>"
+
+
+def require_writable(path: Path) -> None:
+    """Raises ConfigError if a run folder cannot be written, and JournalError if its disk is full."""
+    try:
+        check_writable(path)
+    except OSError as error:
+        raise _refusal(path, error) from error
+
+
+def _refusal(path: Path, error: Exception) -> P2pflError:
+    cause = error.__cause__ or error
+    if isinstance(cause, BlockingIOError):
+        return ConfigError(f"{path} is in use by a running process; wait for its end, or give --run another name")
+    if not isinstance(cause, OSError):
+        return ConfigError(f"--runs: {path} cannot be written ({error}); name another folder")
+    if cause.errno in _PASSING:
+        return JournalError(
+            f"{path} cannot be written ({cause.strerror}); free the disk, then start this command again"
+        )
+    return ConfigError(f"--runs: {path} cannot be written ({cause.strerror}); {remedy_for(cause)}")
 
 
 def _versions() -> dict[str, str]:

@@ -21,6 +21,7 @@ from p2pfl.app.runs.run_folder import (
     all_unfinished,
     name_aside,
     read_mark,
+    require_writable,
     set_aside,
     unfinished,
 )
@@ -193,6 +194,7 @@ def resume_run(display: Display, before: StoredRun) -> OpenRun:
     Clients commit no rounds. They go on after the last round for which they have saved an update.
     """
     path, mark = before
+    require_writable(path)  # before SQLite, whose errors do not say why
     journal = Journal(Folder(path), mark.run, Ledger(path, endless=CourseShape(before.course).is_endless))
     last = journal.last()
     rounds = 0 if last is None else last.rounds

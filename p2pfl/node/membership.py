@@ -46,9 +46,6 @@ Spread = Callable[[Collection[str], "Peer | None"], None]
 class Membership:
     """The membership table of one node, and the role that keeps it up to date."""
 
-    address_of: Callable[[str], str] = staticmethod(lambda peer_id: "")
-    """Gives the address by which people know a node; see naming.py. A node on a host enters its own function."""
-
     def __init__(self, own: Member, *, restarted: bool = True) -> None:
         """`restarted`: give the record a new version, because peers may know one from before the restart."""
         self._own_id = own.id
@@ -64,6 +61,8 @@ class Membership:
         self._spread: Spread = lambda ids, source: None
         self.given_up: Callable[[int], bool] = lambda seat: False
         """Whether a seat is known to stay empty. A simulated world knows this, or an operator says so."""
+        self.address_of: Callable[[str], str] = lambda peer_id: ""
+        """Gives the address by which people know a node; see naming.py. A node on a host enters its own function."""
         self.is_open = False
         """Whether the table holds only a part of all nodes; see `open`."""
         self.reserved: dict[int, str] = {}

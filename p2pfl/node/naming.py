@@ -9,16 +9,14 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from p2pfl.errors import ConfigError
 from p2pfl.link.address import is_loopback, parse_address
+from p2pfl.link.ways import shown
+from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import Event, PeerNamed, PeerUnreached, SeatEvent, Trouble, UpdateMissing
+from p2pfl.node.membership import Membership
 from p2pfl.text import plain
-
-if TYPE_CHECKING:
-    from p2pfl.node.dialing import Dialler
-    from p2pfl.node.membership import Membership
 
 __all__ = [
     "called", "known_address", "known_name", "peer_name", "seat_called", "short_address", "with_name", "without_ids",
@@ -43,6 +41,8 @@ def known_address(dialler: Dialler, members: Membership, peer_id: str) -> str:
     """The address by which a node is called; empty if it has none."""
     if listed := dialler.listed_address(peer_id):
         return plain(listed)
+    if peer_id == members.own.id and dialler.own:
+        return plain(min(dialler.own))
     member = members.get(peer_id)
     announced = () if member is None else member.addresses
     for address in announced:
@@ -96,7 +96,7 @@ def with_name(event: Event, members: Membership) -> str:
     sentence = _with_seats_named(event, members)
     peer_id = str(getattr(event, "peer", ""))
     if isinstance(event, PeerUnreached):  # through a relay, its address begins with the start of an id
-        start = event.address.partition(" ")[0]
+        start = shown(event.address).partition(" ")[0]
         peer_id = next((member.id for member in members if member.id[:10] == start), "")
     name = plain(known_name(peer_id, members))
     if not name or isinstance(event, PeerNamed):

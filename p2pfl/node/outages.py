@@ -11,15 +11,12 @@ import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from p2pfl.link.ways import through
 from p2pfl.node.events import Event, PeerJoined, PeerLost, PeerRefused, PeerUnreached, Waiting
 from p2pfl.node.naming import called, short_address, without_ids
+from p2pfl.node.node import Node
 from p2pfl.text import joined
-
-if TYPE_CHECKING:
-    from p2pfl.node.node import Node
 
 __all__ = ["Outages"]
 
@@ -99,7 +96,7 @@ class Outages:
         members = self._node.members
         sentence = without_ids(wait, members)
         down: dict[str, list[str]] = {}  # the names, by cause
-        has_other_causes = False
+        has_other_causes = any(name in sentence for name in self._lost_without_cause())
         for name, outage, failure in self._unreached():
             if name not in sentence and not self._is_listed(failure.address):
                 continue
@@ -146,11 +143,12 @@ class Outages:
         if not is_down and outage.is_new_cause(event.reason):
             outage.is_told = True
             return True
-        is_last_try = math.isinf(event.retry_seconds)
+        is_linked = self._is_linked(host)
+        is_last_try = math.isinf(event.retry_seconds) and not is_linked  # else another way has won the race
         if not outage.is_told and (is_last_try or seconds >= _STARTING_SECONDS):
             outage.is_told = True
             return True
-        return not self._is_linked(host) and outage.is_reminder_due()
+        return not is_linked and outage.is_reminder_due()
 
     def _unreached(self) -> list[tuple[str, _Outage, PeerUnreached]]:
         """The other hosts that have no link now, each with its name and its latest failure."""
@@ -164,6 +162,11 @@ class Outages:
                 name = called(host, self._node.members) or failure.address
                 found[name] = (name, outage, failure)
         return [found[name] for name in sorted(found)]
+
+    def _lost_without_cause(self) -> list[str]:
+        """The names of the lost peers at which no dial has failed yet."""
+        lost = (host for host, outage in self._hosts.items() if outage.was_linked and outage.failure is None)
+        return [called(host, self._node.members) or host[:10] for host in lost]
 
     def _host_at(self, address: str) -> str:
         """The id of the node at an address; the address itself if that is not known."""

@@ -15,7 +15,6 @@ from p2pfl.node.events import MessageIgnored, PeerMisbehaved
 from p2pfl.node.flow.handling import patiently
 from p2pfl.node.flow.quota import LineQuota
 from p2pfl.node.flow.statistics import PeerStatistics, summed
-from p2pfl.node.naming import known_name
 from p2pfl.node.reading import Reading
 from p2pfl.node.settings import NodeSettings
 from p2pfl.wire.codec import Body, MismatchError, encode
@@ -72,7 +71,10 @@ class Peer:
 
         It is meant for people, and may differ between hosts.
         """
-        return known_name(self.id, self.node.members) or self.id[:10]
+        member = self.node.members.get(self.id)
+        if member is not None and member.name:
+            return member.name
+        return self.node.members.address_of(self.id) or self.id[:10]
 
     @property
     def stable_name(self) -> str:

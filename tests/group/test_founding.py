@@ -89,7 +89,7 @@ async def test_only_the_larger_side_of_a_partition_has_a_founder(hosts: Hosts) -
         await hosts.start(name, "abcde")
     await asyncio.sleep(SETTLED)
     assert hosts.founders == ["c"]
-    assert "3 of the 5" in hosts.awaited_by("a") and hosts.awaited_by("a").endswith("c, d, e")
+    assert "3 of the 5" in hosts.awaited_by("a") and hosts.awaited_by("a").startswith("c, d and e,")
     hosts.network.split(None)
     await asyncio.sleep(3 * SETTLED)
     assert hosts.founders == ["c"]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 import pytest
 
 from p2pfl import MemoryNetwork, Node, PeerJoined, PeerLost, PeerUnreached, Waiting
+from p2pfl.link.ways import way
 from p2pfl.node.outages import Outages
 from tests.node.kit import QUIET
 
@@ -76,3 +78,20 @@ async def test_a_wait_names_a_linked_peer_that_answers_no_pings():
         await asyncio.sleep(10)
         assert outages.line(Waiting("the result", 10)).endswith("nothing is heard from north")
         network.heal("here", "id")
+
+
+async def test_one_hosts_cause_is_not_put_on_another(outages):
+    outages.tells(refused("lab-b"))
+    outages.tells(PeerLost("lab-c", "silent"))
+    line = outages.line(Waiting("lab-b and lab-c", 5))
+    assert line == "waiting for lab-b and lab-c (5 s); no link to lab-b (connection refused)"
+
+
+async def test_a_way_that_has_lost_the_race_is_no_news():
+    network = MemoryNetwork()
+    node = Node(transport=network.transport("here"), listen="here")
+    outages = Outages(node, node.dialler.wants)
+    async with node, Node(transport=network.transport("id"), peers="here"):
+        await node.linked()
+        assert not outages.tells(PeerUnreached(way("relay", "id"), "no tunnel", math.inf))
+        assert outages.tells(PeerUnreached(way("relay", "other"), "no tunnel", math.inf))

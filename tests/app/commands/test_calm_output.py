@@ -90,7 +90,8 @@ async def test_hosts_print_one_line_per_round(tmp_path: Path, capsys: pytest.Cap
     text = "\n".join(line for line in lines if not line.startswith("peer id "))
     assert not REPR.search(text)
     assert hub.node.id[:10] not in text and client.node.id[:10] not in text
-    assert {"seat 0 joined", "seat 1 joined"} < set(lines)
+    assert f"{hub.node.addresses[0]} joined" in lines, "the client calls the hub as it has listed it"
+    assert sum(line.endswith(" joined") for line in lines) == 2
     assert [sum(f"round {round} " in line for line in lines) for round in (1, 2, 3)] == [1, 1, 1], (
         "only the hub has metrics"
     )

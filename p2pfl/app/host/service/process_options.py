@@ -62,7 +62,7 @@ class ProcessOptions(IdentityOptions):
     json: bool = False
     """One JSON object per line on stdout instead of text."""
     verbose: bool = field(default=False, kw_only=True)
-    """Print every event, with peer ids. The run's log.txt always has those that do more than count a round."""
+    """Print every event, with peer ids. Without it, log.txt leaves out round counts and repeats."""
     logs: Flat[LogOptions] = field(default_factory=LogOptions)
     monitor: Flat[MonitorOptions] = field(default_factory=MonitorOptions)
     loop: Literal["uvloop", "asyncio"] = "uvloop"

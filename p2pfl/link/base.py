@@ -19,12 +19,14 @@ if TYPE_CHECKING:
     from p2pfl.link.address import Address
 
 __all__ = [
-    "TRIAL", "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay", "Finishing", "Homebound",
-    "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "OverSockets", "Receiver", "Shareable",
-    "Transport", "Tunnelling", "error_of_close",
+    "ALL_RUNS", "OWN_RUN", "TRIAL", "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay",
+    "Finishing", "Homebound", "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "OverSockets",
+    "Receiver", "Shareable", "Transport", "Tunnelling", "error_of_close",
 ]  # fmt: skip
 
 TRIAL = "trial"  # in the caps of a link that only tests an address, and carries no messages
+OWN_RUN = "run"  # in the caps: the tag of the named run to which all links of this end belong
+ALL_RUNS = "runs"  # the tags of all runs at this end's port
 
 
 @dataclass(slots=True)

@@ -12,16 +12,14 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from p2pfl.errors import PeerUnreachable, require
-from p2pfl.link.base import Link, Shareable, Transport
+from p2pfl.link.base import ALL_RUNS, OWN_RUN, Link, Shareable, Transport
 
 __all__ = ["ANY_RUN", "Guest", "InOtherRun", "RunLinks"]
 
-_OWN = "run"  # in the caps: the tag of the named run to which all links of this end belong
-_ALL = "runs"  # the tags of all runs at this port
 _ANY = "*"
 _MOST_RUNS = 32  # their tags must fit into a handshake
 
-ANY_RUN: dict[str, object] = {_OWN: _ANY}
+ANY_RUN: dict[str, object] = {OWN_RUN: _ANY}
 """The caps of a node that only examines others, and so links with them whatever their run is."""
 
 
@@ -66,7 +64,7 @@ class RunLinks:
     def confine(self, tag: str) -> None:
         """Link only with nodes of this named run. Call it before the node is entered."""
         self._own = tag
-        self._tell(_OWN, tag)
+        self._tell(OWN_RUN, tag)
 
     def visit_all(self) -> None:
         """Dial the nodes of all runs. The transport must have the caps `ANY_RUN`."""
@@ -77,12 +75,12 @@ class RunLinks:
         """Have a run during the block. Its links go to `guest`, if there is one. Raises ConfigError."""
         require(len(self._entered) < _MOST_RUNS, f"node has {_MOST_RUNS} groups, which is the most; use another node")
         self._entered[tag] = guest
-        self._tell(_ALL, list(self._entered))
+        self._tell(ALL_RUNS, list(self._entered))
         try:
             yield
         finally:
             del self._entered[tag]
-            self._tell(_ALL, list(self._entered))
+            self._tell(ALL_RUNS, list(self._entered))
 
     def _tell(self, name: str, value: object) -> None:
         if isinstance(self._transport, Shareable):
@@ -98,21 +96,21 @@ class RunLinks:
 
     def is_own(self, link: Link) -> bool:
         """Whether a link that a peer has dialled is meant for this node itself."""
-        return link.remote_caps.get(_OWN, "") in (self._own, _ANY)
+        return link.remote_caps.get(OWN_RUN, "") in (self._own, _ANY)
 
     def guest_for(self, link: Link) -> Guest | None:
         """The guest for which a peer has dialled a link."""
-        tag = link.remote_caps.get(_OWN)
+        tag = link.remote_caps.get(OWN_RUN)
         return self._entered.get(tag) if isinstance(tag, str) else None
 
     def objection(self, link: Link) -> PeerUnreachable | None:
         """The reason why the other end hangs up a link that this node has dialled; None if it keeps it."""
-        if self._own in (link.remote_caps.get(_OWN, ""), _ANY):
+        if self._own in (link.remote_caps.get(OWN_RUN, ""), _ANY):
             return None
-        told = link.remote_caps.get(_ALL)
+        told = link.remote_caps.get(ALL_RUNS)
         runs = told if isinstance(told, list) else []
         if self._own in runs:
             return None
-        if runs or link.remote_caps.get(_OWN):
+        if runs or link.remote_caps.get(OWN_RUN):
             return InOtherRun("it is in another run; if it does not come to this one, give all hosts the same run=")
         return PeerUnreachable("it is running, but has not entered the group; if it never does, upgrade p2pfl there")

@@ -113,12 +113,12 @@ async def test_two_groups_on_a_node_need_two_names(run):
 async def test_a_host_that_has_not_entered_the_run_loses_no_link_and_is_named():
     async with running(NAMES) as nodes:
         logs = [Log(node) for node in nodes.values()]
-        async with Group(nodes["b"], peers="b", masked=False, run="other"):
-            async with Group(nodes["a"], peers=NAMES, run="first", wait=False) as group:
-                await asyncio.sleep(100)
-                assert group.node.dialler.elsewhere == {"b"}
-                assert any(what.endswith("run or gone: b") for what, _ in group.node.waits())
-                assert not any(node.peers for node in (group.node, *nodes.values()))
+        other = Group(nodes["b"], peers="b", masked=False, run="other")
+        async with other, Group(nodes["a"], peers=NAMES, run="first", wait=False) as group:
+            await asyncio.sleep(100)
+            assert group.node.dialler.elsewhere == {"b"}
+            assert any(what.endswith("run or gone: b") for what, _ in group.node.waits())
+            assert not any(node.peers for node in (group.node, *nodes.values()))
         assert not [event for log in logs for _, event in log.events if isinstance(event, PeerLost)]
 
 

@@ -138,8 +138,9 @@ async def test_a_port_in_use_frees_the_folder(tmp_path):
 
 
 @pytest.mark.usefixtures("hurried")
-async def test_a_listed_host_without_listen_is_told(caplog):
-    await warned(caplog, ["pass listen with its port"], {"peers": addresses(3)})
+async def test_a_listed_host_behind_a_proxy_is_told_to_listen(caplog):
+    proxied = [f"ws://{address}/site/p2pfl/v1" for address in addresses(3)]
+    await warned(caplog, ["pass listen with its port"], {"peers": proxied})
 
 
 @pytest.mark.usefixtures("hurried")

@@ -43,7 +43,7 @@ from p2pfl.errors import (
     RemoteProtocolError,
     VersionMismatch,
 )
-from p2pfl.link.base import CloseCode, LinkLimits, MessageSocket
+from p2pfl.link.base import ALL_RUNS, OWN_RUN, CloseCode, LinkLimits, MessageSocket
 from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.sealed import BATCH_BYTES, SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
@@ -294,7 +294,7 @@ class Handshake:
             error = LinkToSelf(
                 "the other end is this node itself, or has the same identity; give each node a key file of its own"
             )
-            error.is_twin = caps != self._settings.caps_json  # those of a host have a random word for its process
+            error.is_twin = _of_process(caps) != _of_process(self._settings.caps_json)
             raise error
         if self._expect is not None and remote != self._expect:
             raise HandshakeFailed(
@@ -362,6 +362,11 @@ def _parse_succession(text: object, new_key: bytes) -> Succession:
     if not succession.valid:
         raise HandshakeFailed("the other end did not prove that its key was renewed: the signature is wrong")
     return succession
+
+
+def _of_process(caps: bytes) -> dict[str, object]:
+    """The caps that are the same in all handshakes of one process. Those of a host have a random word for it."""
+    return {name: value for name, value in _parse_caps(caps).items() if name not in (OWN_RUN, ALL_RUNS)}
 
 
 def _parse_caps(data: bytes) -> dict[str, object]:

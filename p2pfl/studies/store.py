@@ -17,6 +17,7 @@ from p2pfl.errors import CourseError, JournalError, require
 from p2pfl.journal.json_lines import ends_within_a_line
 from p2pfl.journal.sent import SentItem
 from p2pfl.journal.sent_files import rotate_if_full
+from p2pfl.journal.writable import check_writable, remedy_for
 from p2pfl.studies.jobs import FINAL, JobState, SignedText, SiteDecision, StudyDecision, StudyJob, StudyProposal
 from p2pfl.studies.objections import Objection
 
@@ -220,6 +221,10 @@ class JobStore:
             save(folder / "format.json", mark := _Mark(FORMAT, node))
         require(mark.format <= FORMAT, f"{folder} has format {mark.format}, from a newer p2pfl; install that again")
         require(mark.node == node, f"{folder} belongs to the node {mark.node[:10]}; use its key, or another folder")
+        try:
+            check_writable(folder)
+        except OSError as error:
+            raise JournalError(f"{folder} cannot be written ({error.strerror}); {remedy_for(error)}") from error
         folder.chmod(0o700)
         self.records = self._read("jobs", JobRecord)
         self.studies = self._read("studies", StudyRecord)

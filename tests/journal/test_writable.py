@@ -11,6 +11,7 @@ from p2pfl.app.host.joining.resume import StoredRun, resume_run
 from p2pfl.app.runs.run_folder import RunFolder, RunMark, unfinished
 from p2pfl.errors import ConfigError, JournalError
 from p2pfl.journal import writable
+from p2pfl.studies.store import JobStore
 from tests.group.members import Hosts
 
 COURSE = {"course": {"name": "fedavg", "rounds": 3}}
@@ -61,6 +62,13 @@ def test_a_course_is_neither_begun_nor_resumed(tmp_path, monkeypatch, number, ki
     assert not (tmp_path / "old/journal.sqlite").exists()
     with pytest.raises(kind, match=os.strerror(number)):
         RunFolder(tmp_path, COURSE, "new")
+
+
+def test_a_standing_site_does_not_start(tmp_path, monkeypatch):
+    JobStore(tmp_path, "node")
+    refuse_content(monkeypatch, errno.EROFS)
+    with pytest.raises(JournalError, match=os.strerror(errno.EROFS)):
+        JobStore(tmp_path, "node")
 
 
 def test_a_read_only_run_is_not_passed_over_for_a_new_one(tmp_path, monkeypatch):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import importlib
 import os
 import secrets
 import sys
@@ -22,6 +23,7 @@ __all__ = ["lock_file", "locked", "sync", "sync_descriptor", "whole_file"]
 
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 """Errors of a file system that lacks a kind of flush, such as a network share. After others, data may be lost."""
+_IS_WINDOWS = sys.platform == "win32"
 _POLL_SECONDS = 0.002  # about as long as another process holds a lock for one line
 _WINDOWS_LOCK_BYTE = 2**31 - 2
 """On Windows, nobody else can read a locked byte. So we lock one that lies far behind the end of the file."""
@@ -44,7 +46,7 @@ def whole_file(path: Path, *, durable: bool = True, shared: bool = False, replac
             sync(part)
         if replace:
             _replace(part, path)
-        elif sys.platform == "win32":
+        elif _IS_WINDOWS:
             part.rename(path)  # never replaces a file there, and needs no hard links
         else:
             path.hardlink_to(part)  # atomic like a rename, but fails if another process was faster
@@ -58,7 +60,7 @@ def whole_file(path: Path, *, durable: bool = True, shared: bool = False, replac
 
 def _replace(part: Path, path: Path) -> None:
     """Rename a file over another. Windows refuses that while somebody reads the other one."""
-    if sys.platform == "win32":
+    if _IS_WINDOWS:
         deadline = time.monotonic() + _WINDOWS_REPLACE_SECONDS
         while time.monotonic() < deadline:
             with suppress(PermissionError):
@@ -87,7 +89,7 @@ def lock_file(file: HasFileno, kind: Literal["exclusive", "shared", "none"], *, 
 
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         return
-    if sys.platform == "win32":
+    if _IS_WINDOWS:
         _lock_on_windows(file.fileno(), kind, wait=wait)
         return
     require_posix("a run")
@@ -109,28 +111,27 @@ def locked(file: HasFileno, *, wait: bool = False) -> Iterator[None]:
     try:
         yield
     finally:
-        lock_file(file, "none")
+        if not sys.is_finalizing():  # nothing can be imported then, and the lock ends with the process
+            lock_file(file, "none")
 
 
-if sys.platform == "win32":
-    import msvcrt
-
-    def _lock_on_windows(descriptor: int, kind: Literal["exclusive", "none"], *, wait: bool) -> None:
-        position = os.lseek(descriptor, 0, os.SEEK_CUR)
-        os.lseek(descriptor, _WINDOWS_LOCK_BYTE, os.SEEK_SET)
-        try:
-            if kind == "none":
-                msvcrt.locking(descriptor, msvcrt.LK_UNLCK, 1)
+def _lock_on_windows(descriptor: int, kind: Literal["exclusive", "none"], *, wait: bool) -> None:
+    msvcrt = importlib.import_module("msvcrt")
+    position = os.lseek(descriptor, 0, os.SEEK_CUR)
+    os.lseek(descriptor, _WINDOWS_LOCK_BYTE, os.SEEK_SET)
+    try:
+        if kind == "none":
+            msvcrt.locking(descriptor, msvcrt.LK_UNLCK, 1)
+            return
+        while True:
+            with suppress(PermissionError):
+                msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
                 return
-            while True:
-                with suppress(PermissionError):
-                    msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-                    return
-                if not wait:
-                    raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-                time.sleep(_POLL_SECONDS)
-        finally:
-            os.lseek(descriptor, position, os.SEEK_SET)
+            if not wait:
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+            time.sleep(_POLL_SECONDS)
+    finally:
+        os.lseek(descriptor, position, os.SEEK_SET)
 
 
 def sync(path: Path) -> None:

@@ -9,14 +9,18 @@ nothing that they do, such as a flush, an unlock or a shutdown, reaches the pare
 
 from __future__ import annotations
 
+import gc
 import os
+import select
+import selectors
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 if TYPE_CHECKING:
@@ -24,7 +28,7 @@ if TYPE_CHECKING:
 
     from _typeshed import HasFileno
 
-__all__ = ["forks_delayed", "handle_signals", "is_dropped", "keep_from_children"]
+__all__ = ["abandon", "forks_delayed", "handle_signals", "is_dropped", "keep_from_children", "keep_loop_from_children"]
 
 
 @dataclass(slots=True)
@@ -47,6 +51,7 @@ class _SignalHandler:
 # The system reuses the lowest free numbers, so this has no more entries than the process had open files at its peak.
 _descriptors: dict[int, _Descriptor] = {}
 _handlers: dict[int, _SignalHandler] = {}
+_loops: list[ref[AbstractEventLoop]] = []
 _blocked: dict[int, set[int]] = {}  # for each thread that is forking, the signals that we have blocked
 _lock = threading.RLock()
 
@@ -66,6 +71,26 @@ def keep_from_children(owner: HasFileno) -> None:
         return
     with forks_delayed():
         _descriptors[number] = _Descriptor(_reference_to(owner), _inode_of(number))
+
+
+def keep_loop_from_children(loop: AbstractEventLoop) -> None:
+    """Let no forked child run the loop of a node. It would run the node's tasks, and change what the parent waits for.
+
+    A child tries that when `sys.exit` takes it out of `asyncio.run`.
+    """
+    with forks_delayed():
+        others = [each for each in _loops if each() not in (None, loop)]
+        _loops[:] = [*others, ref(loop)]
+
+
+def abandon(owner: object) -> None:
+    """In a forked child that leaves a node's block: never clean up this object, not even when Python exits.
+
+    Its `finally` blocks would write into the parent's folder.
+    """
+    cycle = [owner]
+    cycle.append(cycle)
+    gc.freeze()
 
 
 def is_dropped(owner: HasFileno) -> bool:
@@ -124,6 +149,7 @@ def _end_fork() -> None:
 def _start_child() -> None:
     try:
         _drop_handlers()
+        _drop_loops()
         _drop_descriptors()
     finally:
         _end_fork()
@@ -142,6 +168,34 @@ def _drop_handlers() -> None:
         else:
             signal.signal(number, signal.SIG_DFL)
     _handlers.clear()
+
+
+def _drop_loops() -> None:
+    """Parent and child share the list of sockets that a loop watches in the kernel, so even `close` would change it."""
+    for each in _loops:
+        loop: Any = each()
+        if loop is None or not loop.is_running():
+            continue
+        loop.run_forever = _refuse_to_run
+        loop.close = lambda: None
+        _drop_epoll(loop)
+    _loops.clear()
+
+
+def _drop_epoll(loop: Any) -> None:
+    """Only Linux needs this, since no child inherits a kqueue."""
+    if sys.platform != "linux":
+        return
+    selector = getattr(loop, "_selector", None)
+    if isinstance(selector, selectors.EpollSelector):
+        keep_from_children(selector)
+    elif hasattr(loop, "_get_backend_id"):  # uvloop, which would abort the child if it found no epoll there
+        with select.epoll() as empty:
+            os.dup2(empty.fileno(), loop._get_backend_id(), inheritable=False)
+
+
+def _refuse_to_run() -> None:
+    raise RuntimeError("this event loop belongs to the parent process; end a forked child with os._exit")
 
 
 def _drop_descriptors() -> None:

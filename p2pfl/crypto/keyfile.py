@@ -73,13 +73,19 @@ def try_to_lock(file: Path, held: ExitStack) -> bool:
     Forked children do not get the lock.
     """
     with ExitStack() as opened:
-        handle = opened.enter_context(open_to_lock(file))
+        handle = open_to_lock(file)
+        opened.callback(_close, handle)
         try:
             opened.enter_context(locked(handle))
         except BlockingIOError:
             return False
         held.enter_context(opened.pop_all())
     return True
+
+
+def _close(file: BinaryIO) -> None:
+    with forks_delayed():  # Python forgets the descriptor before the system has closed it
+        file.close()
 
 
 def write_secret(path: Path, data: bytes, what: str, *, replace: bool = False) -> None:

@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from p2pfl.errors import UserError
+from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread, calling_line
 from p2pfl.group.calls.identity import Operation
 from p2pfl.group.entry import GroupEntry
@@ -264,6 +265,9 @@ class Group:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self.node.home.is_forked:  # the member goes on in the parent
+            abandon(self)
+            return
         self._is_open = False
         if self._rounds is not None:
             self._rounds.close()
@@ -284,6 +288,9 @@ class Group:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self.node.home.is_forked:
+            abandon(self)
+            return
         try:
             self._thread.run(self.__aexit__(kind, error, trace))
         finally:

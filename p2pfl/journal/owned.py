@@ -22,7 +22,7 @@ _FILE, _FOLDER, _OTHERS = 0o600, 0o700, 0o077
 
 
 def open_owned(path: Path, mode: Literal["wb", "ab"], buffering: int = -1) -> BinaryIO:
-    """Open a file for writing. An existing file is first made private. Forked children do not get it. Raises OSError."""
+    """Open a file for writing, in this process alone. An existing file is first made private. Raises OSError."""
     create_owned(path)
     with forks_delayed():
         file = path.open(mode, buffering)

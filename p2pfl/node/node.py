@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
 from p2pfl.errors import ConfigError, LinkFault, UserError, require
+from p2pfl.forks import abandon
 from p2pfl.link.base import (
     TRIAL,
     ChecksAddresses,
@@ -311,6 +312,9 @@ class Node:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self.home.is_forked:  # the node goes on in the parent
+            abandon(self)
+            return
         try:
             await self.stop()
         finally:

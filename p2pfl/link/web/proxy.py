@@ -11,8 +11,7 @@ import ipaddress
 import os
 import re
 import socket
-from contextlib import suppress
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from urllib.parse import unquote, urlsplit

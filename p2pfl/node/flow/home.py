@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from contextvars import Context, copy_context
 
 from p2pfl.errors import UserError
+from p2pfl.forks import keep_loop_from_children
 from p2pfl.node.flow.handling import work_for_nobody
 
 __all__ = ["Home"]
@@ -18,15 +20,23 @@ class Home:
     logging and tracing. Changes that a handler makes to them end with the handler.
     """
 
-    __slots__ = ("_context", "_loop")
+    __slots__ = ("_context", "_loop", "_process")
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context = Context()
+        self._process = os.getpid()
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether the caller runs in a forked child of the node's process."""
+        return os.getpid() != self._process
 
     def enter(self) -> None:
         """Remember the current event loop and context."""
         self._loop = asyncio.get_running_loop()
+        self._process = os.getpid()
+        keep_loop_from_children(self._loop)
         self._context = copy_context()
         self._context.run(work_for_nobody)  # the node may be entered by a handler of another one
 

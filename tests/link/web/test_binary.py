@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import suppress
 from typing import Any
 
+import aiohttp
 import pytest
-from aiohttp import WSMsgType
+from aiohttp import WSMsgType, web
 from aiohttp._websocket.reader import WebSocketDataQueue, WebSocketReader
+from aiohttp.test_utils import RawTestServer
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.link.web.binary import _READ_BUFFER, MAX_MESSAGE, _header, _Shortcut
+from p2pfl.link.web.binary import _READ_BUFFER, MAX_MESSAGE, BinarySocket, _header, _Shortcut
 
 TEXT, PING, CLOSE = b"\x81\x02hi", b"\x89\x00", b"\x88\x02\x0f\xa0"
 MASKED = b"\x82\x82\x01\x02\x03\x04hi"
@@ -129,6 +132,53 @@ async def test_who_receives_nothing_is_sent_no_more_than_a_buffer(piece: int) ->
             wire.shortcut._rest()
             assert wire.deliver(piece)
         assert await wire.shortcut.receive() == bytes(1000)
+
+
+@pytest.mark.parametrize("size", [10, 1000, 131_074, 600_000])
+async def test_the_rest_of_a_read_arrives_after_a_pause(size: int) -> None:
+    """Windows' loop hands over each read completely, by this function of asyncio."""
+    messages = [message(number, size) for number in range(min(2_000_000 // size, 30_000))]
+    data = b"".join(_header(size, masked=False) + each for each in messages)
+    wire, received = Wire(b""), []
+    for start in range(0, len(data), 65_000):
+        asyncio.protocols._feed_data_to_buffered_proto(wire.shortcut, data[start : start + 65_000])
+        if not wire.reading:
+            while wire.shortcut._whole:
+                received.append(bytes(await wire.shortcut.receive()))
+            wire.shortcut._rest()
+    while wire.shortcut._whole:
+        received.append(bytes(await wire.shortcut.receive()))
+    assert received == messages
+
+
+async def test_a_sender_waits_even_if_writelines_never_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As before Python 3.12.9 and 3.13.2."""
+
+    def writelines(transport: Any, pieces: list[bytes]) -> None:
+        transport._maybe_pause_protocol = lambda: None
+        transport.write(b"".join(pieces))
+        del transport._maybe_pause_protocol
+
+    async def read_nothing(request: web.BaseRequest) -> web.StreamResponse:
+        ws = web.WebSocketResponse()
+        await ws.prepare(request)
+        request.transport.pause_reading()
+        await is_over.wait()
+        request.transport.abort()
+        return ws
+
+    is_over = asyncio.Event()
+    async with RawTestServer(read_nothing) as server, aiohttp.ClientSession() as session:
+        sender = BinarySocket(await session.ws_connect(server.make_url("/")), {}, deque())
+        monkeypatch.setattr(type(sender.transport), "writelines", writelines)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.2):
+                for _ in range(40):
+                    await sender.send(bytes(1_000_000))
+        waiting = sender.transport.get_write_buffer_size()
+        sender.cut()
+        is_over.set()
+    assert waiting < 2_000_000
 
 
 async def test_peers_that_answer_at_once_take_one_buffer() -> None:

@@ -21,9 +21,9 @@ from p2pfl.group.calls.results import GroupState, LoopEnd
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.runs import GroupSeat, ProgramEnd
 from p2pfl.group.site import GroupSite
-from p2pfl.group.status.attendance import Attendance, Seated
+from p2pfl.group.status.attendance import GroupAttendance, SeatedMember
 from p2pfl.group.status.board import GroupBoard, ProgramState
-from p2pfl.group.status.roll_call import RollCall
+from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.group.status.watching import watched
 from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.sums.masked.pledges import Pledges
@@ -51,7 +51,7 @@ async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[Gr
     node = site.node
     hosts = HostList(node, (address for address in site.hosts if address not in site.run.gone))
     admitter = Admitter(hosts, site.run, is_masked=is_masked)
-    attendance = Attendance(hosts, admitter.is_elsewhere)
+    attendance = GroupAttendance(hosts, admitter.is_elsewhere)
     program = ProgramState()
     node.add(admitter, attendance)
     watching = node.spawn(admitter.report_older_releases())
@@ -70,7 +70,7 @@ async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[Gr
 
 
 def _shown(
-    site: GroupSite, hosts: HostList, attendance: Attendance, program: ProgramState, *, is_masked: bool
+    site: GroupSite, hosts: HostList, attendance: GroupAttendance, program: ProgramState, *, is_masked: bool
 ) -> AbstractAsyncContextManager[None]:
     """A member has a status only if there is a place in which to show it."""
     owns_port = site.network is not None
@@ -80,7 +80,7 @@ def _shown(
     return watched(board, site.monitor, owns_port=owns_port, is_proxied=site.is_proxied)
 
 
-async def _seat_of(admitter: Admitter, attendance: Attendance) -> GroupSeat:
+async def _seat_of(admitter: Admitter, attendance: GroupAttendance) -> GroupSeat:
     """Wait for a seat. A host whose settings do not fit tells the others, before it raises ConfigError."""
     try:
         return await admitter.take_seat()
@@ -99,7 +99,7 @@ class GroupMember:
         hosts: HostList,
         admitter: Admitter,
         seat: GroupSeat,
-        attendance: Attendance,
+        attendance: GroupAttendance,
         program: ProgramState,
         *,
         is_masked: bool,
@@ -162,7 +162,7 @@ class GroupMember:
         caller = self.caller
         spreader = commits.consensus.spreader
         roles = [commits.consensus, commits.replica, commits.slicer, caller, caller.steps, caller.departures]
-        roll_call = RollCall(node, commits, caller.steps.maker)
+        roll_call = GroupRollCall(node, commits, caller.steps.maker)
         roles += [spreader, SpreadSumMember(spreader, caller), roll_call]
         self.site.step = lambda: commits.state.step + 1
         node.add(*roles)
@@ -170,7 +170,7 @@ class GroupMember:
             await node.members.announce(seat=self._seat.seat, run=self._admitter.label(self._seat))
             for work in (commits.consensus.run(node), caller.steps.lead(), caller.report(), self._gather()):
                 self._start(work)
-            seated = Seated(commits, caller.departures, roll_call, lambda: bool(caller.steps.awaited_hosts()))
+            seated = SeatedMember(commits, caller.departures, roll_call, lambda: bool(caller.steps.awaited_hosts()))
             self._start(self.attendance.watch(seated))
             self._start(self._raise_trouble())
             self._admitter.consensus = commits.consensus

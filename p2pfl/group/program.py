@@ -20,6 +20,7 @@ from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Po
 from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.member import GroupMember
 from p2pfl.group.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
+from p2pfl.group.status.absences import Excuse
 from p2pfl.offload import offload
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, values_of
@@ -58,6 +59,7 @@ class Program:
         self._node = member.node
         self._caller = member.caller
         self._is_calling = False
+        self._was_in_step = False  # whether the value of the present call has gone into a step
         self._releasing: asyncio.TimerHandle | None = None
         self._repeats: Counter[str] = Counter()  # see CallId.repeat; by name
         self._lines: dict[str, list[Hashable]] = {}  # that have made an unnamed call, by its key; the latest last
@@ -109,6 +111,7 @@ class Program:
         if self._is_calling:
             raise UserError("another call of this group is under way; await it first, or put both trees into one dict")
         self._is_calling = True
+        self._was_in_step = False
         if self._releasing is not None:
             self._releasing.cancel()
         try:
@@ -116,10 +119,10 @@ class Program:
         except InvalidTree:
             self._caller.is_absent = True
             self._node.notify_change()
-            self.member.attendance.excuse("tree")
+            self._excuse("tree")
             raise
         except PolicyError:
-            self.member.attendance.excuse("policy")
+            self._excuse("policy")
             raise
         except JournalError:
             self.member.attendance.excuse("disk")
@@ -127,6 +130,11 @@ class Program:
         finally:
             self._is_calling = False
             self._releasing = asyncio.get_running_loop().call_later(_IDLE_SECONDS, release_idle)
+
+    def _excuse(self, reason: Excuse) -> None:
+        """A failure within a step stays secret: it can show this member's weight, and an overflow is nobody's fault."""
+        if not self._was_in_step:
+            self.member.attendance.excuse(reason)
 
     @contextmanager
     def taking_place(self) -> Iterator[None]:
@@ -185,6 +193,7 @@ class Program:
         with self._node.waiting(lambda: awaited + self.member.advice()):
             await self.member.until(has_ended, deadline)
         if isinstance(call.outcome, P2pflError):
+            self._was_in_step = call.given_at is not None
             raise call.outcome
         assert call.outcome is not None, "the call has ended"
         return call.outcome

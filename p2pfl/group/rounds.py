@@ -142,8 +142,7 @@ class GroupRounds(Generic[ModelT]):
         with program.turn():
             self._stage = program.position.stage + 1
             program.move_to(self._stage)
-            program.member.program.stage = self._stage
-            program.member.program.count = self._count
+            program.member.program.begin_loop(self._stage, self._count)
             form, addend = await program.copy(self._model.tree(), 1.0)
             frozen = await asyncio.to_thread(self._model.frozen_digest)
             statistics = self._model.statistics(form.layout) if self._momentum else ()
@@ -225,6 +224,7 @@ class GroupRounds(Generic[ModelT]):
             self._program.move_to(self._stage - 1)
             return
         self._program.move_to(self._stage + 1)
+        self._program.member.program.has_ended_loop = True
         if not self._program.history.is_loop_abandoned:
             self._program.ended_loops[self._stage] = LoopEnd(self._common.rounds, self._count)
         self._load(self._common)

@@ -18,11 +18,11 @@ from p2pfl import Group, Policy, run_virtual
 from p2pfl.app.commands.status import status_command
 from p2pfl.app.status.stored_group import group_status
 from p2pfl.app.status.text import status_text
-from p2pfl.errors import ConfigError, InvalidTree
+from p2pfl.errors import ConfigError, InvalidTree, PolicyError
 from p2pfl.group.status import watching
 from p2pfl.group.status.absences import HostLeftOut
 from p2pfl.group.status.board import GroupBoard
-from p2pfl.group.status.roll_call import RollCall
+from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.host.status.status import NodeStatus
 from p2pfl.journal.disk import Folder
 from tests.group.members import Hosts, all_of, until
@@ -135,7 +135,7 @@ async def other_tree(group, number):
     [
         (other_tree, {}, "tree"),
         (for_ever, {"masked": False}, "settings"),
-        (for_ever, {"run": "other"}, "outside"),
+        (for_ever, {"run": "other"}, "elsewhere"),
         (for_ever, {"policy": Policy(min_cohort=5)}, "policy"),
         (None, {}, "unlinked"),
     ],
@@ -143,13 +143,13 @@ async def other_tree(group, number):
 )
 def test_the_others_name_a_listed_host_that_is_left_out(tmp_path, boards, program, options, reason, delay):
     async def scenario():
-        hosts = Hosts(4, tmp_path)
+        hosts = Hosts(4, tmp_path, run="first")
         for number in range(3):
             hosts.start(number, for_ever)
         await asyncio.sleep(delay)
         if program is not None:
             hosts.start(3, program, **options)
-        await asyncio.sleep(100)
+        await asyncio.sleep(400 if reason == "elsewhere" else 100)
         for status in statuses(boards, but="host3"):
             assert (status.state, left_out(status)) == ("running", {"host3": reason})
             assert any("host3" in row.title for row in status.troubles)
@@ -164,15 +164,14 @@ def test_the_others_name_a_listed_host_that_is_left_out(tmp_path, boards, progra
     run_virtual(scenario())
 
 
-def test_the_others_name_a_host_that_has_a_seat_in_another_run():
+def test_the_others_name_a_listed_node_that_runs_no_group():
     async def scenario():
         hosts = Hosts(4)
-        async with hosts.node(3) as node:
-            await node.members.announce(seat=0, run="another/0123")
+        async with hosts.node(3):
             for number in range(3):
                 hosts.start(number, lambda group, _: group.sum(1))
             assert await hosts.outcomes() == [3] * 3
-        assert hosts.told(HostLeftOut) == [HostLeftOut("host3", "elsewhere")] * 3
+        assert hosts.told(HostLeftOut) == [HostLeftOut("host3", "outside")] * 3
 
     run_virtual(scenario())
 
@@ -189,6 +188,16 @@ def test_the_others_hear_of_another_model_in_a_loop_of_rounds():
     assert hosts.told(HostLeftOut) == [HostLeftOut("host3", "tree")] * 3
 
 
+def test_a_member_does_not_tell_that_it_refuses_a_sum_for_its_large_weight():
+    async def scenario():
+        hosts = Hosts(5, policy=Policy(require="secure-sum"))
+        outcomes = await hosts.run(lambda group, number: group.average(1.0, 10**6 if number == 1 else 1))
+        assert isinstance(outcomes[1], PolicyError)
+        assert not hosts.told(HostLeftOut)
+
+    run_virtual(scenario())
+
+
 def test_a_short_program_is_warned_of_a_host_that_never_came():
     async def scenario():
         hosts = Hosts(4)
@@ -202,8 +211,10 @@ def test_a_short_program_is_warned_of_a_host_that_never_came():
 
 def test_a_healthy_group_without_folders_makes_no_status_and_sends_no_roll(boards, monkeypatch):
     rolls = []
-    real = RollCall._keep
-    monkeypatch.setattr(RollCall, "_keep", lambda call, roll, author: (rolls.append(roll), real(call, roll, author)))
+    real = GroupRollCall._keep
+    monkeypatch.setattr(
+        GroupRollCall, "_keep", lambda call, roll, author: (rolls.append(roll), real(call, roll, author))
+    )
     hosts = Hosts(4)
     assert run_virtual(hosts.run(three_rounds)) == [None] * 4
     assert rolls

@@ -97,7 +97,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "bounded", "fields", "including", "other_than", "one_of", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "learning_algorithm", "table_algorithm", "vertical_algorithm",
-    "Wanted", "CourseKind",  # frozen declarations
+    "AbsenceWords", "Wanted", "CourseKind",  # frozen declarations
     "_Catalogue",  # of names
     "sys.meta_path.insert",  # the one exception: the finder of moved modules
 }  # fmt: skip

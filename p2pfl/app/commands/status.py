@@ -81,7 +81,8 @@ def status_command(arguments: list[str]) -> int:
 
 def _statuses(options: StatusOptions) -> Statuses:
     """Raises ConfigError."""
-    if options.target and is_of_group(Path(options.target)):
+    means_course = not options.target and any(options.runs.glob("*/course.json"))
+    if not means_course and is_of_group(Path(options.target)):
         return _of_group(Path(options.target))
     folder = _folder(options.target, options.runs)
     return _of_node(options) if folder is None else _of_folder(folder)

@@ -10,7 +10,7 @@ from p2pfl.group.agreement.host_list import HostList
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.status.absences import Excuse, HostLeftOut
-from p2pfl.group.status.roll_call import AttendanceNoted, RollCall, tell_quietly
+from p2pfl.group.status.roll_call import AttendanceNoted, GroupRollCall, tell_quietly
 from p2pfl.host.status.status import AbsenceReason, AbsentHost
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.naming import known_name, short_address
@@ -19,7 +19,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["Attendance", "NoteExcuse", "Seated", "own_name"]
+__all__ = ["GroupAttendance", "NoteExcuse", "SeatedMember", "own_name"]
 
 _LOOK_SECONDS = 1.0  # a node changes hundreds of times in a step, and people read less often
 _TELLING_SECONDS = 1.0  # by which an error may be delayed, so that the others hear of it
@@ -37,12 +37,12 @@ class NoteExcuse(Request[AttendanceNoted], tag="group/excuse", reveals=Reveals.F
     """Its own in the list. The receiver may not have dialled it yet."""
 
 
-class Seated(NamedTuple):
+class SeatedMember(NamedTuple):
     """The parts of a member that exist once it has a seat."""
 
     commits: Commits
     departures: Departures
-    roll_call: RollCall
+    roll_call: GroupRollCall
     is_gathering: Callable[[], bool]
     """Whether the first result is held back for listed hosts."""
 
@@ -55,12 +55,12 @@ class _Noted(NamedTuple):
     time: float
 
 
-class Attendance:
+class GroupAttendance:
     """The role that hears why others cannot take part, and tells them why this host cannot."""
 
     def __init__(self, hosts: HostList, is_elsewhere: Callable[[str], bool]) -> None:
         """`is_elsewhere`: whether the node with an id has a seat in a run of another name."""
-        self.seated: Seated | None = None
+        self.seated: SeatedMember | None = None
         """Set by `watch`."""
         self._hosts = hosts
         self._node = hosts.node
@@ -155,7 +155,13 @@ class Attendance:
     def _listed(self) -> Iterator[AbsentHost]:
         """The listed hosts that are not in the run. A member that has died or left is not one of them."""
         node = self._node
-        ids = {address: self._hosts.id_at(address) for address in self._hosts.addresses}
+        elsewhere = self._hosts.elsewhere
+        ids = {address: self._hosts.id_at(address) for address in self._hosts.addresses if address not in elsewhere}
+        for address in elsewhere:
+            if address not in self._joined or self._has_strayed(self._hosts.id_at(address)):
+                peer_id = self._hosts.id_at(address) or ""
+                name = node.peer(peer_id).name if peer_id else short_address(address)
+                yield AbsentHost(name=name, reason="elsewhere", id=peer_id, address=address)
         linked = {peer.id: peer for peer in node.peers}
         silent = [address for address, peer_id in ids.items() if peer_id is None]
         unplaced = {peer.id for peer in linked.values() if peer.seat is not None} - set(ids.values())
@@ -166,6 +172,13 @@ class Attendance:
         for address, peer_id in ids.items():
             if peer_id and peer_id != node.id and (reason := self._why_absent(address, peer_id, linked.get(peer_id))):
                 yield AbsentHost(name=node.peer(peer_id).name, reason=reason, id=peer_id, address=address)
+
+    def _has_strayed(self, peer_id: str | None) -> bool:
+        """Whether a host in another run still has a seat in this one, and has not left it in order."""
+        seated = self.seated
+        return (
+            seated is not None and peer_id in seated.commits.consensus.seats and peer_id not in seated.departures.left
+        )
 
     def _why_absent(self, address: str, peer_id: str, link: Peer | None) -> AbsenceReason | None:
         seated = self.seated
@@ -183,7 +196,7 @@ class Attendance:
 
     # -- warnings ----------------------------------------------------------------------------------------------------
 
-    async def watch(self, seated: Seated) -> None:
+    async def watch(self, seated: SeatedMember) -> None:
         """Keep the roll and warn of absences, until this is cancelled."""
         self.seated = seated
         while True:

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pfl.errors import LinkFault
 from p2pfl.group.agreement.host_list import HostList
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.status.absences import ABSENCE_WORDS
-from p2pfl.group.status.attendance import Attendance, own_name
+from p2pfl.group.status.attendance import GroupAttendance, own_name
 from p2pfl.group.status.census import PeerCensus
 from p2pfl.group.status.round_record import RoundRecord
 from p2pfl.group.status.sentences import add_ending, add_sentences, group_about, group_privacy
@@ -36,8 +37,13 @@ __all__ = ["GroupBoard", "ProgramState"]
 
 _MAX_ROWS = 12  # of troubles; the table of members has the rest
 _MAX_LINKS = 1000  # whose last change is remembered
-_HELD_UP_SECONDS = 5.0  # beyond the time of the last round, before a slow member gets a row
+_HELD_UP_SECONDS = 5.0  # beyond the usual time of a round, before a slow member gets a row
 _STALLED_SECONDS = 60.0  # the same, before the run counts as waiting; its members warn then, too
+_DIAL_FAULTS: dict[LinkFault, str] = {
+    "refused": "Nothing listens at its address.",
+    "timeout": "It does not answer.",
+    "no_route": "The host does not answer.",
+}
 _SHOWN_ELSEWHERE = ("HostLeftOut", "SettingsDiffer")  # they have a row for as long as they last
 
 
@@ -51,8 +57,14 @@ class ProgramState:
     """That of the latest loop of rounds that the program has begun."""
     count: int = 0
     """The rounds for which it has begun that loop."""
+    has_ended_loop: bool = False
     has_left: bool = False
     """Whether it has ended without an error."""
+
+    def begin_loop(self, stage: int, count: int) -> None:
+        self.stage = stage
+        self.count = count
+        self.has_ended_loop = False
 
 
 class GroupBoard(Bystander, Observer):
@@ -61,7 +73,7 @@ class GroupBoard(Bystander, Observer):
     def __init__(
         self,
         hosts: HostList,
-        attendance: Attendance,
+        attendance: GroupAttendance,
         program: ProgramState,
         run: str,
         folder: Path | None,
@@ -77,7 +89,7 @@ class GroupBoard(Bystander, Observer):
         self._run = run
         self._is_masked = is_masked
         self._links: dict[str, tuple[float, PeerLost | None]] = {}  # by id: when its link began, or ended and why
-        self._unreached: dict[str, str] = {}  # the latest reason, by listed address
+        self._unreached: dict[str, PeerUnreached] = {}  # the latest, by listed address
         self._warnings: dict[str, tuple[float, str]] = {}  # by type: when the latest happened, and its text
         self._last: NodeStatus | None = None  # once the member has ended
 
@@ -89,9 +101,9 @@ class GroupBoard(Bystander, Observer):
                 self._links[peer] = (time.time(), event if isinstance(event, PeerLost) else None)
                 if len(self._links) > _MAX_LINKS:
                     del self._links[next(iter(self._links))]
-            case PeerUnreached(address, reason):
+            case PeerUnreached(address):
                 if address in self._hosts.addresses:
-                    self._unreached[address] = reason
+                    self._unreached[address] = event
             case PeerRefused() | UpdateMissing():
                 pass  # strangers need nobody's attention, and missing members have rows of their own
             case Trouble() if type(event).__name__ not in _SHOWN_ELSEWHERE:
@@ -139,7 +151,7 @@ class GroupBoard(Bystander, Observer):
         status = self._values(group, members, census)
         status.troubles = [*self._troubles(status, absent)][:_MAX_ROWS]
         longest = min(self.node.waits(), key=lambda wait: wait[1], default=("", 0.0))
-        add_sentences(status, group, census, plain(longest[0]))
+        add_sentences(status, group, census, plain(longest[0]), is_after_loop=self._is_after_loop)
         return status
 
     def _values(self, group: GroupSummary, members: list[MemberStatus], census: PeerCensus | None) -> NodeStatus:
@@ -173,9 +185,15 @@ class GroupBoard(Bystander, Observer):
         if record.stage is not None and record.stage == self._program.stage:
             status.rounds = self._program.count
             status.round = min(status.round, max(record.done, status.rounds))
-            if status.state == "running" and record.last_ended is not None:
-                status.ends = status.time + max(0, status.rounds - record.done) * record.last_seconds
+            if self._is_after_loop:
+                status.round = record.done
+            elif status.state == "running" and record.curve and not group.waits_for:
+                status.ends = status.time + max(0, status.rounds - record.done) * record.usual_seconds
         return status
+
+    @property
+    def _is_after_loop(self) -> bool:
+        return self._program.has_ended_loop and self.record.stage == self._program.stage
 
     def _summary_of_hosts(self, members: list[MemberStatus]) -> PeerSummary:
         alive = sum(member.state != "missing" for member in members)
@@ -194,7 +212,7 @@ class GroupBoard(Bystander, Observer):
     def _is_stalled(self, census: PeerCensus, members: list[MemberStatus]) -> bool:
         if census.may_fail < 0 or census.leader is None or any(each.awaited and each.left_out for each in members):
             return True
-        patience = self.record.last_seconds + _STALLED_SECONDS
+        patience = self.record.usual_seconds + _STALLED_SECONDS
         return any(time.time() - since > patience for since in self._awaited.values())
 
     # -- the members -------------------------------------------------------------------------------------------------
@@ -225,8 +243,9 @@ class GroupBoard(Bystander, Observer):
         seats = {} if seated is None else seated.commits.consensus.seats
         listed = [each for address in self._hosts.addresses if (each := self._hosts.id_at(address))]
         found: dict[str, MemberStatus] = {}
+        expected = set(listed) if seated is None else set(listed) - seated.departures.left
         for peer_id in sorted(seats, key=seats.__getitem__):
-            if census is not None and (seats[peer_id] in census.seats or peer_id in listed):
+            if census is not None and (seats[peer_id] in census.seats or peer_id in expected):
                 found[peer_id] = self._member(peer_id, seats[peer_id], census)
         strangers = [each for each in found if each not in self._links and found[each].state == "missing"]
         if len(strangers) <= sum(not host.id for host in absent):  # these are shown by their addresses
@@ -238,8 +257,9 @@ class GroupBoard(Bystander, Observer):
         for host in absent:
             unknown = MemberStatus(seat=-1 - len(found), name=host.name, state="missing")
             member = found.setdefault(host.id or host.address, unknown)
-            member.note = ABSENCE_WORDS[host.reason].brief
-            member.left_out = host.reason != "unlinked"
+            if host.reason != "unlinked":
+                member.note = ABSENCE_WORDS[host.reason].brief
+                member.left_out = True
         if census is None or is_joining or census.may_fail < 0 or self._is_gathering:
             for member in found.values():
                 member.awaited |= member.state == "missing" or (member.left_out and member.seat < 0)
@@ -289,7 +309,7 @@ class GroupBoard(Bystander, Observer):
         awaited = self._awaited
         for member in others:
             since = awaited.get(member.id, status.time)
-            if status.time - since > self.record.last_seconds + _HELD_UP_SECONDS:
+            if status.time - since > self.record.usual_seconds + _HELD_UP_SECONDS:
                 yield TroubleRow(
                     key=f"awaited {member.seat}",
                     kind="warning",
@@ -317,7 +337,7 @@ class GroupBoard(Bystander, Observer):
         if host.reason != "unlinked":
             title = f"{short(host.name)} is left out"
             return TroubleRow(key=row_key, kind="warning", title=title, meaning=meaning, advice=advice)
-        if reason := self._unreached.get(host.address):
-            meaning = as_sentence(f"dialling it fails: {reason[:200]}")
+        if (failure := self._unreached.get(host.address)) is not None:
+            meaning = _DIAL_FAULTS.get(failure.fault, f"Dialling it fails: {failure.reason[:200]}")
         title = f"{short(host.name)} has no link"
         return TroubleRow(key=row_key, kind="missing", title=title, meaning=meaning, advice=advice)

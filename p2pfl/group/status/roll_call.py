@@ -20,7 +20,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["AttendanceNoted", "NoteRoll", "RollCall", "tell_quietly"]
+__all__ = ["AttendanceNoted", "GroupRollCall", "NoteRoll", "tell_quietly"]
 
 _LASTING_SECONDS = 2.0  # members never call at the same moment, so a shorter delay is no news
 _ANSWER_SECONDS = 10.0  # twice the silence that ends a link
@@ -56,7 +56,7 @@ async def tell_quietly(peer: Peer, request: Request[AttendanceNoted]) -> None:
             await peer.ask(request)
 
 
-class RollCall:
+class GroupRollCall:
     """The role that makes the roll while its node leads, and otherwise keeps the leader's."""
 
     def __init__(self, node: Node, commits: Commits, maker: StepMaker) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Collection
 
 from p2pfl.group.calls.results import GroupState, StepResult
@@ -13,6 +14,7 @@ from p2pfl.node.events import RoundEnded, RoundStarted
 
 __all__ = ["RoundRecord", "latest_sum"]
 
+_RECENT = 9  # rounds; their median ignores the few in which a member was awaited
 _MAX_POINTS = 100  # of the curve; the whole status is written to the disk again and again
 
 
@@ -36,12 +38,17 @@ class RoundRecord:
         self.last_seats: tuple[int, ...] = ()
         self.started: float | None = None
         self.last_ended: float | None = None
-        self.last_seconds = 0.0
+        self._recent: deque[float] = deque(maxlen=_RECENT)
         self.histories: dict[int, SeatHistory] = {}
         self.curve: list[CurvePoint] = []
         """The seconds of each round."""
         self._version = -1
         self._stride = 1  # of the curve
+
+    @property
+    def usual_seconds(self) -> float:
+        """The median time of the latest rounds; 0 before the first."""
+        return sorted(self._recent)[len(self._recent) // 2] if self._recent else 0.0
 
     def follow(self, state: GroupState, seats: Collection[int], entered: int) -> None:
         """Note a state. `seats`: of the members. `entered`: the version that the group had before this member came."""
@@ -79,7 +86,7 @@ class RoundRecord:
 
     def _note_time(self, round: int, seconds: float) -> None:
         self.progress.push(RoundEnded(round, len(self.last_seats)))
-        self.last_seconds = seconds
+        self._recent.append(seconds)
         if len(self.curve) >= _MAX_POINTS:
             self._stride *= 2
         kept = [point for point in self.curve if point.round % self._stride == 0]

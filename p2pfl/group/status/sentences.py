@@ -35,7 +35,9 @@ def group_privacy(*, is_masked: bool, has_folder: bool) -> PrivacyStatus:
     )
 
 
-def add_sentences(status: NodeStatus, group: GroupSummary, census: PeerCensus | None, waits: str) -> None:
+def add_sentences(
+    status: NodeStatus, group: GroupSummary, census: PeerCensus | None, waits: str, *, is_after_loop: bool
+) -> None:
     """Fill in the texts of a member that runs. `waits`: that for which its node has waited longest."""
     own_wait = waits and as_sentence(f"this member waits for {waits}")
     awaited = [member for member in status.members if member.awaited]
@@ -44,21 +46,22 @@ def add_sentences(status: NodeStatus, group: GroupSummary, census: PeerCensus | 
         status.detail = own_wait
         return
     current = f"{group.unit} {round_of(status.round, status.rounds)}".capitalize()
+    waiting = "The group" if is_after_loop else current
     if awaited:
-        status.sentence = [Phrase(f"{current} waits for "), *_names(awaited)]
+        status.sentence = [Phrase(f"{waiting} waits for "), *_names(awaited)]
     elif census.leader is None:
-        status.sentence = [Phrase(f"{current} waits for a leader")]
+        status.sentence = [Phrase(f"{waiting} waits for a leader")]
     elif status.state == "waiting":
-        status.sentence = [Phrase(f"{current} waits for more members")]
+        status.sentence = [Phrase(f"{waiting} waits for more members")]
     else:
-        verb = "is over" if status.ends == status.time else "is going on"
+        verb = "is over" if is_after_loop else "is going on"
         status.sentence = [Phrase(f"{current} {verb}. "), *_presence(status, census)]
     names = {member.seat: "this member" if member.own else member.name for member in status.members}
     leader = census.leader_words(lambda seat: names.get(seat, group.leader))
     parts = [f"Now {leader}; {census.margin_words()}.", as_sentence(census.need_words())]
     if status.state == "waiting":
         parts.append(own_wait)
-    elif status.ends is not None and status.ends > status.time:
+    elif status.ends is not None:
         parts.append(f"At this pace the rounds end at about {clock(status.ends)}.")
     status.detail = " ".join(filter(None, parts))
     status.round_text = as_sentence(census.alive_words())

@@ -46,8 +46,8 @@ from p2pfl.group.agreement.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.status.attendance import Attendance
-from p2pfl.group.status.roll_call import RollCall
+from p2pfl.group.status.attendance import GroupAttendance
+from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.host.duplicate_identity import TwinGuard
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
@@ -114,7 +114,7 @@ OF_EVERY_HOST = (
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies
 # No course has these; see group/test_site.py.
-OF_A_GROUP = (Admitter, Attendance, Departures, GroupCaller, RollCall, StepLeader)
+OF_A_GROUP = (Admitter, GroupAttendance, Departures, GroupCaller, GroupRollCall, StepLeader)
 OF_A_VOTER = (Readmission, RunArchive)
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py

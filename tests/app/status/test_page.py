@@ -22,6 +22,7 @@ from p2pfl.host.status.routes import live_routes
 from p2pfl.host.status.status import (
     BudgetStatus,
     CurvePoint,
+    GroupSummary,
     MemberChange,
     MemberStatus,
     NodeStatus,
@@ -105,6 +106,17 @@ def polar(browser: Browser, selector: str) -> list[tuple[float, float]]:
     boxes = browser.each("#round .picture", BOX) + browser.each(f"#round {selector}", BOX)
     (x0, y0), *centres = ((box["x"] + box["width"] / 2, box["y"] + box["height"] / 2) for box in boxes)
     return [(math.hypot(x - x0, y - y0), math.atan2(y - y0, x - x0)) for x, y in centres]
+
+
+def test_a_group_shows_who_is_awaited_and_why_a_host_is_left_out(browser: Browser, show: Show) -> None:
+    stranger = member(-1, "missing", name="<b>west</b>", note="another run", left_out=True, took_part=[])
+    members = [member(0, "unknown", leads=True), member(1, "unknown", awaited=True), stranger]
+    peers = PeerSummary(leader=0, alive=2, may_fail=0, quorum=2, fewest=1)
+    show(view="none", members=members, peers=peers, group=GroupSummary(is_member=True, unit="step"))
+    assert {"leads", "awaited", "<b>west</b>", "another run"} <= set(browser.each("#round text", "it.firstChild.data"))
+    assert "step" in browser.each("#history text")
+    assert len(browser.each(".peer.lagging")) == 1
+    assert not browser.each("nav.tabs, b")
 
 
 def test_dots_show_progress_weight_and_carrier(browser: Browser, show: Show) -> None:

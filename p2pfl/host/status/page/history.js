@@ -28,7 +28,7 @@ function historyFigure(status, width) {
     note: historyNote(status, name, members, curve),
     summary: last ? `${name}: ${metricValue(last.value)} after ${roundWord(status)} ${last.round}.` : empty,
     shapes: [
-      metricCurve(curve, plot),
+      metricCurve(curve, plot, status.group ? [0] : []), // a group's curve has seconds
       !last && label("middle halo", { x: width / 2 + 20, y: bottom / 2 + 10 }, empty),
       rows.map((member, n) => memberRow(status, member, plot, bottom + 22 + n * ROW_HEIGHT)),
       many && !rows.length && label("", { x: left, y: bottom + 25 }, "Nobody has missed a round."),
@@ -103,11 +103,12 @@ function roundStops(status, members, curve, plot) {
   return rounds.map((round) => ({ key: round, x: plot.x(round), text: () => text(round) }));
 }
 
-/** The curve, in the range between the tenths. Early values of the worst tenth may lie outside of the axis. */
-function metricCurve(curve, plot) {
+/** The curve, in the range between the tenths. Early values of the worst tenth may lie outside of the axis.
+ * `shown`: further values that the axis covers. */
+function metricCurve(curve, plot, shown) {
   const { width, left, right, bottom, x } = plot;
   const spread = curve.filter((point) => point.low !== null && point.high !== null);
-  const values = [...curve.map((point) => point.value), ...spread.map((point) => point.high)];
+  const values = [...shown, ...curve.map((point) => point.value), ...spread.map((point) => point.high)];
   const up = axis([...values, ...spread.slice(-3).map((point) => point.low)], bottom, 14, 32);
   const along = (points, field) => points.map((point) => ({ x: x(point.round), y: up.at(point[field]) }));
   return [

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.link.tcp.peer_addresses import check_advertised
-from p2pfl.link.web.proxy import proxy_for
 
 __all__ = ["HostAddresses"]
 
@@ -27,6 +26,8 @@ class HostAddresses:
 
         `advertise`: the name of that option.
         """
+        from p2pfl.link.web.proxy import proxy_for  # noqa: PLC0415 - loads aiohttp
+
         for address in (*self.listen, *self.advertise):
             parse_address(address)
         for address in (*self.peers, *self.relays):

@@ -179,6 +179,10 @@ def _drop_loops() -> None:
         loop.run_forever = _refuse_to_run
         loop.close = lambda: None
         _drop_epoll(loop)
+        signal.set_wakeup_fd(-1)  # or the child's signals would reach the user's handlers on the parent's loop
+        for name in ("_ssock", "_csock"):  # asyncio wakes its loop through these
+            if (wake_up := getattr(loop, name, None)) is not None:
+                keep_from_children(wake_up)
     _loops.clear()
 
 

@@ -17,6 +17,7 @@ from zeroconf import IPVersion, ServiceInfo, ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
 
 from p2pfl.crypto.identity import NetworkKey
+from p2pfl.forks import keep_from_children
 
 __all__ = ["SERVICE", "Discovery"]
 
@@ -32,6 +33,10 @@ class Discovery:
         self._key = key.psks[0]  # a personal invitation has it, too
         self._own: set[str] = set()
         self._zeroconf = AsyncZeroconf(ip_version=IPVersion.V4Only)
+        engine = self._zeroconf.zeroconf.engine
+        for each in (engine._listen_socket, *engine._respond_sockets):
+            if each is not None:
+                keep_from_children(each)
         self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE, [self._heard])
 
     async def announce(self, port: int) -> None:

@@ -44,6 +44,17 @@ def held_by(process: int) -> set[str]:
     return {target for target in targets if target.startswith(("socket:", f"{Path.cwd()}/"))}
 
 
+def held_by_the_user() -> set[str]:
+    """All that this process holds now, except the sockets through which asyncio wakes its loop."""
+    loop = asyncio.get_running_loop()
+    wake_ups = [getattr(loop, name) for name in ("_ssock", "_csock") if hasattr(loop, name)]
+    return held_by(os.getpid()) - {name_of(each) for each in wake_ups}
+
+
+def name_of(connection: socket.socket) -> str:
+    return f"socket:[{os.fstat(connection.fileno()).st_ino}]"
+
+
 @contextmanager
 def worker() -> Iterator[int]:
     """The id of a child that has begun its work, and lives during the block."""
@@ -91,6 +102,12 @@ async def sum_of_ones(groups: list[p2pfl.Group]) -> int:
     return sums[0].result()
 
 
+def be_a_member_too() -> None:
+    hosts = free_addresses(1)
+    with p2pfl.Group(peers=hosts, listen=hosts[0], folder="child", masked=False) as group:
+        assert group.sum(1) == 1
+
+
 async def until(is_so: Callable[[], object]) -> None:
     while not is_so():  # noqa: ASYNC110
         await asyncio.sleep(0.01)
@@ -101,13 +118,14 @@ async def until(is_so: Callable[[], object]) -> None:
 
 async def group_is_dropped() -> None:
     with socket.create_server(("127.0.0.1", 0)), Path("mine").open("wb"):  # noqa: ASYNC230
-        users = held_by(os.getpid())
+        users = held_by_the_user()
         async with two_members(free_addresses(2)) as groups:
             assert await sum_of_ones(groups) == 2
             assert len(held_by(os.getpid()) - users) >= 10
             with worker() as child:
                 assert held_by(child) == users, held_by(child) ^ users
                 assert await sum_of_ones(groups) == 2
+            in_child(be_a_member_too)
             assert await sum_of_ones(groups) == 2
 
 
@@ -121,7 +139,7 @@ async def other_sockets_are_dropped() -> None:
     silent = socket.create_server(("127.0.0.1", 0))
     silent.setblocking(False)
     visitor, caller = socket.socket(), socket.socket(socket.AF_UNIX)
-    users = held_by(os.getpid())
+    users = held_by_the_user()
 
     port = await PagePort.open(Address("127.0.0.1", 0), Pages())
     visitor.connect(("127.0.0.1", int(port.address.split(":")[2])))
@@ -130,7 +148,7 @@ async def other_sockets_are_dropped() -> None:
     caller.connect("control")
     async with p2pfl.Node(peers=[address, f"127.0.0.1:{silent.getsockname()[1]}"]):
         dialled, _ = await asyncio.get_running_loop().sock_accept(silent)
-        users.add(f"socket:[{os.fstat(dialled.fileno()).st_ino}]")
+        users.add(name_of(dialled))
         await until(lambda: mounted.peers and callers)
         with worker() as child:
             assert held_by(child) == users, held_by(child) ^ users
@@ -169,6 +187,17 @@ async def signals_end_only_the_child() -> None:
     await until(lambda: caught)
     program = await asyncio.create_subprocess_exec("sh", "-c", "kill $$; sleep 5")
     assert await program.wait() == -signal.SIGTERM
+
+
+async def a_childs_signal_stays_out_of_the_users_loop() -> None:
+    caught = []
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, caught.append, "the child's")
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, caught.append, "ours")
+    async with p2pfl.Node():
+        in_child(lambda: signal.raise_signal(signal.SIGUSR1))
+        signal.raise_signal(signal.SIGUSR2)
+        await until(lambda: caught)
+    assert caught == ["ours"]
 
 
 async def files_stay_with_the_parent() -> None:

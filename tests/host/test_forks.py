@@ -26,6 +26,7 @@ def on_both_loops(program: str) -> list[object]:
         *on_both_loops("group_is_dropped"),
         *on_both_loops("other_sockets_are_dropped"),
         *on_both_loops("signals_end_only_the_child"),
+        *on_both_loops("a_childs_signal_stays_out_of_the_users_loop"),
         ("files_stay_with_the_parent", "asyncio"),
         ("reused_numbers_stay", "asyncio"),
         ("a_child_leaves_a_plain_with", "none"),

@@ -25,8 +25,11 @@ nav:
       - Train in rounds: how-to/rounds.md
       - Train among peers: how-to/peers.md
       - Average tensors among peers: how-to/group.md
+      - Run a group as a service: how-to/group-service.md
       - A node in your own program: how-to/embedding.md
       - Your own training loop: how-to/training-loop.md
+      - Workers that fork: how-to/forking.md
+      - On Windows: how-to/windows.md
       - Gossip and topologies: how-to/gossip.md
       - Train with a server: how-to/server.md
       - Flower apps: how-to/flower.md

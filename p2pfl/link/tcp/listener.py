@@ -69,6 +69,7 @@ class Door:
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
         sockets: list[socket.socket] = []
+        each: socket.socket
         try:
             for family, kind, protocol, _, address in dict.fromkeys(found):
                 each = NodeSocket(family, kind, protocol)

@@ -39,7 +39,7 @@ def socket_for(found: tuple[Any, ...]) -> NodeSocket:
     return NodeSocket(family, kind, protocol)
 
 
-async def connect_to(host: str, port: int) -> NodeSocket:
+async def connect_to(host: str, port: int) -> socket.socket:
     """Connect to the first address of a host that answers. Raises the OSError of the last one."""
     *others, last = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     for found in others:

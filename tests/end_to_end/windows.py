@@ -19,6 +19,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import numpy as np
 
 import p2pfl
@@ -165,6 +166,11 @@ async def trial(windows: list[str]) -> None:
         assert identity["system"] == "win32"
         for each in members:
             await each.says("begins", 3)
+
+        async with aiohttp.ClientSession(f"http://{hosts['windows1']}", raise_for_status=True) as session:
+            for page in ("/healthz", "/metrics"):
+                async with session.get(page) as answer:
+                    assert await answer.read()
 
         second = await start("windows1", free_address())
         assert "in use" in (await second.says("refused"))["refused"]

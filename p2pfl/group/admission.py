@@ -80,7 +80,7 @@ class Admitter:
         return f"{seat.run}/{self._run.tag}"
 
     def is_elsewhere(self, peer_id: str) -> bool:
-        """Whether a node has a seat in a run of another name."""
+        """Whether a linked node has a seat in a run of another kind, such as a course or one of an older release."""
         record = self._node.members.get(peer_id)
         return record is not None and record.seat is not None and not record.run.endswith(f"/{self._run.tag}")
 

@@ -45,6 +45,7 @@ class MemberDialling:
     async def running(self, others_want: Collection[str]) -> AsyncIterator[None]:
         """Dial during the block. `others_want`: the addresses and peers that the node dials for other reasons."""
         node = self._node
+        node.call_peers_by_address()
         for address in self._listed:
             node.dialler.want_address(address)
         dial_remembered(node, self._remembered)

@@ -29,7 +29,7 @@ class Group:
 
     Every host runs the same program:
 
-        with Group(peers=HOSTS, listen=":7700", network_key="network.key", folder="state", run="first") as group:
+        with Group(peers=HOSTS, network_key="network.key", folder="state", run="first") as group:
             for round in group.rounds(model, 100):
                 train(model)
                 round.average(weight=len(data))

@@ -116,7 +116,10 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         others_want = node.dialler.wanted if network is None else ()
         await held.enter_async_context(dialling.running(others_want))
         site = GroupSite(node, hosts, run, minimums, network, folder, options.monitor, dialling, host)
-        if network is not None:
+        if network is None:
+            node.observers.logger = QuietLog(node, hosts, lambda: site.is_member)
+            held.callback(setattr, node.observers, "logger", None)
+        else:
             site.is_proxied = network.is_proxied
             node.observe(QuietLog(node, (*network.hosts, *network.relays), lambda: site.is_member))
         if folder is not None:

@@ -28,7 +28,7 @@ __all__ = ["AllOf", "AllowList", "HubTrust", "NetworkKeyTrust", "Open", "Tofu", 
 
 log = logging.getLogger(__name__)
 _OTHER_TRUST = (
-    "choose another trust policy (--trust, or in a program transport=WebSocketTransport(identity, trust=...)), "
+    "choose another trust policy (--trust, or in a program network_key= or allow=), "
     "or set insecure_open (--insecure-open)"
 )
 

@@ -379,6 +379,10 @@ class Observers:
     """The observers of one node. If there are none, events are logged, so that no problem stays unseen."""
 
     def __init__(self) -> None:
+        self.logger: Observer | None = None
+        """Logs the events that nobody observes, in place of one line for each."""
+        self.of_host: Observers | None = None
+        """Those of the node whose guest this one is. They get its events too, except for their bystanders."""
         self._all: dict[Observer, None] = {}
         self._over = False
         self._refusals: TokenBucket | None = None  # made on first use; limits the lines that strangers can cause
@@ -401,16 +405,22 @@ class Observers:
                 self._untold += 1
                 return
             event, self._untold = replace(event, more=event.more + self._untold), 0
-        is_unseen = True
-        for observer in tuple(self._all):
-            if not isinstance(observer, Bystander):
-                is_unseen = False
-            elif observer.has_left:
+        observers = [*self._all]
+        if self.of_host is not None:
+            observers += [observer for observer in self.of_host._all if not isinstance(observer, Bystander)]
+        if all(isinstance(observer, Bystander) for observer in observers):
+            self._log(event)
+        for observer in observers:
+            if isinstance(observer, Bystander) and observer.has_left:
                 self.discard(observer)
-        if is_unseen and not isinstance(event, HandlerFailed):  # it is logged anyway, with its traceback
+            else:
+                observer.push(event)
+
+    def _log(self, event: Event) -> None:
+        if self.logger is not None:
+            self.logger.push(event)
+        elif not isinstance(event, HandlerFailed):  # it is logged anyway, with its traceback
             log.log(event.level, "%s", event)
-        for observer in tuple(self._all):
-            observer.push(event)
 
     def _may_tell(self) -> bool:
         """Whether another refusal may be reported now.

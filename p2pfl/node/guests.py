@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager
 
 from p2pfl.errors import ConfigError
 from p2pfl.link.base import Shareable
-from p2pfl.node.events import Event, Observer
 from p2pfl.node.node import Node
 from p2pfl.node.ports import Ports
 
@@ -22,17 +21,9 @@ async def guest_of(host: Node, tag: str) -> AsyncIterator[Node]:
     guest = Node(transport=host.transport.for_guest(), name=host.members.own.name, settings=host.settings)
     guest.ports = Ports(host.ports.advertised, host.ports.listeners)
     guest.runs.confine(tag)
-    guest.observe(_PassedOn(host))
+    guest.observers.of_host = host.observers
     if host.pauses:
         guest.announce_pauses()
     async with guest:
         with host.runs.entered(tag, guest):
             yield guest
-
-
-class _PassedOn(Observer):
-    def __init__(self, host: Node) -> None:
-        self._host = host
-
-    def push(self, event: Event) -> None:
-        self._host.emit(event)

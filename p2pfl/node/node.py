@@ -14,15 +14,12 @@ from p2pfl.errors import ConfigError, LinkFault, UserError, require
 from p2pfl.forks import abandon
 from p2pfl.link.base import (
     TRIAL,
-    ChecksAddresses,
     DeafReceiver,
-    DialsHearsay,
     Link,
     LinkStatistics,
     OverSockets,
     Transport,
 )
-from p2pfl.link.tcp.peer_addresses import check_advertised
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import (
     Event,
@@ -44,7 +41,7 @@ from p2pfl.node.naming import known_address
 from p2pfl.node.own_addresses import OwnAddresses
 from p2pfl.node.peer import Peer, tell_all
 from p2pfl.node.peers import Peers
-from p2pfl.node.ports import Ports, address_tuple
+from p2pfl.node.ports import Ports, address_tuple, check_addresses
 from p2pfl.node.relay import Relay, RelayDispatch
 from p2pfl.node.replies import Asking, Caller, Replies
 from p2pfl.node.role_tasks import RoleTasks
@@ -143,7 +140,7 @@ class Node:
         self._listen = address_tuple("listen", listen)
         self._dial = address_tuple("peers", peers)
         self.ports = Ports(address_tuple("advertise", advertise))
-        self._check_addresses()
+        check_addresses(self.transport, self.ports.advertised, (*self._listen, *self._dial))
         self.runs = RunLinks(self.transport)
         self._peers = Peers(self, lambda peer_id: Peer(self, peer_id))
         self.dialler = Dialler(self)
@@ -154,10 +151,11 @@ class Node:
         self.members.authenticate(self.transport.signer)
         self.members.bind(self._gossip.reseated, self._gossip.spread)
         if not self._in_process:
-            self.members.address_of = partial(known_address, self.dialler, self.members)
+            self.call_peers_by_address()
         self._waits = Waits(self, self._peers)
         self.watch_waits = self._waits.watch  # call it after a request, so that a long wait is reported
-        self._observers, self._change = Observers(), Change()
+        self.observers = Observers()
+        self._change = Change()
         self._tasks: set[asyncio.Task[Any]] = set()  # tasks of the node itself
         self._orphans: set[asyncio.Task[None]] = set()  # handlers whose link has ended
         self._role_tasks, self._open = RoleTasks(), False
@@ -190,14 +188,6 @@ class Node:
         if self._in_process or not isinstance(self.transport, OverSockets):
             return None
         return Introductions(self, self.transport)
-
-    def _check_addresses(self) -> None:
-        if self.ports.advertised and isinstance(self.transport, DialsHearsay):
-            for address in self.ports.advertised:
-                check_advertised(address)
-        if (self._listen or self._dial) and isinstance(self.transport, ChecksAddresses):
-            for address in (*self._listen, *self._dial):
-                self.transport.check_address(address)
 
     # -- life ------------------------------------------------------------------------------------------------------
 
@@ -242,6 +232,10 @@ class Node:
         """Accept a tensor that a role is about to ask for, if it is large; see `agree`. Raises ConfigError."""
         if spec.nbytes > _SMALL_BYTES:
             self.agree((spec,))
+
+    def call_peers_by_address(self) -> None:
+        """Name peers without a name by their addresses. Nodes on sockets always do; simulated ones know only seats."""
+        self.members.address_of = partial(known_address, self.dialler, self.members)
 
     def announce_pauses(self) -> None:
         """Tell all peers that this process may be silent for up to an hour, as when native code holds the GIL.
@@ -300,14 +294,11 @@ class Node:
         self._tell_addresses()
 
     def _tell_addresses(self) -> None:
-        ports = self.ports
-        self.given_addresses = ports.advertised or ports.addresses
-        if not self.given_addresses:
-            return
-        if self._own_addresses is None:
+        self.given_addresses = self.ports.advertised or self.ports.addresses
+        if self.given_addresses and self._own_addresses is not None:
+            self._own_addresses.listening(self.given_addresses, self.ports.unproven)
+        elif self.given_addresses:
             self.members.move(self.given_addresses)
-        else:
-            self._own_addresses.listening(self.given_addresses, () if ports.advertised else ports.wildcards)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -367,7 +358,7 @@ class Node:
             await asyncio.sleep(0)  # lost links are reported in the next turn of the loop
             self._waits.stop()
             self._change.end()
-            self._observers.finish()
+            self.observers.finish()
 
     @property
     def websocket(self) -> Callable[[Any], Awaitable[Any]]:
@@ -480,21 +471,11 @@ class Node:
 
     async def dismiss(self, peers: Iterable[Peer]) -> None:
         """Close the links to peers that are no longer needed, and forget these peers."""
-        leaving = list(peers)
-        async with asyncio.TaskGroup() as group:
-            for peer in leaving:
-                for connection in peer.connections:
-                    group.create_task(connection.link.close())
-        await asyncio.sleep(0)  # lost links are reported in the next turn of the loop
-        for peer in leaving:
-            self._peers.forget(peer)
+        await self._peers.dismiss(list(peers))
 
     def forget_all_but(self, peer_ids: Collection[str]) -> None:
         """Forget the peers without a link, and their records, except those with these ids."""
-        for peer in [peer for peer in self._peers if not peer.audible and peer.id not in peer_ids]:
-            self._peers.forget(peer)
-        kept = {self.id, *peer_ids, *(peer.id for peer in self._peers)}
-        self.members.forget([member.id for member in self.members if member.id not in kept])
+        self._peers.forget_all_but(peer_ids)
 
     def ask_all(
         self, peers: Iterable[Peer], request: Request[ReplyT], *, rejoin_seconds: float = 0.0
@@ -548,17 +529,17 @@ class Node:
 
     def events(self, size: int = 1000) -> EventStream:
         """A stream of the events from now on. See EventStream."""
-        stream = EventStream(self._observers.discard, size, self.home.check)
+        stream = EventStream(self.observers.discard, size, self.home.check)
         self.observe(stream)
         return stream
 
     def observe(self, observer: Observer) -> None:
         """Send every event to `observer` at once. `events` is easier to use."""
-        self._observers.add(observer)
+        self.observers.add(observer)
 
     def emit(self, event: Event) -> None:
         """Report an event to all observers, or to the log if there are none. Roles use it for events of their own."""
-        self._observers.push(event)
+        self.observers.push(event)
 
     def waiting(self, what: WaitWords, *, kind: WaitKind = "other") -> AbstractContextManager[Callable[[str], None]]:
         """Report `what` in Waiting events while the block lasts. Gives a function that changes the text.

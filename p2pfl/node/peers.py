@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import asyncio
+from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import LinkRefused
@@ -68,6 +69,24 @@ class Peers:
         """Forget a peer but keep its traffic counts. Peers with a link or with recent violations stay."""
         if peer.forgettable and self._known.get(peer.id) is peer:  # else it was forgotten, and may have returned
             self.count(self._known.pop(peer.id).counts())
+
+    async def dismiss(self, leaving: Collection[Peer]) -> None:
+        """See Node."""
+        async with asyncio.TaskGroup() as group:
+            for peer in leaving:
+                for connection in peer.connections:
+                    group.create_task(connection.link.close())
+        await asyncio.sleep(0)  # lost links are reported in the next turn of the loop
+        for peer in leaving:
+            self.forget(peer)
+
+    def forget_all_but(self, peer_ids: Collection[str]) -> None:
+        """See Node."""
+        for peer in [peer for peer in self if not peer.audible and peer.id not in peer_ids]:
+            self.forget(peer)
+        members = self._node.members
+        kept = {self._node.id, *peer_ids, *self._known}
+        members.forget([member.id for member in members if member.id not in kept])
 
     def count(self, traffic: LinkStatistics) -> None:
         """Add the counts of links that no known peer has."""

@@ -8,9 +8,10 @@ from dataclasses import replace
 
 from p2pfl.errors import ConfigError, ListenFailed
 from p2pfl.link.address import Address
-from p2pfl.link.base import Link, Listener, Transport
+from p2pfl.link.base import ChecksAddresses, DialsHearsay, Link, Listener, Transport
+from p2pfl.link.tcp.peer_addresses import check_advertised
 
-__all__ = ["Ports", "address_tuple"]
+__all__ = ["Ports", "address_tuple", "check_addresses"]
 
 log = logging.getLogger("p2pfl.link")
 
@@ -50,10 +51,25 @@ class Ports:
         return tuple(dict.fromkeys(address for listener in listeners for address in listener.addresses))
 
     @property
+    def unproven(self) -> list[Address]:
+        """The ports whose addresses only peers can tell: those on all interfaces, unless others are advertised."""
+        return [] if self.advertised else self.wildcards
+
+    @property
     def wildcards(self) -> list[Address]:
         """The ports that are open on all interfaces."""
         listeners = (*self._shared, *self.listeners)
         return [bound for listener in listeners for bound in getattr(listener, "wildcards", ())]
+
+
+def check_addresses(transport: Transport, advertised: tuple[str, ...], used: tuple[str, ...]) -> None:
+    """Raise ConfigError for an address that peers would not dial, or that the transport cannot use."""
+    if advertised and isinstance(transport, DialsHearsay):
+        for address in advertised:
+            check_advertised(address)
+    if used and isinstance(transport, ChecksAddresses):
+        for address in used:
+            transport.check_address(address)
 
 
 def address_tuple(argument: str, given: object) -> tuple[str, ...]:

@@ -166,3 +166,10 @@ async def test_leaving_ends_a_call_that_waits_for_the_admission():
             await asyncio.sleep(10)
         with pytest.raises(UserError, match="left during this call"):
             await call
+
+
+@pytest.mark.parametrize("run", ["", "first"])
+async def test_a_dead_host_does_not_fill_the_log_of_a_node_that_nobody_observes(run, tmp_path, caplog):
+    async with running("a") as nodes, Group(nodes["a"], peers=NAMES, run=run, folder=tmp_path, wait=False):
+        await asyncio.sleep(1000)
+    assert 0 < len(caplog.messages) < 15, caplog.messages

@@ -190,7 +190,7 @@ async def test_nodes_with_one_key_link(tmp_path: Path, monkeypatch: pytest.Monke
     def make(name: str, where: str) -> Node:
         [text] = BLOCKS["Beyond this host"]
         names: dict[str, Node] = {}
-        exec(text.replace("node.key", f"{name}.key").replace('listen="0.0.0.0:7700"', where), names)
+        exec(text.replace("state", name).replace('listen="0.0.0.0:7700"', where), names)
         return names["node"]
 
     async with make("a", "listen='127.0.0.1:0'") as hub, make("b", f"peers={hub.addresses}") as other:

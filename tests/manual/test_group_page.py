@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from functools import cache
 from typing import Any
 
+import aiohttp
 import pytest
 import torch
-from aiohttp import web
 
 import p2pfl
 from tests.end_to_end.process import free_port
 from tests.group.members import Hosts, all_of
+from tests.group.test_guests import add, running
+from tests.link import certificates
 from tests.manual.test_docs import blocks
+from tests.node.test_mounting import served
 
 *DEFINITIONS, IN_ONE_PROCESS = blocks("docs/how-to/group.md", "python")
 
@@ -22,12 +26,8 @@ from tests.manual.test_docs import blocks
 @cache
 def page() -> dict[str, Any]:
     names: dict[str, Any] = {}
-    exec(
-        compile(
-            "\n".join([*DEFINITIONS, *blocks("docs/how-to/rounds.md", "python")]), "group.md", "exec", dont_inherit=True
-        ),
-        names,
-    )
+    others = [*blocks("docs/how-to/rounds.md", "python"), *blocks("docs/how-to/group-service.md", "python")]
+    exec(compile("\n".join([*DEFINITIONS, *others]), "group.md", "exec", dont_inherit=True), names)
     return names
 
 
@@ -120,21 +120,50 @@ async def test_a_deadline_ends_a_call() -> None:
     assert await Hosts(3).run(program) == [7.0, None, None]
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
-async def test_the_member_in_a_web_application(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_services_train_while_they_answer(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    site = web.TCPSite
-    monkeypatch.setattr(web, "TCPSite", lambda runner, port: site(runner, "127.0.0.1", port))
     p2pfl.NetworkKey.generate().save("network.key")
     ports = [free_port() for _ in range(3)]
     hosts = [f"127.0.0.1:{port}" for port in ports]
 
-    async def other(address: str) -> int:
-        async with p2pfl.Group(peers=hosts, listen=address, network_key="network.key") as group:
-            return await group.sum(1)
+    async def first_weight(host):
+        async with session.get(f"http://{host}/weights") as response:
+            return (await response.json())["0.weight"][0][0]
 
-    served = page()["serve"](web.Application(), ports[0], hosts, lambda group: group.sum(1))
-    assert await all_of(served, *map(other, hosts[1:])) == [3] * 3
+    async with asyncio.timeout(60), AsyncExitStack() as stack:
+        session = await stack.enter_async_context(aiohttp.ClientSession())
+        for number, port in enumerate(ports):
+            app = page()["service"](hosts, tied_model(), adding(number), f"state-{number}")
+            await stack.enter_async_context(served(app, port))
+            if number == 0:
+                assert await first_weight(hosts[0]) == 0
+        while (weight := await first_weight(hosts[0])) < 3:  # noqa: ASYNC110 - this host itself adds nothing
+            await asyncio.sleep(0.05)
+        assert weight == pytest.approx(round(weight), abs=1e-4)
+
+
+@pytest.mark.sockets
+async def test_a_script_behind_a_proxy_listens_without_tls(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    p2pfl.NetworkKey.generate().save("network.key")
+    (tmp_path / "ca.pem").write_text(certificates.CA)
+    group = p2pfl.Group
+    monkeypatch.setattr(
+        p2pfl, "Group", lambda listen, **options: group(listen=listen.replace("7700", "0"), wait=False, **options)
+    )
+    async with page()["behind_proxy"]([f"wss://127.0.0.1:{free_port()}" for _ in range(3)]) as member:
+        assert member.node.addresses[0].startswith("ws://127.0.0.1:")
+
+
+async def test_a_node_counts_in_two_groups():
+    async with running("abcde") as nodes:
+        assert await all_of(
+            page()["count_twice"](nodes["c"], list("abc"), list("cde"), 100),
+            *(add(nodes[name], 1, list("abc"), run="region") for name in "ab"),
+            *(add(nodes[name], 10, list("cde"), run="partners") for name in "de"),
+        ) == [[102, 120], [102], [102], [120], [120]]
 
 
 def test_five_members_in_one_process(caplog: pytest.LogCaptureFixture) -> None:

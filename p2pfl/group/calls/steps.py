@@ -21,6 +21,7 @@ from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
+from p2pfl.node.waiting import waiting_for_others
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.text import joined
@@ -29,6 +30,8 @@ __all__ = ["StepLeader"]
 
 Reports = Mapping[Peer, ReportStatus]
 _NUDGE_SECONDS = 0.25  # between two stored results for the same state, since a program may never reach the others' call
+
+_ANY_CALL = "a member to call the group"  # this holds up nobody, so it is not reported
 
 
 class StepLeader:
@@ -101,7 +104,7 @@ class StepLeader:
             if self._consensus.has_changes:
                 await self._commits.propose(node, self._commits.state)
             elif awaited := await self._go_on(term):
-                with node.waiting(awaited):
+                with waiting_for_others() if awaited == _ANY_CALL else node.waiting(awaited):
                     await change_by(node, looked, min(self._calls.next_look, self._grace.end))
 
     def _members(self) -> list[Peer]:
@@ -138,14 +141,14 @@ class StepLeader:
             return await self._give_up(calls, beyond, is_grace_over=is_grace_over)
         if have_all_reported and await self._let_join(reports, calls, is_needed=False):
             return ""
+        if not calls:
+            return _ANY_CALL
         if working:
             return f"{joined([peer.name for peer in working])} to call the group"
-        return self._obstacle(calls) or await self._serve(reports, calls)
+        return self._obstacle() or await self._serve(reports, calls)
 
-    def _obstacle(self, calls: Reports) -> str:
+    def _obstacle(self) -> str:
         """Say what keeps this leader from making a step, although no member is working; empty if nothing does."""
-        if not calls:
-            return "a member to call the group"
         if self.is_leaving:
             return "the next leader"
         if hosts := self.awaited_hosts():

@@ -158,10 +158,10 @@ class GroupAttendance:
         elsewhere = self._hosts.elsewhere
         ids = {address: self._hosts.id_at(address) for address in self._hosts.addresses if address not in elsewhere}
         for address in elsewhere:
-            if address not in self._joined or self._has_strayed(self._hosts.id_at(address)):
-                peer_id = self._hosts.id_at(address) or ""
+            peer_id = self._hosts.id_at(address)
+            if address not in self._joined or self._has_strayed(peer_id):
                 name = node.peer(peer_id).name if peer_id else short_address(address)
-                yield AbsentHost(name=name, reason="elsewhere", id=peer_id, address=address)
+                yield AbsentHost(name=name, reason="elsewhere", id=peer_id or "", address=address)
         linked = {peer.id: peer for peer in node.peers}
         silent = [address for address, peer_id in ids.items() if peer_id is None]
         unplaced = {peer.id for peer in linked.values() if peer.seat is not None} - set(ids.values())

@@ -345,3 +345,16 @@ assert not {"aiohttp", "prometheus_client", "torch", "p2pfl.app"} & sys.modules.
 """
     subprocess.run([sys.executable, "-c", script, str(tmp_path)], check=True, timeout=100)
     assert (tmp_path / watching.GROUP_STATUS).exists()
+
+
+async def test_members_with_one_strict_policy_only_wait_for_a_further_one():
+    async def add(group, number):
+        return await group.sum(1)
+
+    hosts = Hosts(4, policy=Policy(min_cohort=3))
+    for number in range(3):
+        hosts.start(number, add)
+    await asyncio.sleep(50)
+    hosts.start(3, add)
+    assert await hosts.outcomes() == [4] * 4
+    assert not [event for event in hosts.told(HostLeftOut) if event.reason == "policy"]

@@ -138,11 +138,9 @@ class GroupRollCall:
         staying = {each: report for each, report in reports.items() if not report or report.status.phase != "leaving"}
         passed_over = self._passed_over(staying)
         silent = [each for each, report in staying.items() if not self._has_call(report)]
+        strict = self._strict(staying, passed_over)
         for peer_id, report in staying.items():
-            largest = len(staying)
-            if peer_id in passed_over and state.newest is not None:
-                largest = len(state.newest.seats) + 1
-            if report is not None and self._maker.fewest > 1 and report.fewest > max(largest, self._maker.fewest):
+            if peer_id in strict:
                 yield _Mark("strict", peer_id)
             elif peer_id in passed_over and self._is_behind(report):
                 yield _Mark("idle", peer_id)
@@ -152,6 +150,18 @@ class GroupRollCall:
         elif len(silent) < len(staying):  # while all train, nobody is waited for
             awaited = [each for each in silent if each not in passed_over] or silent
         yield from (_Mark("awaited", each, state.version) for each in awaited)
+
+    def _strict(self, reports: Mapping[str, ReportStatus | None], passed_over: set[str]) -> set[str]:
+        """The members whose policies ask for a larger sum. If all do, they only wait for a further member."""
+        newest = self._commits.state.newest
+        strict = set()
+        for peer_id, report in reports.items():
+            largest = len(reports)
+            if peer_id in passed_over and newest is not None:
+                largest = len(newest.seats) + 1
+            if report is not None and self._maker.fewest > 1 and report.fewest > max(largest, self._maker.fewest):
+                strict.add(peer_id)
+        return strict if len(strict) < len(reports) else set()
 
     def _passed_over(self, members: Mapping[str, object]) -> set[str]:
         """The members whose values are not in the last result, if that is a sum."""

@@ -27,6 +27,7 @@ from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.group.status.watching import watched
 from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.sums.masked.pledges import Pledges
+from p2pfl.text import joined
 
 __all__ = ["GroupMember", "become_member"]
 
@@ -151,6 +152,16 @@ class GroupMember:
                 " (other hosts have another run of this name; if they have declared this one gone, delete its folder)"
             )
         return " (start the missing hosts; if they are lost for good, name them in gone=)"
+
+    def awaited_words(self, what: str) -> str:
+        """Describe a call's wait for `what`. A follower names those that hold it up, as its leader has told it."""
+        seated = self.attendance.seated
+        if seated is None or self.commits.consensus.leads:  # a leader reports its own wait for them
+            return what + self.advice()
+        names = [self.node.peer(each).name for each in seated.roll_call.awaited if each != self.node.id]
+        if names:
+            return f"{joined(names)}, and so for {what}"
+        return what + self.advice()
 
     # -- entering ----------------------------------------------------------------------------------------------------
 

@@ -190,7 +190,7 @@ class Program:
     async def _outcome(self, call: GroupCall) -> StepResult:
         has_ended, deadline = self._watch(call)
         awaited = f"the group's result of {call.id}" if call.id.has_tree else "the group's answer"
-        with self._node.waiting(lambda: awaited + self.member.advice()):
+        with self._node.waiting(lambda: self.member.awaited_words(awaited)):
             await self.member.until(has_ended, deadline)
         if isinstance(call.outcome, P2pflError):
             self._was_in_step = call.given_at is not None

@@ -28,6 +28,8 @@ __all__ = ["QuietLog"]
 log = logging.getLogger("p2pfl.events")
 _JOINING_SECONDS = 9.5  # after which a wait is a warning; the node reports every five seconds
 _STEP_SECONDS = 59.5  # the same for a member, which waits for the slowest one in every step
+_UNUSUAL_SECONDS = 9.5  # in a terminal, a member tells of a wait that is so much longer than twice the last one
+_RECENT_WAITS = 20  # a wait is forgotten after so many times its length
 _MAX_REFUSALS = 100
 
 
@@ -35,8 +37,8 @@ class QuietLog(Observer):
     """Hosts start, die and return at any time, so a failed dial is a warning only once a wait has become long.
 
     Python prints warnings even if a program has not set up logging. If they go to a terminal, somebody is watching:
-    then a wait for a missing host is a warning at once, and so are the loss of a peer and its return. All other events
-    keep their levels.
+    then a wait for a missing host is a warning at once, and so are an unusually long wait, the loss of a peer and its
+    return. All other events keep their levels.
     """
 
     def __init__(self, node: Node, listed: Collection[str], is_member: Callable[[], bool]) -> None:
@@ -48,6 +50,9 @@ class QuietLog(Observer):
         self._warning_patience = Patience()
         self._outages = Outages(node, lambda address: address in listed)
         self._waits: list[Waiting] = []  # those of one report, which share a line
+        self._wait_seconds = 0.0  # the length of the present wait, as it was last reported
+        self._reported_at = 0.0  # on the event loop's clock
+        self._usual_seconds = 0.0  # the length of the wait before, if that was recent
         self._untold: dict[str, PeerUnreached] = {}  # by listed address: causes that are told with the next long wait
         self._gone: set[str] = set()  # the ids of the peers whose loss was a warning
         self._refusals: set[str] = set()
@@ -121,11 +126,21 @@ class QuietLog(Observer):
         self._waits = []
         longest = waits[-1]  # it sets the pace of the lines, since the others come and go
         wait = Waiting(", and for ".join(dict.fromkeys(wait.what for wait in waits)), longest.seconds)
+        self._time_wait(longest.seconds)
         if not self._is_warning(longest.seconds):
             self._log(logging.INFO if self._patience.tells(longest) else logging.DEBUG, wait)
         elif self._warning_patience.tells(longest):
             log.warning("%s", self._outages.line(wait))
             self._tell_causes()
+
+    def _time_wait(self, seconds: float) -> None:
+        now = asyncio.get_running_loop().time()
+        began = now - seconds
+        if began > self._reported_at:
+            is_recent = began - self._reported_at < _RECENT_WAITS * self._wait_seconds
+            self._usual_seconds = self._wait_seconds if is_recent else 0.0
+        self._wait_seconds = seconds
+        self._reported_at = now
 
     def _is_warning(self, seconds: float) -> bool:
         if not self._is_member():
@@ -134,7 +149,8 @@ class QuietLog(Observer):
             return True
         if not self._is_terminal:
             return False
-        # a member that answers its pings may simply be training
+        if seconds >= 2 * self._usual_seconds + _UNUSUAL_SECONDS:  # a member that is always slower is named once
+            return True
         return bool(self._outages.silent()) or self._outages.has_lost_peer(seconds + _STEP_SECONDS)
 
     def _tell_causes(self) -> None:

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pfl import MemoryNetwork, Node, PeerLost, PeerRefused, PeerUnreached, Waiting
+from p2pfl import Group, MemoryNetwork, Node, PeerLost, PeerRefused, PeerUnreached, Waiting
 from p2pfl.group import quiet_log
 from p2pfl.group.quiet_log import QuietLog
 from p2pfl.node.events import UpdateMissing
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, all_of, until
 
 REFUSED = PeerUnreached("north", "refused", 1.0, fault="refused")
 
@@ -60,8 +60,8 @@ async def test_a_terminal_shows_a_members_short_wait_only_after_a_loss(caplog):
     log = log_of(is_member=True)
     await push(log, Waiting("the result", 5))
     assert caplog.messages == []
-    await push(log, PeerLost("id", "silent"), Waiting("the result", 10))
-    assert caplog.messages == ["waiting for the result (10 s)"]
+    await push(log, PeerLost("id", "silent"), Waiting("the result", 6))
+    assert caplog.messages == ["waiting for the result (6 s)"]
 
 
 @pytest.mark.usefixtures("terminal")
@@ -113,3 +113,25 @@ async def test_deaths_and_returns_during_a_sum_print_nothing(tmp_path, caplog):
     for number in range(4):
         await hosts.kill(number)
     assert caplog.messages == []
+
+
+@pytest.mark.usefixtures("terminal")
+async def test_a_terminal_names_a_slow_member_once_and_one_that_hangs_within_seconds(caplog):
+    network = MemoryNetwork()
+    names = list("abc")
+    told = []
+
+    async def member(name):
+        async with Node(transport=network.transport(), listen=name) as node, Group(node, peers=names) as group:
+            await group.sum(1)
+            for seconds in (12, 12, 12, 50) if name == "c" else (0, 0, 0, 0):
+                if name == "c":
+                    caplog.clear()
+                await asyncio.sleep(seconds)
+                if name == "c":
+                    told.append(caplog.messages)
+                await group.sum(1)
+
+    await all_of(*map(member, names), seconds=300)
+    assert [len(lines) for lines in told] == [2, 0, 0, 2]
+    assert all("for c to call" in line or "for c, and so" in line for line in told[0] + told[3])

@@ -17,7 +17,7 @@ from p2pfl.host.own_port import announce_as_listed
 from p2pfl.journal.disk import Disk
 from p2pfl.node.node import Node
 
-__all__ = ["ABSENCE_SECONDS", "MemberDialling"]
+__all__ = ["ABSENCE_SECONDS", "MemberDialling", "stored_addresses"]
 
 log = logging.getLogger("p2pfl.events")
 
@@ -30,14 +30,15 @@ _FILE = "addresses.json"
 class MemberDialling:
     """All the dialling that a group adds to its node."""
 
-    def __init__(self, node: Node, listed: Collection[str], disk: Disk | None) -> None:
-        """`disk`: keeps the addresses of the members over a restart."""
+    def __init__(self, node: Node, listed: Collection[str], disk: Disk | None, stored: Mapping[str, str]) -> None:
+        """`disk`: keeps the addresses of the members over a restart. `stored`: those that it has now."""
         self.consensus: ConsensusDriver | None = None
         """Set once this node has a seat."""
         self._node = node
         self._listed = listed
         self._disk = disk
-        self._remembered = _stored(disk)
+        self._stored = stored
+        self._remembered = {address: owner for address, owner in stored.items() if owner != node.id}
         self._missed_since: dict[str, float] = {}  # by address or id, on the event loop's clock
         self._given_up: set[str] = set()
 
@@ -51,7 +52,7 @@ class MemberDialling:
         dial_remembered(node, self._remembered)
         works = [partial(self._give_up_absent, others_want), partial(announce_as_listed, node, self._listed)]
         if self._disk is not None:
-            works.append(partial(keep_addresses, node, self._remembered, self._to_remember, self._store))
+            works.append(partial(keep_addresses, node, self._stored, self._to_remember, self._store))
         tasks = [asyncio.create_task(_until_stopped(work)) for work in works]
         try:
             yield
@@ -96,11 +97,13 @@ class MemberDialling:
     def _to_remember(self, former: Mapping[str, str]) -> dict[str, str]:
         if self.consensus is None:
             return dict(former)
+        node = self._node
         present = self._present(self.consensus)
-        members = [member for member in self._node.members if member.id in present]
-        kept = {address: owner for address, owner in former.items() if owner not in self._given_up}
-        kept = {address: owner for address, owner in kept.items() if address not in self._given_up}
-        return dict(sorted(addresses_to_keep(self._node, members, kept, replaces=True).items()))
+        members = [member for member in node.members if member.id in present]
+        dropped = {*self._given_up, node.id}
+        kept = {address: owner for address, owner in former.items() if dropped.isdisjoint((address, owner))}
+        own = {address: node.id for address in self._listed if address in node.dialler.own}
+        return dict(sorted((addresses_to_keep(node, members, kept, replaces=True) | own).items()))
 
     async def _store(self, addresses: dict[str, str]) -> None:
         if self._disk is not None:
@@ -112,8 +115,11 @@ async def _until_stopped(work: Callable[[], Awaitable[None]]) -> None:
         await work()
 
 
-def _stored(disk: Disk | None) -> dict[str, str]:
-    """A member that cannot read them still has the listed hosts, and the others dial it."""
+def stored_addresses(disk: Disk | None) -> dict[str, str]:
+    """The id of the member at each address, with this one's own in the list.
+
+    A member that cannot read them still has the listed hosts, and the others dial it.
+    """
     try:
         content = None if disk is None else disk.read(_FILE)
         return {} if content is None else msgspec.json.decode(content, type=dict[str, str])

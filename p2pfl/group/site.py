@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, P2pflError, UserError, require
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
-from p2pfl.group.dialling import MemberDialling
+from p2pfl.group.dialling import MemberDialling, stored_addresses
 from p2pfl.group.own_node import GroupNetwork
 from p2pfl.group.quiet_log import QuietLog
 from p2pfl.group.runs import KeptRun
@@ -106,13 +106,14 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
             if policy.sessions_per_hour:
                 minimums = replace(minimums, record=SumRecord(folder / _SUMS))
         run = KeptRun(folder, options.run, options.gone)
+        stored = stored_addresses(run.disk)
         host = None
         if network is None:
             node = await held.enter_async_context(_on_node(_usable(options.node), run))
         else:
-            host = await held.enter_async_context(_on_own_host(network, run, options))
+            host = await held.enter_async_context(_on_own_host(network, run, options, stored))
             node = host.node
-        dialling = MemberDialling(node, hosts, run.disk)
+        dialling = MemberDialling(node, hosts, run.disk, stored)
         others_want = node.dialler.wanted if network is None else ()
         await held.enter_async_context(dialling.running(others_want))
         site = GroupSite(node, hosts, run, minimums, network, folder, options.monitor, dialling, host)
@@ -154,19 +155,25 @@ def _network_of(options: GroupOptions) -> GroupNetwork | None:
 
 
 @asynccontextmanager
-async def _on_own_host(network: GroupNetwork, run: KeptRun, options: GroupOptions) -> AsyncIterator[Host]:
+async def _on_own_host(
+    network: GroupNetwork, run: KeptRun, options: GroupOptions, stored: Mapping[str, str]
+) -> AsyncIterator[Host]:
     with ExitStack() as held:
         own = FolderIdentity(options.folder)
         own.lock(held)
         async with network.running(own.identity, run.tag, is_named=bool(run.name)) as host:
             if not (network.listen or options.dial_only):
-                fewest = FEWEST_MASKED if options.masked else FEWEST_MASKED - 1
-                has_certificate = network.security.has_certificate
                 listed = [address for address in network.hosts if address not in run.gone]
-                if failure := await listen_as_listed(host.node, listed, fewest, has_certificate=has_certificate):
-                    log.warning("this member only dials, since its port in peers is not free: %s", failure)
-                host.node.dialler.hurry()
+                listed.sort(key=lambda address: stored.get(address) != host.node.id)  # its former port comes first
+                await _listen(host.node, listed, network, is_masked=options.masked)
             yield host
+
+
+async def _listen(node: Node, listed: list[str], network: GroupNetwork, *, is_masked: bool) -> None:
+    fewest = FEWEST_MASKED if is_masked else FEWEST_MASKED - 1
+    if failure := await listen_as_listed(node, listed, fewest, has_certificate=network.security.has_certificate):
+        log.warning("this member only dials, since its port in peers is not free: %s", failure)
+    node.dialler.hurry()
 
 
 @asynccontextmanager

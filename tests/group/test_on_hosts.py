@@ -83,6 +83,20 @@ async def test_members_find_their_ports_and_touch_nothing_but_their_folders(key,
     assert not list(work.iterdir())
 
 
+async def test_members_on_one_host_return_to_their_ports_in_any_order(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pfl.host.known_addresses._PAUSE_SECONDS", 0.01)
+    peers = addresses(2)
+
+    def member(name):
+        return Group(peers=peers, folder=tmp_path / name, masked=False, wait=False)
+
+    async with member("a"), member("b") as second:
+        stored = tmp_path / "b" / "addresses.json"
+        await until(lambda: stored.exists() and second.node.id in stored.read_text())
+    async with member("b") as again:
+        assert parse_address(again.node.addresses[0]).label == peers[1]
+
+
 async def test_dial_only_leaves_the_listed_port_free():
     async with Group(peers=addresses(3), dial_only=True, wait=False) as group:
         assert group.node.addresses == ()

@@ -143,12 +143,28 @@ class Door:
 
         The system always uses the lowest free descriptor, so connections never get the highest ones.
         """
-        connection, address = await self._loop.sock_accept(listening)
+        connection, address = await self._take(listening)
         if connection.fileno() >= _descriptors():
             connection.close()
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         connection.setblocking(False)
         return connection, address[0]
+
+    async def _take(self, listening: socket.socket) -> tuple[socket.socket, tuple[str, int]]:
+        """Like the loop's `sock_accept`, which drops a connection unclosed if it is cancelled at the wrong moment."""
+        if sys.platform == "win32":  # its loop watches no descriptors
+            return await self._loop.sock_accept(listening)
+        readable = asyncio.Event()
+        while True:
+            with suppress(BlockingIOError):
+                return listening.accept()
+            readable.clear()
+            self._loop.add_reader(listening.fileno(), readable.set)
+            try:
+                await readable.wait()
+            finally:
+                if listening.fileno() >= 0:  # otherwise `close` has done it
+                    self._loop.remove_reader(listening.fileno())
 
     def _spawn(self, work: Coroutine[None, None, None], tasks: set[asyncio.Task[None]]) -> None:
         task = self._loop.create_task(work)

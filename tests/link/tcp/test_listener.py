@@ -5,7 +5,7 @@ import errno
 import socket
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -54,17 +54,17 @@ async def test_without_file_descriptors_it_pauses_says_so_once_and_recovers(
     number: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     loop, tried = asyncio.get_running_loop(), 0
-    accept = loop.sock_accept
+    accept = door.NodeSocket.accept
 
-    async def exhausted(listening: socket.socket) -> tuple[socket.socket, object]:
+    def exhausted(listening: socket.socket) -> tuple[socket.socket, object]:
         nonlocal tried
         tried += 1
         if tried <= 3:
             raise OSError(number, "Too many open files")
-        return await accept(listening)
+        return accept(listening)
 
     monkeypatch.setattr(door, "PAUSE_SECONDS", 0.02)
-    monkeypatch.setattr(loop, "sock_accept", exhausted)
+    monkeypatch.setattr(door.NodeSocket, "accept", exhausted)
     began = loop.time()
     async with opened() as there:
         assert await ask(there) == b"HELLO"
@@ -75,19 +75,20 @@ async def test_without_file_descriptors_it_pauses_says_so_once_and_recovers(
 
 
 async def test_who_goes_away_at_once_does_no_harm(monkeypatch: pytest.MonkeyPatch) -> None:
-    loop, tried = asyncio.get_running_loop(), 0
-    accept = loop.sock_accept
+    tried = 0
+    accept = door.NodeSocket.accept
 
-    async def aborted(listening: socket.socket) -> tuple[socket.socket, object]:
+    def aborted(listening: socket.socket) -> tuple[socket.socket, object]:
         nonlocal tried
         tried += 1
         if tried == 1:
             raise ConnectionAbortedError
-        return await accept(listening)
+        return accept(listening)
 
-    monkeypatch.setattr(loop, "sock_accept", aborted)
+    monkeypatch.setattr(door.NodeSocket, "accept", aborted)
     async with opened() as there:
         assert await ask(there) == b"HELLO"
+    assert tried > 1
 
 
 async def test_a_port_in_use_is_an_error_and_leaves_nothing_open() -> None:
@@ -173,3 +174,27 @@ async def test_no_flood_of_connections_keeps_a_journal_from_its_files(tmp_path: 
     assert (tmp_path / "state").read_bytes() == b"content"
     for _, writer in flood:
         writer.close()
+
+
+@pytest.mark.parametrize("turns", range(6))
+async def test_a_connection_that_comes_as_the_door_closes_is_not_left_open(turns):
+    """A socket that nobody has closed gives a warning, and so fails this test."""
+    transports = []
+
+    class Kept(asyncio.Protocol):
+        def connection_made(self, transport):
+            transports.append(transport)
+
+    door = await Door.open(Kept, "127.0.0.1", 0)
+    await asyncio.sleep(0)
+    with socket.create_connection(door.sockets[0].getsockname()) as client:
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        door.close()
+        await asyncio.sleep(0.01)
+        for transport in transports:
+            transport.close()
+        await asyncio.sleep(0.01)
+        client.settimeout(5)
+        with suppress(ConnectionResetError):
+            assert client.recv(1) == b""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Hashable, Sequence
 from pathlib import Path
 from types import TracebackType
@@ -270,6 +271,8 @@ class Group:
             return
         self._is_open = False
         if self._rounds is not None:
+            if kind is None and self._rounds.is_interrupted:
+                kind = asyncio.CancelledError  # its rounds go on after a restart, and the others wait if they need it
             self._rounds.close()
         await self._entered().close(kind)
 

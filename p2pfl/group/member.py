@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 _GATHERING_SECONDS = 30.0  # for the listed hosts that have not started yet, before the first result
 _LINGERING_SECONDS = 300.0  # the same for one that is still in another run, such as the fold before
+_LINGERING = "in another run; it has up to five minutes"
 _LEAVING_SECONDS = 5.0  # for each goodbye to be answered
 _FOUNDING_SECONDS = 5.0  # for linked hosts to become voters; each takes a few round trips
 _NEWS_SECONDS = 1.0  # for them to hear of that, since nobody answers the news of a commit
@@ -161,6 +162,8 @@ class GroupMember:
         names = [self.node.peer(each).name for each in seated.roll_call.awaited if each != self.node.id]
         if names:
             return f"{joined(names)}, and so for {what}"
+        if hosts := self.caller.steps.awaited_hosts():
+            return f"the listed hosts that have not joined: {', '.join(hosts)}"
         return what + self.advice()
 
     # -- entering ----------------------------------------------------------------------------------------------------
@@ -226,7 +229,8 @@ class GroupMember:
                 return []
             there.update(self.ids)
             there.update(each for each in self.commits.consensus.seats.keys() - there if self._is_unlinked(each))
-            return [address for address in hosts.addresses if hosts.id_at(address) not in there]
+            absent = (address for address in hosts.addresses if hosts.id_at(address) not in there)
+            return [f"{address} ({_LINGERING})" if address in hosts.elsewhere else address for address in absent]
 
         def is_any_elsewhere() -> bool:
             return not self.state.version and bool(hosts.elsewhere)

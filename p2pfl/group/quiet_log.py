@@ -112,8 +112,20 @@ class QuietLog(Observer):
         if self._is_terminal and is_member and has_died:
             self._gone.add(event.peer)
             self._log(logging.WARNING, event)
-        else:
-            self._log(event.level, event)
+            return
+        self._log(event.level, event)
+        if is_member and has_died:
+            asyncio.get_running_loop().call_later(
+                _STEP_SECONDS, self._tell_if_gone, event, node.peer(event.peer).lost_at
+            )
+
+    def _tell_if_gone(self, event: PeerLost, lost_at: float | None) -> None:
+        """Outside a terminal, a death is worth a line only if no restart follows."""
+        node = self._node
+        peer = node.peer(event.peer)
+        if node.is_running and node.seat is not None and not peer.connected and peer.lost_at == lost_at:
+            self._gone.add(event.peer)
+            self._log(logging.WARNING, event)
 
     def _collect(self, wait: Waiting) -> None:
         if not self._waits:

@@ -76,6 +76,8 @@ class GroupRounds(Generic[ModelT]):
         self._form: FlatTree[Any] | None = None  # once the loop has its common state
         self._stage: int | None = None  # once it has begun
         self._is_closed = False
+        self._task: asyncio.Task[Any] | None = None  # that runs the loop
+        self._was_cancelled = False  # that task, when the loop closed
         self._round: GroupRound[ModelT] | None = None
         self._has_averaged = False  # in this round
         self._unsent: Vector | None = None  # this member's weights, if the mean of this round is lost
@@ -108,6 +110,7 @@ class GroupRounds(Generic[ModelT]):
         """Begin the next round; None if the loop has ended."""
         if self._is_closed:
             raise UserError("this loop of rounds has ended; call group.rounds again for another one")
+        self._task = asyncio.current_task()
         if self._stage is None:
             await self._open()
         if self._round is not None and not self._has_averaged:
@@ -220,6 +223,7 @@ class GroupRounds(Generic[ModelT]):
         if self._is_closed or self._stage is None:
             return
         self._is_closed = True
+        self._was_cancelled = self._task is not None and self._task.cancelling() > 0
         if self._form is None:  # it has failed to begin, and may be tried again
             self._program.move_to(self._stage - 1)
             return
@@ -233,6 +237,17 @@ class GroupRounds(Generic[ModelT]):
     def is_open(self) -> bool:
         """Whether the loop has begun, and has not ended."""
         return self._stage is not None and not self._is_closed
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the caller has cut off a loop in another task, as a service does when it is stopped.
+
+        A task that handles its cancellation, as by `asyncio.timeout`, has ended its loop as by `break`.
+        """
+        task = self._task
+        if task is None or task is asyncio.current_task() or (task.done() and not task.cancelled()):
+            return False
+        return self.is_open or self._was_cancelled
 
     # -- the calls of a round ----------------------------------------------------------------------------------------
 

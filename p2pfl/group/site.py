@@ -106,16 +106,14 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
             if policy.sessions_per_hour:
                 minimums = replace(minimums, record=SumRecord(folder / _SUMS))
         run = KeptRun(folder, options.run, options.gone)
-        stored = stored_addresses(run.disk)
         host = None
         if network is None:
             node = await held.enter_async_context(_on_node(_usable(options.node), run))
         else:
-            host = await held.enter_async_context(_on_own_host(network, run, options, stored))
+            host = await held.enter_async_context(_on_own_host(network, run, options.folder))
             node = host.node
+        stored = stored_addresses(run.disk)
         dialling = MemberDialling(node, hosts, run.disk, stored)
-        others_want = node.dialler.wanted if network is None else ()
-        await held.enter_async_context(dialling.running(others_want))
         site = GroupSite(node, hosts, run, minimums, network, folder, options.monitor, dialling, host)
         if network is None:
             node.observers.logger = QuietLog(node, hosts, lambda: site.is_member)
@@ -123,6 +121,9 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         else:
             site.is_proxied = network.is_proxied
             node.observe(QuietLog(node, (*network.hosts, *network.relays), lambda: site.is_member))
+            if not (network.listen or options.dial_only):
+                await _listen(site, network, stored, is_masked=options.masked)
+        await held.enter_async_context(dialling.running(node.dialler.wanted if network is None else ()))
         if folder is not None:
             held.enter_context(_SentTap(site).writing_to(folder))
         if policy.min_rows is not None and policy.min_rows > 1:
@@ -155,21 +156,19 @@ def _network_of(options: GroupOptions) -> GroupNetwork | None:
 
 
 @asynccontextmanager
-async def _on_own_host(
-    network: GroupNetwork, run: KeptRun, options: GroupOptions, stored: Mapping[str, str]
-) -> AsyncIterator[Host]:
+async def _on_own_host(network: GroupNetwork, run: KeptRun, folder: str | Path | None) -> AsyncIterator[Host]:
     with ExitStack() as held:
-        own = FolderIdentity(options.folder)
+        own = FolderIdentity(folder)
         own.lock(held)
         async with network.running(own.identity, run.tag, is_named=bool(run.name)) as host:
-            if not (network.listen or options.dial_only):
-                listed = [address for address in network.hosts if address not in run.gone]
-                listed.sort(key=lambda address: stored.get(address) != host.node.id)  # its former port comes first
-                await _listen(host.node, listed, network, is_masked=options.masked)
             yield host
 
 
-async def _listen(node: Node, listed: list[str], network: GroupNetwork, *, is_masked: bool) -> None:
+async def _listen(site: GroupSite, network: GroupNetwork, stored: Mapping[str, str], *, is_masked: bool) -> None:
+    """Open this host's port in the list; its former one, if it has several. `stored`: see `stored_addresses`."""
+    node = site.node
+    listed = [address for address in site.hosts if address not in site.run.gone]
+    listed.sort(key=lambda address: stored.get(address) != node.id)
     fewest = FEWEST_MASKED if is_masked else FEWEST_MASKED - 1
     if failure := await listen_as_listed(node, listed, fewest, has_certificate=network.security.has_certificate):
         log.warning("this member only dials, since its port in peers is not free: %s", failure)

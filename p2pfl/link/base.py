@@ -298,8 +298,9 @@ def error_of_close(code: int | None) -> LinkError:
     """The meaning of a close code. No code is a goodbye: the encrypted FIN record is."""
     if code == CloseCode.HANDSHAKE:
         return HandshakeFailed(
-            "the other end rejected the handshake; compare network keys, network names and trust at both ends, or ask "
-            "for a new invitation; if this node has restarted with a new identity, keep that in a key file"
+            "the other end rejected the handshake; compare network keys, network names and trust at both ends, "
+            "such as allow lists, or ask for a new invitation; if this node has restarted with a new identity, keep "
+            "that in a key file"
         )
     if code == CloseCode.REFUSED:
         return LinkRefused("the other end rejected this link")

@@ -40,7 +40,7 @@ def short_address(address: str) -> str:
 def known_address(dialler: Dialler, members: Membership, peer_id: str) -> str:
     """The address by which a node is called; empty if it has none."""
     if listed := dialler.listed_address(peer_id):
-        return plain(listed)
+        return short_address(listed) if "://" in listed else plain(listed)
     if peer_id == members.own.id and dialler.own:
         return plain(min(dialler.own))
     member = members.get(peer_id)

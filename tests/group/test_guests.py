@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 
 from p2pfl import ConfigError, Group, LinkError, MemoryNetwork, Message, Node, PeerLost, Request, UserError
-from tests.group.members import all_of, until
+from tests.group.members import Hosts, all_of, until
 from tests.node.kit import Log
 
 NAMES = list("abc")
@@ -173,3 +173,50 @@ async def test_a_dead_host_does_not_fill_the_log_of_a_node_that_nobody_observes(
     async with running("a") as nodes, Group(nodes["a"], peers=NAMES, run=run, folder=tmp_path, wait=False):
         await asyncio.sleep(1000)
     assert 0 < len(caplog.messages) < 15, caplog.messages
+
+
+@pytest.mark.parametrize("is_awaited", [True, False])
+async def test_a_loop_that_was_cancelled_goes_on_after_a_restart_of_all(is_awaited, tmp_path):
+    """The first host to return is alone for a while, and the last one to stop has been."""
+
+    async def service(group, number):
+        numbers = []
+
+        async def learn():
+            async for round in group.rounds(0.0, 10**9):
+                await asyncio.sleep(1)
+                await round.average()
+                numbers.append(round.number)
+
+        learning = asyncio.create_task(learn())
+        await until(lambda: len(numbers) >= 3)
+        await asyncio.sleep(100 * (number == 2))
+        assert not learning.done()
+        learning.cancel()
+        if is_awaited:
+            await asyncio.wait([learning])
+        return numbers[0]
+
+    hosts = Hosts(3, tmp_path)
+    assert await hosts.run(service) == [0] * 3
+    hosts.start(0, service)
+    await asyncio.sleep(20)
+    for number in (1, 2):
+        hosts.start(number, service)
+    assert await hosts.outcomes() == [3] * 3
+
+
+async def test_a_loop_that_a_timeout_has_ended_is_finished(tmp_path):
+    async def program(group, number):
+        count = 0
+        with suppress(TimeoutError):
+            async with asyncio.timeout(10.5):
+                async for round in group.rounds(0.0, 10**9):
+                    await asyncio.sleep(1)
+                    await round.average()
+                    count += 1
+        return count
+
+    hosts = Hosts(3, tmp_path)
+    assert all(await hosts.run(program))
+    assert await hosts.run(program) == [0] * 3

@@ -230,3 +230,9 @@ async def test_bad_arguments_are_named_before_a_folder_is_made(options, said, tm
     with pytest.raises(ConfigError, match=said):
         await announced(peers=":1", folder=tmp_path / "state", **options)
     assert not (tmp_path / "state").exists()
+
+
+async def test_a_member_that_looks_for_its_port_prints_no_failed_dial(caplog):
+    async with Group(peers=addresses(3), wait=False):
+        await asyncio.sleep(0.3)
+    assert caplog.messages == []

@@ -135,3 +135,28 @@ async def test_a_terminal_names_a_slow_member_once_and_one_that_hangs_within_sec
     await all_of(*map(member, names), seconds=300)
     assert [len(lines) for lines in told] == [2, 0, 0, 2]
     assert all("for c to call" in line or "for c, and so" in line for line in told[0] + told[3])
+
+
+async def test_outside_a_terminal_only_a_death_without_a_restart_is_told(caplog):
+    network = MemoryNetwork()
+    names = list("abcd")
+
+    async def member(name):
+        node = nodes[name] = Node(transport=network.transport(), listen=name)
+        async with node, Group(node, peers=names) as group:
+            while True:
+                await group.sum(1)
+                await asyncio.sleep(10)
+
+    nodes = {}
+    tasks = [asyncio.create_task(member(name)) for name in names]
+    await asyncio.sleep(15)
+    network.take_offline(nodes["d"].id)
+    tasks.pop().cancel()
+    await asyncio.sleep(50)
+    assert caplog.messages == []
+    await asyncio.sleep(100)
+    assert [line.partition(":")[0] for line in caplog.messages] == ["d is gone"] * 3
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import aiohttp
 import numpy as np
@@ -358,3 +359,23 @@ async def test_members_with_one_strict_policy_only_wait_for_a_further_one():
     hosts.start(3, add)
     assert await hosts.outcomes() == [4] * 4
     assert not [event for event in hosts.told(HostLeftOut) if event.reason == "policy"]
+
+
+async def test_the_status_of_an_endless_loop_is_saved_after_a_restart_too(tmp_path, boards, monkeypatch):
+    async def program(group, number):
+        async for round in group.rounds(0.0, 10**9):
+            await asyncio.sleep(1)
+            await round.average()
+
+    monkeypatch.setattr("p2pfl.group.status.watching.time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
+    hosts = Hosts(4, tmp_path)
+    for number in range(4):
+        hosts.start(number, program)
+    await asyncio.sleep(10)
+    await hosts.kill(3)
+    hosts.start(3, program)
+    await asyncio.sleep(20)
+    saved = json.loads((tmp_path / "3" / "group.status").read_text())
+    await stop(hosts)
+    assert (saved["state"], saved.get("rounds"), saved.get("ends")) == ("running", None, None)
+    assert saved["round"] > 20

@@ -88,9 +88,15 @@ def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable:
 @pytest.mark.sockets
 async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
     address = f"127.0.0.1:{free_port()}"
-    line = blocks(MODEL, "python")[-1].replace(":7700", address)
-    async with eval(line, {"p2pfl": p2pfl, "HOSTS": [address]}) as group:
-        assert group.invitation()
+    hosts = [address, *(f"127.0.0.1:{free_port()}" for _ in range(2))]
+
+    async def host(folder: str) -> int:
+        line = blocks(MODEL, "python")[-1].replace("state", folder)
+        async with eval(line, {"p2pfl": p2pfl, "HOSTS": hosts}) as group:
+            assert group.invitation()
+            return await group.sum(1)
+
+    assert await all_of(*map(host, "abc")) == [3] * 3
 
 
 @pytest.mark.slow

@@ -258,6 +258,8 @@ class ConsensusDriver:
     @property
     def lacks_quorum(self) -> bool:
         """Whether too few voters are linked to commit a round."""
+        if not self._begun.is_set():
+            return False
         self._look()
         return self._machine.lacking_voters > 0
 
@@ -268,6 +270,8 @@ class ConsensusDriver:
 
     def members(self) -> list[Peer]:
         """The other members that are linked. In an open group, not all of them vote."""
+        if not self._begun.is_set():
+            return []
         self._look()
         return [self._node.peer(member.id) for member in self._machine.members]
 

@@ -23,7 +23,9 @@ class AbsenceWords(NamedTuple):
 
 
 ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
-    "unlinked": AbsenceWords("no link", "it has no link to this host", "check that it runs, its address and its key"),
+    "unlinked": AbsenceWords(
+        "no link", "it has no link to this host", "check that it runs, its address, its key and the allow lists"
+    ),
     "outside": AbsenceWords(
         "has not joined", "it is linked, but has not joined this run", "give all hosts the same run and gone"
     ),

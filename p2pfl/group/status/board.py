@@ -36,6 +36,7 @@ from p2pfl.text import plain
 __all__ = ["GroupBoard", "ProgramState"]
 
 _MAX_ROWS = 12  # of troubles; the table of members has the rest
+_ENDLESS = 10**6  # rounds; a program that asks for so many means no end
 _MAX_LINKS = 1000  # whose last change is remembered
 _HELD_UP_SECONDS = 5.0  # beyond the usual time of a round, before a slow member gets a row
 _STALLED_SECONDS = 60.0  # the same, before the run counts as waiting; its members warn then, too
@@ -183,13 +184,18 @@ class GroupBoard(Bystander, Observer):
         status.round_started = record.started
         status.last_round_ended = record.last_ended
         if record.stage is not None and record.stage == self._program.stage:
-            status.rounds = self._program.count
-            status.round = min(status.round, max(record.done, status.rounds))
-            if self._is_after_loop:
-                status.round = record.done
-            elif status.state == "running" and record.curve and not group.waits_for:
-                status.ends = status.time + max(0, status.rounds - record.done) * record.usual_seconds
+            self._add_loop(status, is_held_up=bool(group.waits_for))
         return status
+
+    def _add_loop(self, status: NodeStatus, *, is_held_up: bool) -> None:
+        record = self.record
+        count = self._program.count
+        status.round = record.done if self._is_after_loop else min(status.round, max(record.done, count))
+        if count >= _ENDLESS:
+            return
+        status.rounds = count
+        if status.state == "running" and record.curve and not (is_held_up or self._is_after_loop):
+            status.ends = status.time + max(0, count - record.done) * record.usual_seconds
 
     @property
     def _is_after_loop(self) -> bool:

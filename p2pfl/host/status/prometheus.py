@@ -199,7 +199,7 @@ def _of_status(board: StatusSource) -> Iterator[Metric]:
         ("round_end_timestamp_seconds", "When a round ended last.", status.last_round_ended),
         (
             "round_running_seconds",
-            "Time since the current round began; 0 at a node that does not lead rounds.",
+            "Time since the current round began; 0 at a node that does not know when it did.",
             status.time - status.round_started if due and status.round_started else 0,
         ),
         ("members_missing", "Nodes to which this node needs a link and has none.", len(gone)),

@@ -149,10 +149,7 @@ class PeerRefused(Trouble):
     more: int = 0
 
     def __str__(self) -> str:
-        more = f" ... and {self.more} more" if self.more else ""
-        if self.reason.startswith("the other end rejected"):
-            return f"no link with {shown(self.address)}, which has dialled this node: {self.reason}{more}"
-        return f"turned {shown(self.address)} away: {self.reason}{more}"
+        return f"turned {shown(self.address)} away: {self.reason}" + (f" ... and {self.more} more" if self.more else "")
 
 
 @dataclass(frozen=True, slots=True)

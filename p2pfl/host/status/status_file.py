@@ -13,7 +13,7 @@ from p2pfl.host.status.words import clock
 __all__ = ["SAVE_SECONDS", "SILENT_SECONDS", "aged", "read_status", "silent"]
 
 SAVE_SECONDS = 2.0
-"""How often a running node writes its status."""
+"""The time between two writes of a running node's status."""
 SILENT_SECONDS = 15.0
 """A node whose status is overdue for so long no longer reports. A link ends after a third of that."""
 

@@ -15,6 +15,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.terminal.words import command_line
+from p2pfl.link.address import parse_address
 from tests.end_to_end.process import places
 
 REPR = re.compile(r"<[A-Z]\w*[ >]")
@@ -90,7 +91,7 @@ async def test_hosts_print_one_line_per_round(tmp_path: Path, capsys: pytest.Cap
     text = "\n".join(line for line in lines if not line.startswith("peer id "))
     assert not REPR.search(text)
     assert hub.node.id[:10] not in text and client.node.id[:10] not in text
-    assert f"{hub.node.addresses[0]} joined" in lines, "the client calls the hub as it has listed it"
+    assert f"{parse_address(hub.node.addresses[0]).label} joined" in lines, "the client calls the hub by its address"
     assert sum(line.endswith(" joined") for line in lines) == 2
     assert [sum(f"round {round} " in line for line in lines) for round in (1, 2, 3)] == [1, 1, 1], (
         "only the hub has metrics"

@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 
 from p2pfl.app.runs.summaries import run_names
 from p2pfl.app.status.sent import read_sent
-from p2pfl.app.status.stored_group import group_status, is_of_group
+from p2pfl.app.status.stored_group import group_status
 from p2pfl.app.status.stored_runs import answer_about, folder_named, runs_in
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
@@ -25,6 +25,7 @@ from p2pfl.app.terminal.shared_options import GoalOptions
 from p2pfl.errors import require
 from p2pfl.forks import handle_signals
 from p2pfl.host.status.routes import live_routes
+from p2pfl.host.status.status_file import is_of_group
 from p2pfl.host.token_file import new_token
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.local_users import tells_users

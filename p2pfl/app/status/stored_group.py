@@ -16,12 +16,7 @@ from p2pfl.host.status.status_file import aged, read_status
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 
-__all__ = ["group_status", "is_of_group"]
-
-
-def is_of_group(folder: Path) -> bool:
-    """Whether a member of a group has used this folder."""
-    return (folder / "group.lock").is_file()
+__all__ = ["group_status"]
 
 
 def group_status(folder: Path) -> NodeStatus:

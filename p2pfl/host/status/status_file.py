@@ -10,12 +10,17 @@ import msgspec
 from p2pfl.host.status.status import NodeStatus, Phrase
 from p2pfl.host.status.words import clock
 
-__all__ = ["SAVE_SECONDS", "SILENT_SECONDS", "aged", "read_status", "silent"]
+__all__ = ["SAVE_SECONDS", "SILENT_SECONDS", "aged", "is_of_group", "read_status", "silent"]
 
 SAVE_SECONDS = 2.0
 """The time between two writes of a running node's status."""
 SILENT_SECONDS = 15.0
 """A node whose status is overdue for so long no longer reports. A link ends after a third of that."""
+
+
+def is_of_group(folder: Path) -> bool:
+    """Whether a member of a group has used this folder."""
+    return (folder / "group.lock").is_file()
 
 
 def read_status(path: Path) -> NodeStatus | None:

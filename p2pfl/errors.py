@@ -40,6 +40,8 @@ P2pflError
 │   ├── MethodFailed      the code of a method on tables has raised an exception; no site is blamed
 │   ├── SumLost               a group's sum failed while its masks came off
 │   └── PrivacySpent          the privacy budget is spent
+├── RankLost                  another process of this site has ended or failed
+├── CallCancelled             another process of this site has cancelled the call; a TimeoutError
 ├── JournalError              a journal cannot be written or read
 └── ComputeError              a worker could not compute a job
     └── TrainingDiverged      a training has given NaN or infinite numbers
@@ -317,6 +319,14 @@ class SessionsExceeded(AggregationAborted):
 
 class PrivacySpent(CourseError):
     """The privacy budget is spent. Nothing was released beyond it."""
+
+
+class RankLost(P2pflError):
+    """Another rank of this site has ended or failed, so the site cannot go on. The other sites do."""
+
+
+class CallCancelled(P2pflError, TimeoutError):
+    """Another rank of this site has cancelled the call, as when its deadline has passed a moment sooner."""
 
 
 class JournalError(P2pflError):

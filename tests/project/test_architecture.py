@@ -23,6 +23,7 @@ CORE = (
     ("host",),
     ("sums",),
     ("privacy",),
+    ("modules",),  # needs torch, so the core imports it only for a program that has loaded torch
     ("group",),
 )
 LAYERS = (
@@ -58,7 +59,7 @@ LEARNING = {
     "sim",
 }
 CONFINED = {  # library -> folders or modules that may import it
-    "torch": {"journal.state", *LEARNING},  # the journal loads it only for a state that has its tensors
+    "torch": {"journal.state", "modules", *LEARNING},  # the journal loads it only for a state that has its tensors
     "numpy": {"wire.arrays", "topology", "journal", "sums", "privacy", "group", *LEARNING},
     "nacl": {"crypto"},
     "networkx": {"topology"},

@@ -1,0 +1,110 @@
+"""Finds the other ranks of this site, through the store that torch has set up for the job."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from itertools import count
+from typing import Any
+
+import torch.distributed as dist
+
+from p2pfl.errors import CallCancelled, RankLost, UserError
+from p2pfl.modules.ranks import Ranks
+
+__all__ = ["meet_ranks"]
+
+log = logging.getLogger("p2pfl.node")
+
+_LONE_SECONDS = 60.0  # ranks that run the same lines come sooner, since wrapping a model makes them wait for each other
+_LOOK_SECONDS = 0.02
+_LATEST = timedelta(days=30)  # a rank may evaluate or save for hours; a dead one closes its connection at once
+
+
+def meet_ranks(site: str, *, needs_all: bool = False, is_cancelled: Callable[[], bool] = bool) -> Ranks | None:
+    """Wait for the job's other ranks. Returns the link to those with the same `site`, or None if there are none.
+
+    `site`: describes what only one process can have, such as the address and the folder. So ranks that each name their
+    own stay sites of their own. `needs_all`: whether every rank is known to come. Otherwise rank 0 goes on alone after
+    a minute, as a program needs that calls p2pfl under `if rank == 0`.
+
+    Raises RankLost, CallCancelled, and UserError for a rank that comes after rank 0 has gone on alone.
+    """
+    job = _job()
+    if job is None:
+        return None
+    store, rank, size = job
+    try:
+        meeting = _Meeting(store, rank, size)
+        numbers = meeting.ranks_of(site, needs_all, is_cancelled)
+        if len(numbers) == 1:
+            return None
+        own = dist.PrefixStore(f"gloo {numbers[0]}", meeting.store)
+        return Ranks(dist.ProcessGroupGloo(own, numbers.index(rank), len(numbers), _LATEST), numbers)
+    except RuntimeError as error:
+        raise RankLost(f"the ranks of this site cannot reach each other ({error}); start all of them again") from None
+
+
+def _job() -> tuple[Any, int, int] | None:
+    """The store, this process's rank, and the number of ranks; None for a single process."""
+    if not dist.is_available():
+        return None
+    if dist.is_initialized():
+        size = dist.get_world_size()
+        return (dist.distributed_c10d._get_default_store(), dist.get_rank(), size) if size > 1 else None
+    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and os.environ.get("WORLD_SIZE", "1") != "1":
+        return next(dist.rendezvous("env://"))  # torchrun has its store before the program has a process group
+    return None
+
+
+class _Meeting:
+    """The first meeting in the store that has not ended. It ends when all ranks have come, or rank 0 gives up."""
+
+    def __init__(self, store: Any, rank: int, size: int) -> None:
+        attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # the store may outlive the processes
+        self._job = dist.PrefixStore(f"p2pfl {attempt}", store)
+        stores = (dist.PrefixStore(str(number), self._job) for number in count())
+        self.store = next(each for each in stores if not each.check(["end"]))
+        self._rank = rank
+        self._names = [str(number) for number in range(size)]
+
+    def ranks_of(self, site: str, needs_all: bool, is_cancelled: Callable[[], bool]) -> list[int]:
+        self.store.set(str(self._rank), site)
+        late = time.monotonic() + _LONE_SECONDS
+        while not self.store.check(self._names):
+            if is_cancelled():
+                raise CallCancelled("the wait for the other ranks was cancelled")
+            self._check_not_left(site)
+            if time.monotonic() > late:
+                missing = [name for name in self._names if not self.store.check([name])]
+                is_alone = self._rank == 0 and len(missing) == len(self._names) - 1
+                if is_alone and not needs_all and self._end("alone"):
+                    return self._go_alone(site)
+                log.warning("rank %d waits for rank %s; all must run the same lines", self._rank, ", ".join(missing))
+                late += 10 * _LONE_SECONDS
+            time.sleep(_LOOK_SECONDS)
+        if not self._end("all"):
+            raise self._too_late()
+        return [number for number, name in enumerate(self._names) if self.store.get(name).decode() == site]
+
+    def _end(self, how: str) -> bool:
+        """Whether the meeting has ended in this way. The first rank to end it decides."""
+        return self.store.compare_set("end", "", how) == how.encode()
+
+    def _go_alone(self, site: str) -> list[int]:
+        self._job.set(f"alone {site}", "")
+        log.warning("no other rank has come within a minute, so rank 0 takes part alone, and only it gets the results")
+        return [0]
+
+    def _check_not_left(self, site: str) -> None:
+        if self._rank != 0 and self._job.check([f"alone {site}"]):
+            raise self._too_late()
+
+    def _too_late(self) -> UserError:
+        return UserError(
+            f"rank {self._rank} has come more than a minute after rank 0, which has gone on alone; call "
+            "torch.distributed.barrier() just before this line"
+        )

@@ -1,0 +1,194 @@
+"""The processes of one site, as `torchrun` starts them. The first one *speaks* for the site, and tells the others.
+
+They talk over a gloo group of their own, in host memory. So they work beside NCCL and from any thread, and leave the
+order and the time-outs of the program's collectives alone. All ranks must make the same calls in the same order.
+"""
+
+from __future__ import annotations
+
+import builtins
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
+from typing import Any
+
+import orjson
+import torch
+from torch import Tensor
+
+from p2pfl import errors
+from p2pfl.errors import CallCancelled, P2pflError, RankLost, UserError
+from p2pfl.modules.shards import Region, local_part, region_of, slices_of
+
+__all__ = ["Ranks"]
+
+_TICK_SECONDS = 0.25  # while the site waits for others, its ranks notice a dead rank or Ctrl-C within this time
+
+
+class Ranks:
+    """This process's end of the link between the ranks of a site. Every method raises RankLost."""
+
+    def __init__(self, gloo: Any, numbers: Sequence[int]) -> None:
+        """`gloo`: a `ProcessGroupGloo`. `numbers`: those of its ranks, as the program counts them."""
+        self._gloo = gloo
+        self._numbers = numbers
+        self._place: int = gloo.rank()
+
+    @property
+    def speaks(self) -> bool:
+        """Whether this rank has the site's node."""
+        return self._place == 0
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def close(self) -> None:
+        """Hang up without a wait. Ranks that still count on this one get RankLost."""
+        self._gloo = None
+
+    # -- values ------------------------------------------------------------------------------------------------------
+
+    def exchange(self, call: str, value: Any = None) -> list[Any]:
+        """The values of all ranks, as JSON keeps them. The speaker's is first.
+
+        `call`: what the program is doing, such as "round.average". Raises UserError if the ranks differ in that.
+        """
+        own = torch.frombuffer(bytearray(orjson.dumps([call, value])), dtype=torch.uint8)
+        sizes = [int(size) for size in self._all_gathered(torch.tensor([len(own)], device="cpu"))]
+        padded = own.new_zeros(max(sizes))
+        padded[: len(own)] = own
+        texts = zip(self._all_gathered(padded), sizes, strict=True)
+        calls, values = zip(*(orjson.loads(text[:size].numpy().data) for text, size in texts), strict=True)
+        for number, other in zip(self._numbers, calls, strict=True):
+            if other != calls[0]:
+                self.close()
+                raise UserError(
+                    f"rank {self._numbers[0]} is at {calls[0]}, but rank {number} is at {other}; every rank must make "
+                    "the same calls, so put none under `if rank == 0`"
+                )
+        return list(values)
+
+    def outcome(self, call: str, work: Future[Any] | None, is_cancelled: Callable[[], bool] = bool) -> Any:
+        """Wait as long as the speaker's `work` takes. All ranks then get its result as JSON keeps it, or its error.
+
+        Raises CallCancelled on all ranks, once `is_cancelled` is true on one. The speaker must then end its work.
+        """
+        while True:
+            news: dict[str, Any] = {}
+            if work is not None and wait([work], _TICK_SECONDS).done:
+                error = work.exception()
+                news = {"result": work.result()} if error is None else {"error": _described(error)}
+            if is_cancelled():
+                news = {"cancelled": True}
+            told = self.exchange(call, news)
+            if any("cancelled" in each for each in told):
+                raise CallCancelled(f"a rank of this site has cancelled {call}")
+            if work is not None and news:
+                work.result()
+            if "error" in told[0]:
+                raise _error_like(*told[0]["error"])
+            if "result" in told[0]:
+                return told[0]["result"]
+
+    # -- tensors -----------------------------------------------------------------------------------------------------
+
+    def gathered(self, call: str, tensors: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+        """The whole tensors, one at a time, for the speaker. The other ranks must run the loop too, and get none.
+
+        A sharded tensor is put together in host memory. Any other is the speaker's own, and no copy.
+        """
+        for name, regions in self._regions(call, tensors).items():
+            part = local_part(tensors[name])
+            senders = [place for place, region in enumerate(regions) if regions.index(region) == place]
+            if not self.speaks:
+                if self._place in senders:
+                    self._send(part, 0)
+            elif senders == [0]:
+                yield name, part
+            else:
+                whole = torch.empty(tensors[name].shape, dtype=part.dtype, device="cpu")
+                whole[slices_of(regions[0])] = part.cpu()
+                for place in senders[1:]:
+                    whole[slices_of(regions[place])] = self._received(regions[place], part.dtype, place)
+                yield name, whole
+
+    def scattered(
+        self, call: str, tensors: Mapping[str, Tensor], wholes: Mapping[str, Tensor], dtype: torch.dtype | None = None
+    ) -> Iterator[tuple[str, Tensor]]:
+        """For each tensor, this rank's part of the speaker's values for it, in host memory. See `write_part`.
+
+        `wholes`: is read only by the speaker, whose parts are views of it. `dtype`: theirs, if not the tensors'.
+        """
+        for name, regions in self._regions(call, tensors).items():
+            if self.speaks:
+                for place in range(1, len(self)):
+                    self._send(wholes[name][slices_of(regions[place])], place)
+                yield name, wholes[name][slices_of(regions[0])]
+            else:
+                yield name, self._received(regions[self._place], dtype or tensors[name].dtype, 0)
+
+    def broadcast(self, values: Tensor) -> None:
+        """Copy the speaker's entries into the others' tensors, which must be contiguous, and in host memory."""
+        self._run(lambda gloo: gloo.broadcast(_bytes(values), 0))
+
+    def _regions(self, call: str, tensors: Mapping[str, Tensor]) -> dict[str, list[Region]]:
+        """Each rank's part of each tensor. Raises UserError if the ranks have different tensors."""
+        kinds = [f"{name} {tuple(tensor.shape)} {tensor.dtype}" for name, tensor in tensors.items()]
+        told = self.exchange(call, [kinds, [region_of(name, tensor) for name, tensor in tensors.items()]])
+        for number, (other, _) in zip(self._numbers, told, strict=True):
+            if other != told[0][0]:
+                unlike = min(set(other) ^ set(told[0][0]), default="the order of the tensors")
+                raise UserError(
+                    f"rank {self._numbers[0]} and rank {number} differ in {unlike}; give {call} the same tensors on "
+                    "every rank, whole or sharded"
+                )
+        return {name: [regions[at] for _, regions in told] for at, name in enumerate(tensors)}
+
+    # -- gloo --------------------------------------------------------------------------------------------------------
+
+    def _all_gathered(self, own: Tensor) -> list[Tensor]:
+        found = [torch.empty_like(own) for _ in self._numbers]
+        self._run(lambda gloo: gloo.allgather([found], [own]))
+        return found
+
+    def _send(self, values: Tensor, place: int) -> None:
+        if values.numel():
+            raw = _bytes(values.cpu().contiguous())
+            self._run(lambda gloo: gloo.send([raw], place, 0))
+
+    def _received(self, region: Region, dtype: torch.dtype, place: int) -> Tensor:
+        shape = [stop - start for start, stop in region]
+        values = torch.empty(shape, dtype=dtype, device="cpu")
+        if math.prod(shape):
+            self._run(lambda gloo: gloo.recv([_bytes(values)], place, 0))
+        return values
+
+    def _run(self, begin: Callable[[Any], Any]) -> None:
+        if self._gloo is not None:
+            try:
+                begin(self._gloo).wait()
+            except RuntimeError:  # gloo has no class of its own for a closed connection
+                self.close()
+            else:
+                return
+        raise RankLost("another rank of this site has ended or failed; see its output, and start all ranks again")
+
+
+def _bytes(values: Tensor) -> Tensor:
+    return values.view(-1).view(torch.uint8)
+
+
+def _described(error: BaseException) -> tuple[list[str], str]:
+    return [kind.__name__ for kind in type(error).__mro__], str(error)
+
+
+def _error_like(kinds: list[str], message: str) -> Exception:
+    """An error of the speaker, as the nearest class of p2pfl or of Python that needs only a message."""
+    for name in kinds:
+        kind = vars(errors).get(name) or vars(builtins).get(name)
+        if isinstance(kind, type) and issubclass(kind, Exception):
+            try:
+                return kind(message)
+            except TypeError:
+                continue
+    return P2pflError(f"{kinds[0]}: {message}")

@@ -28,6 +28,7 @@ nav:
       - Run a group as a service: how-to/group-service.md
       - A node in your own program: how-to/embedding.md
       - Your own training loop: how-to/training-loop.md
+      - Hugging Face and Lightning: how-to/trainers.md
       - Workers that fork: how-to/forking.md
       - On Windows: how-to/windows.md
       - Gossip and topologies: how-to/gossip.md

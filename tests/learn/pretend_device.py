@@ -1,15 +1,19 @@
 """A device for tests, named `pretend`: it computes on the CPU, and refuses what CUDA or mps would refuse.
 
 Importing this module registers it with torch, once in a process. There are two of them. They count how often the host
-would have to wait for a real device. test_pretend_device.py has an example of each rule.
+would have to wait for a real device, and the memory that tensors take.
+test_pretend_device.py has an example of each rule.
 """
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -18,7 +22,7 @@ from torch.utils import _pytree as pytree
 from torch.utils._mode_utils import no_dispatch
 from torch.utils.backend_registration import _DummyBackendModule, _setup_privateuseone_for_python_backend
 
-__all__ = ["BACKEND", "DEVICE", "PretendTensor", "plug_in"]
+__all__ = ["BACKEND", "DEVICE", "PretendTensor", "peak_memory", "plug_in"]
 
 aten = torch.ops.aten
 _CROSSING = {aten._to_copy.default, aten.copy_.default}  # operations between devices
@@ -48,6 +52,8 @@ class Backend(_DummyBackendModule):
     present = False  # other libraries would use a device that they find
     operations = 0  # so far
     largest = 0  # bytes of a tensor
+    allocated = 0  # bytes of all tensors that exist; views count once
+    peak = 0  # the most of `allocated`; see `peak_memory`
     waits = 0  # operations so far that make the host wait for all the work that the device was given
     total = 10**9  # bytes of memory
     fraction = 1.0  # of them, which a tensor may have
@@ -59,6 +65,18 @@ class Backend(_DummyBackendModule):
 
     def __init__(self) -> None:
         self.events: list[str] = []
+        self._counted: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+
+    def count(self, storage: torch.UntypedStorage) -> None:
+        """Count this memory as allocated until its last tensor is gone."""
+        if storage not in self._counted:
+            self._counted.add(storage)
+            self.allocated += storage.nbytes()
+            self.peak = max(self.peak, self.allocated)
+            weakref.finalize(storage, self._release, storage.nbytes())
+
+    def _release(self, size: int) -> None:
+        self.allocated -= size
 
     def device_count(self) -> int:
         return 2
@@ -228,6 +246,8 @@ def _placed(inner: Tensor, device: torch.device) -> PretendTensor:
     if inner.nbytes > BACKEND.fraction * BACKEND.total:
         raise torch.OutOfMemoryError("out of memory")
     BACKEND.largest = max(BACKEND.largest, inner.nbytes)
+    if inner.layout == torch.strided:
+        BACKEND.count(inner.untyped_storage())
     return PretendTensor(inner, torch.device("pretend", device.index or 0))
 
 
@@ -280,6 +300,23 @@ def _in_this_thread(run: Any) -> Any:
             return run(*args, **kwargs)
 
     return run_here
+
+
+@dataclass
+class PeakMemory:
+    """The result of `peak_memory`, after its block."""
+
+    bytes: int = 0
+
+
+@contextmanager
+def peak_memory() -> Iterator[PeakMemory]:
+    """Measure the most memory that tensors take on the devices in the block, above what they took before it."""
+    gc.collect()
+    found = PeakMemory()
+    before = BACKEND.peak = BACKEND.allocated
+    yield found
+    found.bytes = BACKEND.peak - before
 
 
 def plug_in() -> None:

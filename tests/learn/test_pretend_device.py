@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from tests.learn.pretend_device import BACKEND, DEVICE
+from tests.learn.pretend_device import BACKEND, DEVICE, peak_memory
 
 
 def fused_step(x: Tensor, step: Tensor) -> None:
@@ -69,6 +69,14 @@ def test_it_counts_the_waits_of_the_host(case: str) -> None:
     before = BACKEND.waits
     operation(x)
     assert BACKEND.waits - before == waits
+
+
+def test_it_measures_the_peak_of_memory() -> None:
+    with peak_memory() as peak:
+        half = torch.ones(1000).to(DEVICE)[:500]  # a view keeps all 4000 bytes
+        for _ in range(3):
+            (half + 1).mul_(2)
+    assert peak.bytes == 4000 + 2000
 
 
 def differentiate() -> None:

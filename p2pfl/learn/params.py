@@ -30,7 +30,7 @@ from torch.utils.dlpack import from_dlpack
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import Laid
 from p2pfl.learn.known_hashes import known_hash
-from p2pfl.learn.tensor_kinds import exchanged, tensors_of
+from p2pfl.learn.tensor_kinds import HALF_TYPES, exchanged, tensors_of
 from p2pfl.sums.vectors import vector_hash
 
 __all__ = [
@@ -69,7 +69,7 @@ class Layout:
     def of(cls, module: nn.Module, *, channels_last: bool = True) -> Layout:
         """Read the layout off a module. `channels_last` applies to weights with four dimensions.
 
-        Raises ConfigError for a tensor that is not float32, or that a lazy layer has not made yet.
+        Raises ConfigError for a tensor that float32 cannot hold, or that a lazy layer has not made yet.
         """
         tensors = exchanged(tensors_of(module))
         for name, tensor, *_ in tensors:
@@ -80,7 +80,7 @@ class Layout:
                     f"model tensor {name!r} is complex; keep its real and imaginary parts in two float32 parameters, "
                     "and join them in forward with torch.complex(real, imaginary)"
                 )
-            if tensor.is_floating_point() and tensor.dtype != torch.float32:
+            if tensor.is_floating_point() and tensor.dtype not in (torch.float32, *HALF_TYPES):
                 raise ConfigError(f"model tensor {name!r} is {tensor.dtype}; convert the module with .float()")
         trainable = sum(each.kind == "trained" for each in tensors)
         if not trainable:

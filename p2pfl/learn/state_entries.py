@@ -37,17 +37,22 @@ class StateEntry:
 
 def entries_of(module: Any, vector: Sequence[str]) -> tuple[StateEntry, ...]:
     """The state dict of a torch module whose vector has arrays with these names. Empty if the two are alike."""
-    state = {name: tensor for name, tensor in module.state_dict(keep_vars=True).items() if hasattr(tensor, "dtype")}
+    from p2pfl.modules.names import plain_state  # noqa: PLC0415 - it needs torch
+
+    state = plain_state(module)
     sources = {id(state[name]): name for name in vector if name in state}
     buffers = {id(buffer) for buffer in module.buffers()}
     entries, text_left, bytes_left = [], _MAX_TEXT, _MAX_BYTES
     for name, tensor in state.items():
         dtype: Any = str(tensor.dtype).removeprefix("torch.")
+        is_widened = dtype == "bfloat16"  # numpy lacks this type
+        if is_widened:
+            dtype = "float32"
         entry = StateEntry(name)
         if id(tensor) in sources:
             entry = StateEntry(name, sources[id(tensor)], dtype)
         elif id(tensor) in buffers and dtype in get_args(Number) and not tensor.is_sparse:
-            array = tensor.detach().cpu().numpy()
+            array = (tensor.float() if is_widened else tensor).detach().cpu().numpy()
             values = base64.b64encode(zlib.compress(array.tobytes())).decode() if array.nbytes <= bytes_left else ""
             if 0 < len(values) <= text_left:
                 entry = StateEntry(name, "", dtype, array.shape, values)

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, nullcontext
-from itertools import chain
 from typing import Literal, NamedTuple
 
 import torch
@@ -25,10 +24,15 @@ from torch.nn.parameter import is_lazy
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.module_state import ModuleState, Writes, memory_of
+from p2pfl.modules.names import named_tensors
 
-__all__ = ["Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "is_same", "tensors_of", "watched"]
+__all__ = [
+    "HALF_TYPES", "Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "is_same", "tensors_of", "watched",
+]  # fmt: skip
 
 Kind = Literal["trained", "averaged", "local", "constant"]
+
+HALF_TYPES = (torch.bfloat16, torch.float16)
 
 _DECIDED = "_p2pfl_kinds"  # the attribute of a layer with the kinds of its tensors, by key
 _SAMPLE = 4096  # elements of a constant that are compared, at least
@@ -56,20 +60,14 @@ class ModelTensor(NamedTuple):
 def tensors_of(module: nn.Module, course: Collection[str] | None = None) -> list[ModelTensor]:
     """All parameters, then all buffers. A tensor that several layers share appears once, under its first name.
 
-    `course`: the names that a course exchanges, if the module must follow it.
+    Names are those of the bare module. `course`: the names that a course exchanges, if the module must follow it.
     """
-    places: dict[int, tuple[nn.Module, str]] = {}
-    for layer in module.modules():
-        for key, tensor in chain(layer._parameters.items(), layer._buffers.items()):
-            places.setdefault(id(tensor), (layer, key))
     found = []
-    for is_parameter, named in ((True, module.named_parameters()), (False, module.named_buffers())):
-        for name, tensor in named:
-            each = ModelTensor(name, tensor, "constant", *places[id(tensor)], is_parameter)
-            found.append(each._replace(kind=_kind(each)))
-    buffers = any(not each.is_parameter for each in found)
-    lasting = module.state_dict(keep_vars=True) if buffers else {}
-    found = [each if each.is_parameter or each.name in lasting else each._replace(kind="local") for each in found]
+    for named in named_tensors(module):
+        each = ModelTensor(named.name, named.tensor, "local", named.layer, named.key, named.is_parameter)
+        if named.is_saved:
+            each = each._replace(kind=_kind(each))
+        found.append(each)
     return found if course is None else [each._replace(kind=_kind_in(course, each)) for each in found]
 
 

@@ -27,6 +27,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.task import Task, WrappedTask
 from p2pfl.learn.training.train import FitResult
+from p2pfl.modules.paths import tensor_paths
 from p2pfl.rounds.learner import LARGE, Learner, seed_of
 
 __all__ = ["Adversary", "Attacker", "BackdoorProbe"]
@@ -160,7 +161,8 @@ class _Projected(WrappedTask):
     def __init__(self, inner: Task, model: Model, start: Tensor, radius: float) -> None:
         super().__init__(inner)
         trained = model.layout.entries[: model.layout.trainable]
-        self._start = {entry.name: view for entry, view in zip(trained, model.layout.views(start), strict=False)}
+        paths = tensor_paths(model.module)
+        self._start = {paths[entry.name]: view for entry, view in zip(trained, model.layout.views(start), strict=False)}
         self._radius = radius
 
     def outputs(self, module: nn.Module, batch: Batch) -> Any:

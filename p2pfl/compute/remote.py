@@ -36,6 +36,7 @@ from p2pfl.learn.training.accelerator import Accelerator, DeviceUsage, devices_o
 from p2pfl.learn.training.private import PrivateSteps
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import FitResult
+from p2pfl.modules.names import named_tensors
 
 __all__ = [
     "Answer", "DeviceShare", "JobOrders", "RemoteWorker", "is_users", "opened", "orders_of", "packed_dataset",
@@ -208,7 +209,7 @@ class RemoteWorker:
     def know_model(self, number: int, skeleton: tuple[Any, ...]) -> None:
         """Keep the result of `packed_model` under a number."""
         module, hooks, layout, task, initial, trial = skeleton
-        tensors = dict(module.named_parameters()) | dict(module.named_buffers())
+        tensors = {each.name: each.tensor for each in named_tensors(module)}
         flat = torch.from_numpy(initial.copy())  # copied, because running statistics are written to
         for entry, view, own in zip(layout.entries, layout.views(flat), hooks, strict=True):
             attach(tensors[entry.name], view)

@@ -26,6 +26,7 @@ from p2pfl.data.stores.small_graphs import SmallGraphs
 from p2pfl.errors import ConfigError, UserError, unknown
 from p2pfl.learn.augmentation import Augmentation
 from p2pfl.learn.gradients import Graph, carry_hooks
+from p2pfl.learn.half_weights import train_in_float32
 from p2pfl.learn.import_path import ended_by, failure, load_callable
 from p2pfl.learn.live_store import LiveStore
 from p2pfl.learn.memory import file_backed
@@ -77,6 +78,7 @@ class Model:
     stored: bool = field(default=False, kw_only=True)  # whether its examples are in a store
     width: int = field(default=0, kw_only=True)  # outputs for each example; 0 unless they are one row
     example: tuple[int, ...] = field(default=(), kw_only=True)  # the shape of one input; empty unless it is a tensor
+    former_frozen: str = field(default="", kw_only=True)  # replaces `frozen_digest`; see former_names.py
     _held: ModuleState = field(init=False)  # all other state of the module's layers
     _places: list[ModelTensor] = field(init=False)  # of `_tensors`
     _constants: Constants = field(init=False)
@@ -109,6 +111,7 @@ class Model:
         Raises ConfigError if the module or the loss cannot take the batch, or if the loss is not a mean.
         """
         batch, single = trial
+        train_in_float32(module, lambda: task.outputs(module, batch))
         module.train()  # some modules freeze a part of themselves in `train`
         Layout.of(module)  # refuses tensors that no vector can hold, before the forward fails on them
         with watched(module, noised=noised) as held:
@@ -148,7 +151,7 @@ class Model:
 
     def frozen_digest(self) -> str:
         """A hash of the weights that do not train; empty if there are none."""
-        return frozen_hash(self.module)
+        return self.former_frozen or frozen_hash(self.module)
 
     def state_entries(self) -> tuple[StateEntry, ...]:
         """The entries of the module's `state_dict`."""
@@ -454,6 +457,9 @@ def build_module(spec: ModelSpec, inferred: Mapping[str, object], seed: int) -> 
         module = _made(spec.name, constructor, keywords)
     if not isinstance(module, nn.Module):
         raise ConfigError(f"model.name {spec.name!r} gives a {type(module).__name__}; it must give a torch.nn.Module")
+    for layer in module.modules():
+        if isinstance(layer, nn.DataParallel) and layer.device_ids:  # compute.device decides where a course trains
+            layer.cpu().device_ids = []
     return module
 
 

@@ -16,9 +16,9 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Collection
-from dataclasses import dataclass
-from itertools import accumulate
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import accumulate, chain
 
 import numpy as np
 import torch
@@ -34,8 +34,8 @@ from p2pfl.learn.tensor_kinds import HALF_TYPES, exchanged, tensors_of
 from p2pfl.sums.vectors import vector_hash
 
 __all__ = [
-    "Entry", "Layout", "as_buffer", "attach", "bind", "flatten", "from_buffer", "frozen_hash", "is_finite",
-    "model_hash", "own_buffers", "typed_as",
+    "Entry", "Layout", "as_buffer", "attach", "bind", "flatten", "from_buffer", "frozen_hash", "hash_of_named",
+    "is_finite", "model_hash", "named_constants", "own_buffers", "typed_as",
 ]  # fmt: skip
 
 _FLOAT32 = np.dtype("<f4")
@@ -50,6 +50,8 @@ class Entry:
     shape: tuple[int, ...]
     stride: tuple[int, ...]
     offset: int
+    wrapped_name: str = field(default="", compare=False, repr=False)
+    """The name with the levels of this host's wrappers; empty if it is not known."""
 
     @property
     def numel(self) -> int:
@@ -64,6 +66,7 @@ class Layout:
     entries: tuple[Entry, ...]
     numel: int  # elements of the whole vector
     trainable: int  # number of entries, from the first, that are trained; the rest are only averaged
+    former_digest: str = field(default="", compare=False, repr=False)  # replaces `digest`; see former_names.py
 
     @classmethod
     def of(cls, module: nn.Module, *, channels_last: bool = True) -> Layout:
@@ -86,13 +89,23 @@ class Layout:
         if not trainable:
             raise ConfigError(f"model {type(module).__name__} has no trainable parameter; give it one")
         schema = [(each.name, tuple(each.tensor.shape), _dense_stride(each.tensor, channels_last)) for each in tensors]
-        return cls.packed(tuple(schema), trainable)
+        layout = cls.packed(tuple(schema), trainable)
+        listed = {id(tensor): name for name, tensor in chain(module.named_parameters(), module.named_buffers())}
+        pairs = zip(layout.entries, tensors, strict=True)
+        entries = tuple(replace(entry, wrapped_name=listed[id(each.tensor)]) for entry, each in pairs)
+        return replace(layout, entries=entries)
+
+    @classmethod
+    def of_entries(cls, entries: Sequence[Entry], trainable: int) -> Layout:
+        """The layout in which some entries of another one follow each other without gaps."""
+        *offsets, numel = accumulate((entry.numel for entry in entries), initial=0)
+        moved = tuple(replace(entry, offset=at) for entry, at in zip(entries, offsets, strict=True))
+        return cls(moved, numel, trainable)
 
     @classmethod
     def packed(cls, schema: Laid, trainable: int) -> Layout:
         """The layout in which these entries follow each other without gaps."""
-        *offsets, numel = accumulate((math.prod(shape) for _, shape, _ in schema), initial=0)
-        return cls(tuple(Entry(*entry, at) for entry, at in zip(schema, offsets, strict=True)), numel, trainable)
+        return cls.of_entries([Entry(*entry, 0) for entry in schema], trainable)
 
     @property
     def trainable_numel(self) -> int:
@@ -107,7 +120,7 @@ class Layout:
     @property
     def digest(self) -> str:
         """SHA-256 of the schema, in hex."""
-        return hashlib.sha256(json.dumps(self.schema).encode()).hexdigest()
+        return self.former_digest or hashlib.sha256(json.dumps(self.schema).encode()).hexdigest()
 
     def views(self, flat: Tensor) -> list[Tensor]:
         """Views into `flat`, one per entry, in order. Raises ConfigError if its length or type is wrong."""
@@ -221,8 +234,17 @@ def frozen_hash(module: nn.Module, course: Collection[str] | None = None) -> str
 
     `course`: see `tensors_of`.
     """
+    return hash_of_named(named_constants(module, course))
+
+
+def named_constants(module: nn.Module, course: Collection[str] | None = None) -> list[tuple[str, Tensor]]:
+    """The tensors that `frozen_hash` covers, each with its name."""
     constants = (each for each in tensors_of(module, course) if each.kind == "constant")
-    frozen = [(e.name, e.tensor.detach()) for e in constants if e.is_parameter or e.tensor.is_floating_point()]
+    return [(each.name, each.as_built) for each in constants if each.is_parameter or each.tensor.is_floating_point()]
+
+
+def hash_of_named(frozen: Sequence[tuple[str, Tensor]]) -> str:
+    """A digest of tensors and their names; empty if there are none."""
     found = blake3(derive_key_context="p2pfl frozen parameters")
     for name, tensor in frozen:
         found.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())

@@ -16,6 +16,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
 from p2pfl.learn.tasks.task import Task, WrappedTask
+from p2pfl.modules.paths import layer_named
 
 __all__ = ["LinearHead", "PulledTask", "SentPull", "class_sums", "record_inputs"]
 
@@ -35,7 +36,7 @@ class LinearHead:
     def of(cls, model: Model) -> LinearHead:
         """Raises ConfigError if the model does not end in a linear layer, or if its loss is not cross_entropy."""
         name = list(layers_of(model.layout))[-1]
-        last = model.module.get_submodule(name)
+        last = layer_named(model.module, name)
         if not isinstance(last, nn.Linear) or model.loss is not functional.cross_entropy:
             raise ConfigError(
                 "prototypes need a model that ends in a linear layer, and the loss cross_entropy; set model.loss to "
@@ -92,7 +93,7 @@ class PulledTask(WrappedTask):
 
     def outputs(self, module: nn.Module, batch: Batch) -> tuple[Any, Tensor]:
         seen: list[Tensor] = []
-        with record_inputs(module.get_submodule(self._head.name), seen):
+        with record_inputs(layer_named(module, self._head.name), seen):
             found = self.inner.outputs(module, batch)
         return found, seen[-1] if batch.places is None else seen[-1][batch.places]
 
@@ -107,7 +108,7 @@ class PulledTask(WrappedTask):
         """A copy of the model whose `loss` has the pull, for a training function that calls the module itself."""
         twin = model.copy()
         seen: dict[str, Tensor] = {}
-        head = twin.module.get_submodule(self._head.name)
+        head = layer_named(twin.module, self._head.name)
         head.register_forward_pre_hook(lambda _, given: seen.update(features=given[0]))
 
         def loss(logits: Tensor, targets: Tensor) -> Tensor:

@@ -11,8 +11,11 @@ from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl.errors import ConfigError, require
+from p2pfl.learn.checkpointed_buffers import lost_buffers
 from p2pfl.learn.params import Layout, typed_as
 from p2pfl.learn.tensor_kinds import tensors_of
+from p2pfl.modules.names import bare
+from p2pfl.modules.paths import plain_keys
 
 __all__ = ["load_start", "unsettled"]
 
@@ -27,14 +30,17 @@ def load_start(module: nn.Module, start: str) -> None:
     """
     path = Path(start) / _OF_A_RUN if Path(start).is_dir() else Path(start)
     try:
-        found = load_file(path)
+        stored = load_file(path)
     except (OSError, SafetensorError) as error:
         what = "does not exist" if not path.exists() else f"cannot be read as safetensors ({error})"
         raise ConfigError(
             f"model.start: {path} {what}; name the folder of a finished run, or a file made by "
             "safetensors.torch.save_model"
         ) from error
+    names = plain_keys(stored, {each.name for each in tensors_of(module)})
+    found = {name: stored[key] for name, key in names.items()}
     layout, optional = Layout.of(module), unsettled(module) | _beside_encoder(module, found)
+    optional |= lost_buffers(module, found)
     own = "; to load only a part, make a model of your own that does this in its constructor"
     with torch.no_grad():
         for entry, tensor in zip(layout.entries, layout.tensors(module), strict=True):
@@ -51,7 +57,7 @@ def load_start(module: nn.Module, start: str) -> None:
 
 def _beside_encoder(module: nn.Module, found: Collection[str]) -> set[str]:
     """The tensors outside the part `encoder`, if a contrastive run gives only that to a module without a projection."""
-    parts = {name for name, _ in module.named_children()} & {"encoder", "projection"}
+    parts = {name for name, _ in bare(module).named_children()} & {"encoder", "projection"}
     if {name.partition(".")[0] for name in found} != {"encoder", "projection"} or parts != {"encoder"}:
         return set()
     beside = {entry.name for entry in Layout.of(module).entries if not entry.name.startswith("encoder.")}

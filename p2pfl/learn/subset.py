@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -12,6 +13,7 @@ from torch import Tensor, nn
 
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Layout
+from p2pfl.modules.paths import tensor_paths, without_levels
 
 __all__ = ["Frozen", "Pieces", "frozen", "layers_of", "matching"]
 
@@ -76,12 +78,12 @@ def frozen(model: Model, names: frozenset[str]) -> Frozen:
     trained = [entry for entry in layout.entries[: layout.trainable] if entry.name not in names]
     rest = [entry for entry in layout.entries if entry not in trained]
     module = model.copy().module
-    paths = {id(each): path for path, each in nn.Module.named_parameters(module)}  # see models/saved_names.py
-    for entry, parameter in zip(layout.entries[: layout.trainable], layout.tensors(module), strict=False):
+    paths = tensor_paths(module)
+    for entry in layout.entries[: layout.trainable]:
         if entry.name in names:
-            _freeze(module, paths[id(parameter)])
+            _freeze(module, paths[entry.name])
     pieces = [Pieces(layout, {entry.name for entry in entries}) for entries in (trained, rest)]
-    own = Layout.packed(tuple((entry.name, entry.shape, entry.stride) for entry in (*trained, *rest)), len(trained))
+    own = Layout.of_entries([*trained, *rest], len(trained))
     initial = torch.cat([part.take(model.initial) for part in pieces])
     return Frozen(model.around(module, own, initial, model.example), *pieces)
 
@@ -96,9 +98,26 @@ def _freeze(module: nn.Module, name: str) -> None:
 
 
 def matching(layout: Layout, patterns: Iterable[str]) -> frozenset[str]:
-    """The names of all entries that match one of the patterns, such as `head.*`. Case matters."""
-    patterns = tuple(patterns)
-    return frozenset(e.name for e in layout.entries if any(fnmatchcase(e.name, pattern) for pattern in patterns))
+    """The names of all entries that match one of the patterns, such as `head.*`. Case matters.
+
+    A pattern that matches no plain name may have the levels of wrappers, such as `_orig_mod.head.*`.
+    """
+    return frozenset(name for pattern in patterns for name in _matches(layout, pattern))
+
+
+def _matches(layout: Layout, pattern: str) -> list[str]:
+    if plain := _plain_matches(layout, pattern):
+        return plain
+    if wrapped := [e.name for e in layout.entries if e.wrapped_name and fnmatchcase(e.wrapped_name, pattern)]:
+        return wrapped
+    # This host may lack the wrapper, or the module. Behind a wildcard, a level may be all that selects the tensors.
+    fixed = re.split(r"[*?[]", pattern)[0]
+    shorter = (start + pattern.removeprefix(fixed) for start in without_levels(fixed))
+    return next(filter(None, (_plain_matches(layout, each) for each in shorter)), [])
+
+
+def _plain_matches(layout: Layout, pattern: str) -> list[str]:
+    return [entry.name for entry in layout.entries if fnmatchcase(entry.name, pattern)]
 
 
 def layers_of(layout: Layout) -> dict[str, frozenset[str]]:

@@ -27,7 +27,8 @@ from p2pfl.learn.module_state import ModuleState, Writes, memory_of
 from p2pfl.modules.names import named_tensors
 
 __all__ = [
-    "HALF_TYPES", "Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "is_same", "tensors_of", "watched",
+    "HALF_TYPES", "Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "is_same", "keep_local",
+    "tensors_of", "undone", "watched", "widen",
 ]  # fmt: skip
 
 Kind = Literal["trained", "averaged", "local", "constant"]
@@ -35,6 +36,7 @@ Kind = Literal["trained", "averaged", "local", "constant"]
 HALF_TYPES = (torch.bfloat16, torch.float16)
 
 _DECIDED = "_p2pfl_kinds"  # the attribute of a layer with the kinds of its tensors, by key
+_BUILT_AS = "_p2pfl_types"  # the attribute of a layer with the types that its widened tensors had, by key
 _SAMPLE = 4096  # elements of a constant that are compared, at least
 _HUGE = 1e37  # counts as infinite: sums of a mask with `torch.finfo().min` overflow
 _EXACT = 2**24  # float32 has all integers up to this one
@@ -56,6 +58,11 @@ class ModelTensor(NamedTuple):
         found: Tensor | None = getattr(self.layer, self.key, None)
         return found
 
+    @property
+    def as_built(self) -> Tensor:
+        """The values in the type that they had before `widen`."""
+        return self.tensor.detach().to(vars(self.layer).get(_BUILT_AS, {}).get(self.key, self.tensor.dtype))
+
 
 def tensors_of(module: nn.Module, course: Collection[str] | None = None) -> list[ModelTensor]:
     """All parameters, then all buffers. A tensor that several layers share appears once, under its first name.
@@ -74,6 +81,18 @@ def tensors_of(module: nn.Module, course: Collection[str] | None = None) -> list
 def exchanged(tensors: Collection[ModelTensor]) -> list[ModelTensor]:
     """Those of the tensors that are in the vector, in its order."""
     return [each for kind in ("trained", "averaged") for each in tensors if each.kind == kind]
+
+
+def widen(each: ModelTensor) -> None:
+    """Make a bfloat16 or float16 tensor float32. It stays the same object."""
+    if each.tensor.dtype in HALF_TYPES:
+        vars(each.layer).setdefault(_BUILT_AS, {})[each.key] = each.tensor.dtype
+        each.tensor.data = each.tensor.data.float()
+
+
+def keep_local(each: ModelTensor) -> None:
+    """Take a buffer out of the vector and out of the constants."""
+    vars(each.layer).setdefault(_DECIDED, {})[each.key] = "local"
 
 
 def _kind(each: ModelTensor) -> Kind:
@@ -151,6 +170,17 @@ def watched(module: nn.Module, *, noised: bool = False) -> Iterator[ModuleState]
             each.tensor.data = before
         if kind == "trained":
             each.tensor.requires_grad_()  # a forward may freeze a part for some time
+
+
+@contextmanager
+def undone(module: nn.Module) -> Iterator[None]:
+    """Undo the block's changes to a module, as `watched` does, but decide nothing."""
+    before = {layer: dict(vars(layer).get(_DECIDED, {})) for layer in module.modules()}
+    with watched(module):
+        yield
+    for layer, kinds in before.items():
+        if _DECIDED in vars(layer):
+            vars(layer)[_DECIDED] = kinds
 
 
 def _observed(each: ModelTensor, memory: Tensor, first: Tensor | None, writes: Writes) -> Kind:

@@ -34,6 +34,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.subset import Pieces
 from p2pfl.learn.tasks.task import Task, WrappedTask
 from p2pfl.learn.tasks.texts import RestoringTask, tokens_of
+from p2pfl.modules.names import bare
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
@@ -158,7 +159,8 @@ class SummaryContrast(WrappedTask):
         self._texts, self._others, self._near, self._weight = texts, torch.cat((near, far)), len(near), weight
 
     def outputs(self, module: Any, batch: Batch) -> Any:
-        return self.inner.outputs(module, batch), module.summary(self._texts.to(batch.targets.device))
+        layers: Any = bare(module)
+        return self.inner.outputs(module, batch), layers.summary(self._texts.to(batch.targets.device))
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
         own, summaries = outputs
@@ -169,7 +171,7 @@ class SummaryContrast(WrappedTask):
 
 def _summaries(params: Tensor, model: Model, texts: Tensor) -> Tensor:
     """A model's summaries of some texts, without gradients."""
-    module: Any = model.module
+    module: Any = bare(model.module)
     try:
         with model.using(params, training=False, seed=0), torch.no_grad():
             found: Tensor = module.summary(texts).reshape(len(texts) * module.width)
@@ -198,7 +200,7 @@ class StagedTraining(Partial):
     def _task(self, learner: Learner, summaries: Tensor, round: int) -> Task | None:
         """The task of a round; None: the model's own."""
         settings, task = self._settings, learner.model.task
-        module: Any = learner.model.module
+        module: Any = bare(learner.model.module)
         if round < settings.assign_rounds:
             return RestoringTask(task, module.vocabulary, whole=bool(seed_of(learner.seed, "objective", round) % 2))
         if self._texts is None:
@@ -219,7 +221,7 @@ def _check(learner: Learner, settings: AtcSettings) -> None:
     """Raise ConfigError if the model lacks what a stage needs, or if the examples are no texts."""
     for option, needs in (("assign_rounds", ("vocabulary", "fill", "restore")), ("contrast", ("width", "summary"))):
         if getattr(settings, option):
-            lacks = ", ".join(name for name in needs if not hasattr(learner.model.module, name))
+            lacks = ", ".join(name for name in needs if not hasattr(bare(learner.model.module), name))
             require(not lacks, f"course.{option} is set, but the model has no {lacks}; take model encoder-decoder")
     if settings.assign_rounds and learner.shard:
         tokens_of(learner.shard.batch(learner.shard.indices[:1]))
@@ -234,7 +236,7 @@ def _atc(learner: Learner, settings: AtcSettings) -> Strategy:
     texts, summary = None, 0
     if settings.contrast:
         assert public is not None, "the algorithm requires them"
-        module: Any = model.module
+        module: Any = bare(model.module)
         texts = tokens_of(public.batch(public.indices[:_COMMON]))
         summary = len(texts) * module.width
         down = Payload(model, params=go.numel, summaries=2 * (settings.nearest - 1) * summary)

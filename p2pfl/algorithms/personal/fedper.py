@@ -28,6 +28,7 @@ from torch import nn
 from p2pfl.bounds import bounded
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
+from p2pfl.modules.paths import plain_layers
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
@@ -74,7 +75,7 @@ def last_layers(model: Model, count: int) -> frozenset[str]:
 
 
 def _normalising(model: Model, settings: FedBnSettings) -> frozenset[str]:
-    layers = [name for name, module in model.module.named_modules() if isinstance(module, _NORMALISATION)]
+    layers = [name for name, module in plain_layers(model.module).items() if isinstance(module, _NORMALISATION)]
     names = [entry.name for entry in model.layout.entries if entry.name.rpartition(".")[0] in layers]
     return private_of(model, settings.name, settings.private, names)
 

@@ -31,6 +31,7 @@ from p2pfl.data.dataset import Batch, Shard
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.model import Model
 from p2pfl.learn.tasks.task import LOSSES, Task, WrappedTask
+from p2pfl.modules.paths import tensor_paths
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -81,7 +82,9 @@ class FocusedTask(WrappedTask):
         self._settings = settings
         self._as_targets = _as_targets(model.task) if settings.vat else lambda outputs: outputs
         views = model.layout.views(received.clone() if model.writes else received)
-        self._received = {f"module.{each.name}": view for each, view in zip(model.layout.entries, views, strict=True)}
+        paths = tensor_paths(model.module)
+        pairs = zip(model.layout.entries, views, strict=True)
+        self._received = {f"module.{paths[entry.name]}": view for entry, view in pairs}
         self._seed = 0  # of the latest batch
 
     def batch(self, shard: Shard, rows: Tensor, seed: int | None) -> Batch:

@@ -151,6 +151,8 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None, notes: 
     start = _start(options, where)
     check_config(options.config, checkpoints=start.standing.every > 0)
     setup = prepare(options.config)
+    if start.standing.former_names:
+        setup = setup.with_former_names()
     _check(options, setup)
     display = Display(as_json=options.json, total=options.config.course.rounds, verbose=options.verbose)
     missing = MissingLines(display.line)

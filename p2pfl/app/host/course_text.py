@@ -22,7 +22,9 @@ from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.sums.vectors import vector_hash
 
-__all__ = ["check_model", "draft_of", "expected_by", "first_model", "read_course", "text_of", "withheld_start"]
+__all__ = [
+    "check_model", "draft_of", "expected_by", "first_model", "named_as_in", "read_course", "text_of", "withheld_start",
+]  # fmt: skip
 
 
 def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
@@ -61,6 +63,16 @@ def text_of(setup: Setup, hub: str, run: str, kind: DataSchema) -> CourseText:
     if setup.config.shape.is_hubless:
         course = replace(course, first=vector_hash(setup.model.initial.numpy()))
     return replace(course.describing(kind), shape=setup.model.layout.digest, public=_public(setup))
+
+
+def named_as_in(course: CourseText, setup: Setup) -> Setup:
+    """The setup with the former names of its wrapped module, if an earlier release has written the course with them."""
+    former = setup.with_former_names(warns=False)
+    if former is setup:
+        return setup
+    started = bool(course.terms.model_start)
+    is_former = (course.shape, course.frozen) == (former.model.layout.digest, _unsent(former, started=started))
+    return setup.with_former_names() if is_former else setup
 
 
 def check_model(setup: Setup, course: CourseText) -> None:

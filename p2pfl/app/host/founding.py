@@ -25,7 +25,7 @@ from p2pfl.app.host.joining.pooled_statistics import DataOffers, JointPreparatio
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun, left_behind
 from p2pfl.app.host.joining.seats import SeatAllocator, claim_seat, hub_seat
 from p2pfl.app.host.joining.steps import Seated
-from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun
+from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun, named_as_begun
 from p2pfl.app.host.service.network_access import directions, offer
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
@@ -81,6 +81,7 @@ class Founder:
         if setup is None or (like is None and not setup.has_external_model and self.site.is_raw(setup)):
             draft = replace(draft_of(config, own.hub or self.node.id, run), trial=self.options.trial)
             return await self._found_with_others(config, setup, Seated(draft, own, before))
+        setup = await asyncio.to_thread(named_as_begun, setup, before)
         enrolled = await self.opener.enrolled(seated := await self.opener.seated(setup, run, own, before), setup)
         if hubless or self.site.data.of_job is not None:
             await store_course(enrolled.kept.journal, seated.course)
@@ -146,6 +147,7 @@ class Founder:
         async def finish(kind: DataSchema, whose: str, setup: Setup | None = None) -> CourseText:
             nonlocal enrolled
             setup = setup or await self.site.read(config, seat, ExpectedSchema(kind, whose), blank=raw is None, raw=raw)
+            setup = await asyncio.to_thread(named_as_begun, setup, seated.before)
             course = await self.opener.announced(setup, draft.hub, draft.run, kind)
             ready = await self.opener.enrolled(seated.completed(course), setup)
             await store_course(kept.journal, course)

@@ -13,7 +13,7 @@ from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, every_setting, from_mapping, seat_tables, to_mapping
 from p2pfl.app.course.identity import differences
-from p2pfl.app.host.course_text import check_model, expected_by
+from p2pfl.app.host.course_text import check_model, expected_by, named_as_in
 from p2pfl.app.host.joining.description import describe_data, refuse_older_hub
 from p2pfl.app.host.joining.driver import JoiningSite
 from p2pfl.app.host.joining.first_model import (
@@ -135,6 +135,7 @@ class _DataHost(_Host):
             other, whose = linked[0].id, linked[0].label
         for name in await different_sources(self.node, other, config):
             self.policy.warn(f"{name} differs from that of {whose}, so results may differ; use the same file on all")
+        setup = await asyncio.to_thread(named_as_in, course, setup)
         await asyncio.to_thread(check_model, setup, course)
         return await self.opener.enrolled(seated, setup)
 

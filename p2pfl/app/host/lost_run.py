@@ -116,7 +116,10 @@ class LostRun:
         if (empty := begun(options, node.id, self._hash)) is not None:
             write_mark(empty.path, replace(empty.mark, ended=True))
         is_closed = not course.terms.all_give_seats
-        mark = RunMark(course.run, course.hash, node.id, seat, grant=grant, former_tiers=False, lost_votes=is_closed)
+        mark = RunMark(
+            course.run, course.hash, node.id, seat, grant=grant, lost_votes=is_closed, former_tiers=False,
+            former_names=False,
+        )  # fmt: skip
         kept = begin(options, with_addresses(node, self._founder.policy.marked(mark)), to_mapping(self._config))
         agreed = read_course(course, (*options.code, self._config.course.name)).data
         with kept.folder:

@@ -18,7 +18,7 @@ from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.host.changed_data import record_rows
-from p2pfl.app.host.course_text import first_model, read_course, text_of
+from p2pfl.app.host.course_text import first_model, named_as_in, read_course, text_of
 from p2pfl.app.host.joining.driver import Joiner, OwnCode
 from p2pfl.app.host.joining.first_model import has_first, store_first
 from p2pfl.app.host.joining.offers import CourseText, stored_text
@@ -39,7 +39,7 @@ from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import as_options
 from p2pfl.privacy.account import Account
 
-__all__ = ["Enrolled", "RunOpener", "as_begun", "load_training"]
+__all__ = ["Enrolled", "RunOpener", "as_begun", "load_training", "named_as_begun"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +195,16 @@ def as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any]
     agreement = Agreement.of(before.journal) or older
     data = replace(config.data, standardise=agreement.standardise, prepare=agreement.prepare)  # type: ignore[arg-type]  # DataSpec checks it
     return replace(config, data=data), ExpectedSchema(agreement.kind, "the hub") if agreement.kind.shape else None
+
+
+def named_as_begun(setup: Setup, before: StoredRun | None) -> Setup:
+    """The setup with the names of tensors that the run began with. It takes long for a large wrapped model."""
+    if before is None:
+        return setup
+    course = stored_text(before.journal)
+    if course is not None and not course.draft:
+        return named_as_in(course, setup)
+    return setup.with_former_names() if before.mark.former_names else setup
 
 
 async def load_training(shape: CourseShape) -> None:

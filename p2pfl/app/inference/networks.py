@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -39,7 +38,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.graphs.links import links_of
 from p2pfl.data.specs import is_import_path
-from p2pfl.errors import require
+from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.learn.columns.joint_metrics import joint_metrics
 from p2pfl.learn.evaluation.answers import check_language_metrics
 from p2pfl.learn.evaluation.evaluate import evaluate
@@ -48,6 +47,7 @@ from p2pfl.learn.evaluation.outputs import outputs_for
 from p2pfl.learn.model import Model
 from p2pfl.learn.models.pretrained import check_texts
 from p2pfl.learn.specs import OF_ANSWERS, MetricsSpec
+from p2pfl.learn.subset import matching
 
 __all__ = ["trained_predictor"]
 
@@ -180,7 +180,18 @@ class _NetworkPredictor(Predictor):
         return len(y), {"loss": float(trained.model.loss(outputs, y)), **own}
 
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
-        return network_files(open_run(self.folder, self.code, self.seat), formats, replace(self, probing=True).predict)
+        trained = _with_known_means(open_run(self.folder, self.code, self.seat))
+        return network_files(trained, formats, replace(self, probing=True).predict)
+
+
+def _with_known_means(trained: TrainedModel) -> TrainedModel:
+    """The model with the means that fill empty cells; without any, and with a note, if hidden ones cannot be read."""
+    try:
+        means = dict(trained.inputs.means)
+    except ConfigError as error:
+        tell_notes([f"the exported model gives NaN for a row with an empty number: {error}"])
+        means = {}
+    return replace(trained, inputs=replace(trained.inputs, means=means))
 
 
 def _read(source: str, trained: TrainedModel) -> Dataset:
@@ -211,9 +222,13 @@ def outputs_by_user(trained: TrainedModel, x: Tensor) -> Tensor:
 
     If only the vectors of items stay at the clients, it is the client that has the item's ratings.
     """
-    setup, patterns = prepared_again(trained.folder, trained.config), trained.config.shape.settings.private
-    names = (name for name, _, _ in trained.model.layout.schema)
-    private = {name.partition(".")[0] for name in names if any(fnmatchcase(name, each) for each in patterns)}
+    try:
+        setup = prepared_again(trained.folder, trained.config)
+    except UserError as error:
+        why = "only the ratings of the run tell which client has each user"
+        raise ConfigError(f"{why}: {error}; run this where they are, or choose a client with --seat") from error
+    patterns = trained.config.shape.settings.private
+    private = {name.partition(".")[0] for name in matching(trained.model.layout, patterns)}
     column, things = (1, "items") if "item" in private and "user" not in private else (0, "users")
     known, asked = setup.dataset.x[:, column], x[:, column].tolist()
     homes = {each: seat for seat, shard in setup.shards.items() for each in set(known[shard.indices].tolist())}

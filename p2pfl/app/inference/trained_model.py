@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -31,17 +31,22 @@ from p2pfl.app.inference.table_module import TableModule
 from p2pfl.app.inference.table_run import has_table_result, open_table_run
 from p2pfl.app.inference.tokenizer_batches import TokenizerBatches, with_tokenizer_padding
 from p2pfl.app.runs.run_folder import read_mark
+from p2pfl.compute.modes import default_modes
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
+from p2pfl.data.names import columns_of
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, OwnExport
 from p2pfl.errors import ConfigError, UserError, require
+from p2pfl.learn.checkpointed_buffers import lost_buffers
 from p2pfl.learn.gradients import carry_hooks
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.module_state import computed
 from p2pfl.learn.params import attach
 from p2pfl.learn.start import unsettled
+from p2pfl.learn.tensor_kinds import tensors_of
+from p2pfl.modules.paths import plain_keys
 from p2pfl.tables.vertical.column_noise import noise_sizes
 
 __all__ = [
@@ -50,6 +55,7 @@ __all__ = [
 ]  # fmt: skip
 
 _MEND = "use the file of this run, and the code that the model had then"
+_THERE = "run this command where they are"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -111,10 +117,16 @@ def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> Mo
     if dataset.fills or dataset.pooled_rows:  # all sites have these statistics
         return ModelInputs(kind, means=dict(zip(dataset.features, dataset.fills, strict=True)))
     fills = config.data.missing == "fill"
-    if hides_statistics(config) and (dataset.standardised is not None or fills) and not whole:
-        return ModelInputs(kind, hidden=True)
     means = _means(dataset) | {name: change.mean for name, change in dataset.changes.items()} if fills else {}
+    has_means = fills and (bool(means) or _has_numbers(ModelInputs(kind)))
+    if hides_statistics(config) and (dataset.standardised is not None or has_means) and not whole:
+        return ModelInputs(kind, hidden=True)
     return ModelInputs(kind, dataset.standardised, means, changes=dict(dataset.changes))
+
+
+def _has_numbers(inputs: ModelInputs) -> bool:
+    """Whether the examples are a table with a column of numbers. Texts and categories have no means."""
+    return not all(columns_of(inputs.kind.features, inputs.columns).values())
 
 
 def _means(dataset: Dataset) -> dict[str, float]:
@@ -126,6 +138,7 @@ def _means(dataset: Dataset) -> dict[str, float]:
     return {name: mean for name, mean in zip(dataset.features, means, strict=True) if name in numbers}
 
 
+@default_modes()
 def open_run(folder: Path, code: Collection[str] = (), seat: int | None = None) -> TrainedModel:
     """Open the final model of a run folder. `code`: names in its course that may be imported, opened or downloaded.
 
@@ -221,13 +234,15 @@ def read_weights(model: Model, path: Path, prefix: str = "") -> Tensor:
     """
     flat, layout = model.initial.clone(), model.layout
     with weights_file(path) as file:
-        there = {name.removeprefix(prefix) for name in file.keys() if name.startswith(prefix)}  # noqa: SIM118 - `file` cannot be iterated
-        odd = sorted((there ^ {entry.name for entry in layout.entries}) - unsettled(model.module))
+        keys = [name.removeprefix(prefix) for name in file.keys() if name.startswith(prefix)]  # noqa: SIM118 - `file` cannot be iterated
+        there = plain_keys(keys, {each.name for each in tensors_of(model.module)})
+        optional = unsettled(model.module) | lost_buffers(model.module, there)
+        odd = sorted((there.keys() ^ {entry.name for entry in layout.entries}) - optional)
         require(not odd, f"{path} and the model of the course differ in {', '.join(odd[:3])}; {_MEND}")
         for entry, view in zip(layout.entries, layout.views(flat), strict=True):
             if entry.name not in there:
                 continue
-            found = file.get_tensor(prefix + entry.name)
+            found = file.get_tensor(prefix + there[entry.name])
             shape = tuple(found.shape)
             differs = f"{path}: {entry.name} has shape {shape}, but the model needs {entry.shape}"
             require(shape in (entry.shape, entry.shape or (1,)), f"{differs}; {_MEND}")
@@ -238,18 +253,60 @@ def read_weights(model: Model, path: Path, prefix: str = "") -> Tensor:
 def inputs_in(folder: Path, config: Config[Any]) -> Mapping[str, ModelInputs]:
     """What the run's model needs to know of its data.
 
-    If the folder does not tell, the data of the course are read again. Raises ConfigError if they are gone.
+    The data of the course are read again only for what the folder lacks: at once for a scale that the course hides, and
+    at the first empty cell for hidden means. Raises ConfigError if they are needed at once, and are gone.
     """
     stored = read_inputs(folder)
-    if stored and not any(part.hidden for part in stored.values()):
-        return stored
-    why = "leaves out statistics of its data, because the course hides them" if stored else f"has no {INPUTS}"
+    if not stored:
+        return _read_again(folder, config, f"has no {INPUTS}", _THERE)
+    hidden = [name for name, part in stored.items() if part.hidden]
+    if any(_scales_by_statistics(config, name) for name in hidden):
+        why = "leaves out the means and deviations that scale its inputs, because the course hides them"
+        return _read_again(folder, config, why, f"{_THERE}, or use the model that p2pfl export writes there")
+    for name in hidden:
+        if _has_numbers(stored[name]):  # earlier releases also marked texts and categories as hidden
+            stored[name] = replace(stored[name], means=_HiddenMeans(folder.absolute(), config, name))
+    return stored
+
+
+def _scales_by_statistics(config: Config[Any], name: str) -> bool:
+    """Whether the inputs with this key in data.json are scaled by statistics of a node's own data."""
+    if ALGORITHMS[config.course.name].party_model is not None:
+        return True
+    data = config_of(config, None if name == WHOLE else int(name)).data
+    return data.standardise is True and not data.ranges
+
+
+def _read_again(folder: Path, config: Config[Any], why: str, mend: str) -> dict[str, ModelInputs]:
+    """The inputs with all statistics, from the data of the course. Raises ConfigError if they are gone."""
     try:
         setup = prepared_again(folder, config)
     except UserError as error:
-        again = f"so the data of the course have to be read again: {error}"
-        raise ConfigError(f"{folder} {why}, {again}; run this command where they are") from error
+        raise ConfigError(f"{folder} {why}, so the data of the course have to be read again: {error}; {mend}") from error
     return inputs_of(setup, whole=True)
+
+
+class _HiddenMeans(Mapping[str, float]):
+    """The means that fill empty cells, if the course hides them. The first use reads them, or raises ConfigError."""
+
+    def __init__(self, folder: Path, config: Config[Any], name: str) -> None:
+        self._folder = folder
+        self._config = config
+        self._name = name
+
+    @cached_property
+    def _means(self) -> Mapping[str, float]:
+        why = "leaves out the means that fill empty cells, because the course hides them"
+        return _read_again(self._folder, self._config, why, f"fill the cells, or {_THERE}")[self._name].means
+
+    def __getitem__(self, column: str) -> float:
+        return self._means[column]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._means)
+
+    def __len__(self) -> int:
+        return len(self._means)
 
 
 def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:
@@ -257,6 +314,7 @@ def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:
     return x if scaling is None else scaling.apply(x)
 
 
+@default_modes()
 def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = None) -> nn.Module:
     """The trained model of a run folder, as a torch module in evaluation mode.
 
@@ -264,7 +322,7 @@ def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = 
     and predicts numbers in the units of the label. `code`: names in a course from elsewhere that may be imported, such
     as "./my_model.py:Net"; `seat`: load the model of this node of a simulation, for algorithms that give each a model
     of its own. The model of a method on tables, such as `boost`, takes only data frames. A model of texts takes what
-    its tokenizer returns, as in `model(**batch)`. Raises ConfigError.
+    its tokenizer returns, as in `model(**batch)`. The module is on the CPU. Raises ConfigError.
 
         model = p2pfl.load_run("runs/mine")
         model(x).argmax(1)
@@ -313,7 +371,9 @@ def _encode_first(spec: DataSpec, inputs: ModelInputs, module: nn.Module, given:
         return given
     from p2pfl.app.course.building.new_rows import frame_features  # noqa: PLC0415 - loads polars
 
-    return frame_features(given[0], spec, inputs), *given[1:]
+    with default_modes():
+        features = frame_features(given[0], spec, inputs)
+    return features.to(next(module.parameters(), features).device), *given[1:]
 
 
 def _scale_first(scaling: Scaling, module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:

@@ -99,6 +99,7 @@ class RunMark:
     is_last_trial: bool = False
     former_tiers: bool = True  # whether it trains in the tiers of 0.2.0, as a run does whose run.json lacks this field
     lost_votes: bool = False  # whether this seat of a closed elected course may have voted before this folder was made
+    former_names: bool = True  # whether an earlier release made the folder; see `Setup.with_former_names`
 
     @property
     def is_first(self) -> bool:

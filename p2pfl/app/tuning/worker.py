@@ -74,6 +74,8 @@ def run_trial(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
         if start.standing.round >= task.rounds:  # the process was killed after the checkpoint but before its answer
             return [Round(**row) for row in folder.earlier]
         setup = prepare(from_mapping(task.course))
+        if start.standing.former_names:
+            setup = setup.with_former_names()
 
         def tell(done: Round) -> None:
             folder.metrics(**asdict(done))

@@ -5,6 +5,7 @@ Each host judges by its own trainings and its own rows. Nothing leaves it.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -28,6 +29,9 @@ from p2pfl.offload import offload
 
 __all__ = ["Divergence", "Models", "Soundness"]
 
+log = logging.getLogger("p2pfl.app")
+
+_PROBED = 1024  # the last weights, which are compared first
 _BATCHES = 4  # a model is broken if it fails on so many, so that one extreme row does not condemn it
 _MAX_ROWS = 32  # of a batch
 _MAX_MODELS = 100  # that are examined, if each seat has its own
@@ -55,6 +59,7 @@ class Soundness:
         self.is_personal = seat is None and (self._shape.has_personal_models or setup.variants is not None)
         """Whether the result is a model for each seat."""
         self._personal: dict[int, TrainingWatch] = {}
+        self._has_warned = False  # of an update that is zero
 
     def on(self, seat: int, compute: Compute) -> Compute:
         """Wrap the compute of a seat, to watch its trainings. The site's own code reports to `watch` itself."""
@@ -113,6 +118,24 @@ class Soundness:
             self.watch.count(seat, job.round, is_finite=is_finite)
             if is_finite:
                 self._offer(seat, job, result.loss)
+                await self._warn_if_unchanged(seat, job, result)
+
+    async def _warn_if_unchanged(self, seat: int, job: FitJob, result: FitResult) -> None:
+        """Warn once of a training that has changed no weight. In a masked sum, nobody else can notice it."""
+        if self._has_warned:
+            return
+        count = job.model.layout.trainable_numel
+        probed = min(count, _PROBED)
+        if not result.params[count - probed : count].equal(job.params[count - probed : count]):
+            return
+        is_unchanged = await offload(count, result.params[:count].equal, job.params[:count])
+        if is_unchanged and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "the update of seat %d in round %d is exactly zero; check that the learning rate (%g) is large enough, "
+                "and that the model computes with its own parameters, not with copies of them",
+                seat, job.round + 1, job.spec.rate(job.round),
+            )  # fmt: skip
 
     def _offer(self, seat: int, job: FitJob, loss: float) -> None:
         """Offer the model from which a training has started to the watches that it fits."""

@@ -16,6 +16,7 @@ from p2pfl.errors import ComputeError
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.model import LOSSES, Model
 from p2pfl.learn.prototypes import record_inputs
+from p2pfl.modules.paths import layer_named
 
 __all__ = ["Outputs", "evaluated_batches", "joined", "on_host", "outputs_for", "predictions_of"]
 
@@ -49,7 +50,7 @@ def outputs_for(
     params = params if training is None else params.clone()  # a training changes running statistics
     with model.using(params, training=training is not None, seed=seed), torch.no_grad(), ExitStack() as hooks:
         if features:
-            hooks.enter_context(record_inputs(model.module.get_submodule(features), seen))
+            hooks.enter_context(record_inputs(layer_named(model.module, features), seen))
         for batch in batches:
             parts.append((on_host(model.task.outputs(model.module, batch)), batch.targets.cpu()))
             if features and not seen:

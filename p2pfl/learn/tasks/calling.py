@@ -13,6 +13,8 @@ from torch import Tensor, nn
 from p2pfl.data.dataset import Batch
 from p2pfl.data.stores.fields import MASK
 from p2pfl.errors import ConfigError, needs_package
+from p2pfl.learn.half_weights import AutocastForward
+from p2pfl.modules.names import bare
 
 __all__ = ["WatchedFields", "call", "parameters_of", "refuse_unused"]
 
@@ -58,8 +60,10 @@ def _signature(function: Callable[..., Any], bound: bool) -> _Parameters:
 
 
 def parameters_of(module: nn.Module) -> _Parameters:
-    """The parameters of a module's `forward`."""
-    forward = module.forward
+    """The parameters of the bare module's `forward`."""
+    forward = bare(module).forward
+    if isinstance(forward, AutocastForward):
+        forward = forward.__wrapped__
     return _signature(getattr(forward, "__func__", forward), inspect.ismethod(forward))
 
 
@@ -72,10 +76,11 @@ def call(module: nn.Module, batch: Batch) -> Any:
     inputs = batch.inputs
     if isinstance(inputs, Tensor) or not isinstance(inputs, tuple | list | Mapping):
         return module(inputs)
-    taken = parameters_of(module)
-    if isinstance(module, _OWN_MASKS) and batch.optional:
+    inner = bare(module)
+    taken = parameters_of(inner)
+    if isinstance(inner, _OWN_MASKS) and batch.optional:
         raise ConfigError(
-            f"the examples have uneven lengths, and the masks of {type(module).__name__} mean something else than "
+            f"the examples have uneven lengths, and the masks of {type(inner).__name__} mean something else than "
             "those of padding; put it into a module of yours that passes ~NAME_mask as its key_padding_mask"
         )
     single = len(taken.names) == 1 and not taken.takes_more and not taken.takes_any
@@ -86,7 +91,7 @@ def call(module: nn.Module, batch: Batch) -> Any:
     if single and batch.graph and taken.names != ("x",):
         return module(_as_data(inputs))
     if single and taken.names[0] not in inputs:
-        alone = len(inputs) - len(batch.optional) == 1 and ("x" in inputs or isinstance(module, nn.Sequential))
+        alone = len(inputs) - len(batch.optional) == 1 and ("x" in inputs or isinstance(inner, nn.Sequential))
         return module(next(value for name, value in inputs.items() if name not in batch.optional) if alone else inputs)
     given = {
         name: value
@@ -115,7 +120,7 @@ def _in_order(module: nn.Module, inputs: Mapping[str, Any], taken: _Parameters, 
 def refuse_unused(module: nn.Module, fields: Iterable[str]) -> None:
     """Raise ConfigError if there are fields, which the module does not take."""
     if unused := list(fields):
-        forward = f"{type(module).__name__}.forward({', '.join(parameters_of(module).names)})"
+        forward = f"{type(bare(module)).__name__}.forward({', '.join(parameters_of(module).names)})"
         raise ConfigError(
             f"the examples have the field {', '.join(map(repr, unused))}, which {forward} does not use; use it in the "
             "model, or list it in data.drop"

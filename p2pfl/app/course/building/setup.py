@@ -181,6 +181,18 @@ class Setup:
 
         return former_tier(self.model, self.config.train) or tier
 
+    def with_former_names(self, *, warns: bool = True) -> Setup:
+        """The course as a release ran it that kept the levels of wrappers in the names of tensors.
+
+        `warns`: whether to warn of the buffers that it then does not average.
+        """
+        if not self.kind.shares_model or self.variants is not None:
+            return self
+        from p2pfl.learn.former_names import former_model  # noqa: PLC0415 - loads torch
+
+        model = former_model(self.model, warns=warns)
+        return self if model is self.model else replace(self, model=model)
+
     @property
     def layout(self) -> ArrayLayout:
         """The layout of a simulation's final model in its vector. If the model has parts, they follow each other."""

@@ -26,6 +26,7 @@ from p2pfl.learn.evaluation.metrics import check_metrics
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import Pieces, matching
 from p2pfl.learn.tensor_kinds import tensors_of
+from p2pfl.modules.paths import tensor_paths
 from p2pfl.rounds.learner import Variety
 
 __all__ = ["SeatVariants", "Variant", "read_variants", "suitable_metrics"]
@@ -210,8 +211,9 @@ def _compare(model: Model, shared: frozenset[str], general: Model, common: froze
         order = f"the shared tensor {name!r} comes before {other!r} here, and after it in [model]"
         require(name == other, f"{order}; declare the shared layers in the same order")
     frozen = {each.name: each.tensor for each in tensors_of(general.module) if each.kind == "constant"}
+    paths = tensor_paths(model.module)
     for each in tensors_of(model.module) if shared else ():
-        kept = any(fnmatchcase(each.name, pattern) for pattern in patterns or ())
+        kept = any(fnmatchcase(name, pattern) for name in (each.name, paths[each.name]) for pattern in patterns or ())
         if each.kind == "constant" and each.is_parameter and each.name in frozen and not kept:
             differs = f"the frozen tensor {each.name!r} differs from that of [model]"
             require(torch.equal(each.tensor, frozen[each.name]), f"{differs}; load the same weights in both")

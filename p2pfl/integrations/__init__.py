@@ -1,1 +1,1 @@
-"""Callbacks that make the trainers of other libraries clients of a course. Each module needs its library."""
+"""Callbacks that let the trainers of other libraries train in a group or a course. Each needs its library."""

@@ -1,29 +1,39 @@
-"""Exchanges weights with a course from within a trainer that has a loop of its own."""
+"""Exchanges weights with a group or a course from within a trainer that has a loop of its own."""
 
 from __future__ import annotations
 
+import atexit
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 from p2pfl.app.client.node_keywords import NodeKeywords
-from p2pfl.app.client.training_loop import Evaluate, Round, Rounds, join
-from p2pfl.errors import ConfigError, require
+from p2pfl.app.client.training_loop import Evaluate, join
+from p2pfl.errors import ConfigError, NoUpdates, require
+from p2pfl.group.group import BlockingGroup, Group
+from p2pfl.integrations.pace import Pace, PlannedRound, TrainerLength
+from p2pfl.integrations.runs import TrainerCourse, TrainerGroup, TrainerRun
 
 if TYPE_CHECKING:
     from torch import nn
 
-__all__ = ["Exchange"]
+__all__ = ["Exchange", "Peers"]
 
 log = logging.getLogger("p2pfl.app")
 
+Peers = Group | BlockingGroup | str | Sequence[str] | None
+
 
 class Exchange:
-    """The client of one training: `begin`, then `exchange` after each part of the training, then `end`."""
+    """A site's part in one training: `begin`, then `exchange` after each round's steps, then `end`.
+
+    Every rank of the site makes the same calls, and gets the same answers.
+    """
 
     def __init__(
         self,
-        peers: str | Sequence[str] | None,
+        peers: Peers,
         *,
         every_steps: int | None,
         model: nn.Module | None,
@@ -31,7 +41,7 @@ class Exchange:
         options: NodeKeywords,
     ) -> None:
         """`every_steps`: exchange after so many steps of the optimizer; None: after each epoch. `model`: the part of
-        the trainer's model that the course trains; None: all of it. For the others, see `join`.
+        the trainer's model that is shared; None: all of it. For the others, see `join`.
 
         Raises ConfigError.
         """
@@ -39,61 +49,148 @@ class Exchange:
             every_steps is None or every_steps > 0,
             f"every_steps is {every_steps}; it must be at least 1, or None to exchange after each epoch",
         )
+        if isinstance(peers, Group | BlockingGroup):
+            if options:
+                raise ConfigError(f"{min(options)} is an option of courses; with a group, give options to p2pfl.Group")
+            require(evaluate is None, "evaluate is an option of courses; with a group, let the trainer evaluate")
         self.every_steps = every_steps
+        self.planned: PlannedRound | None = None
+        """The round under way; None once the run is over."""
+        self._peers = peers
         self._model = model
-        self._join: Callable[[Any], Rounds] = lambda model: join(peers, model, evaluate=evaluate, **options)
-        self._rounds: Rounds | None = None
-        self._round: Round | None = None
+        self._evaluate = evaluate
+        self._options = options
+        self._run: TrainerRun | None = None
+        self._number: int | None = None  # of the round under way, from 0
+        self._length: TrainerLength
+        self._pace: Pace
+        self._sent = 0
+        self._counted = 0
 
-    def begin(self, model: nn.Module, processes: int, most: int | None, remedy: str) -> bool:
-        """Join, and load the weights of the first round. Returns whether the training can begin.
+    @property
+    def has_begun(self) -> bool:
+        """Whether this site is between `begin` and `end`."""
+        return self._run is not None
 
-        `processes`: how many train together. `most`: the number of exchanges after which the trainer ends, if it is
-        known; `remedy`: says how to raise it.
+    def begin(self, model: nn.Module, length: TrainerLength, step: int) -> None:
+        """Join, load the weights of the first round, and plan it. A trainer that starts over stays in its round.
+
+        `step`: the trainer's count. Raises NoUpdates if the run has rounds left, and the trainer no steps.
         """
-        if processes > 1:
-            raise ConfigError(f"{processes} processes train this model together; a client of a course must be one")
-        self.end()
-        self._rounds = self._join(model if self._model is None else self._model)
-        self._rounds.__enter__()
-        going_on = self._next()
-        if self._round is not None and most is not None:
-            left = self._round.rounds - self._round.number + 1
-            if most < left:
+        with self._leaving_on_error():
+            run = self._run or self._open(model, length)
+            self._length = length
+            self.planned = None
+            if self._number is None:
+                return
+            trains_all = isinstance(run, TrainerGroup)
+            self._pace = Pace(length, run.rounds, by_epoch=self.every_steps is None, trains_all=trains_all)
+            self.planned = self._pace.plan(self._number, step)
+            reach = self._pace.rounds_within_reach(step)
+            if reach == 0:
+                raise NoUpdates(
+                    f"the {run.kind} is in round {self._number + 1} of {run.rounds}, but the trainer has made all its "
+                    f"steps; raise {length.setting}, or do not resume from this checkpoint"
+                )
+            if reach is not None:
                 log.warning(
-                    "the course has up to %d more rounds, but this training ends after %d of them; %s. It ends with "
-                    "the course in any case",
-                    left, most, remedy,
+                    "the %s has up to %d more rounds, but this training ends after %d of them; raise %s. It ends with "
+                    "the %s in any case",
+                    run.kind, run.rounds - self._number, reach, length.setting, run.kind,
                 )  # fmt: skip
-        return going_on
 
-    def exchange(self, num_examples: int, metrics: Mapping[str, float]) -> bool:
-        """Send the weights, and load those of the next round, or the final ones. Returns whether to go on."""
-        if self._round is None:  # the course is over, but the trainer has taken further steps
-            self.load_result()
-            return False
-        self._round.done(num_examples, metrics)
-        return self._next()
+    def is_due(self, step: int, *, ends_epoch: bool) -> bool:
+        """Whether the round's steps have been made. Steps after the end of the run are undone after each epoch."""
+        if self.planned is None or self.planned.end is None:
+            return ends_epoch
+        return step >= self.planned.end
 
-    def load_result(self) -> None:
-        """If the course is over, give the model the final weights, whatever has been trained since."""
-        if self._rounds is not None and self._rounds.is_over:
-            self._rounds.load_result()
+    def exchange(self, step: int, examples: int, metrics: Mapping[str, float]) -> None:
+        """Send the weights. Then load those of the next round and plan it, or load the final ones.
+
+        `step`: the trainer's count. `examples`: those that all ranks have trained on in this round.
+        """
+        assert self._run is not None, "the training has begun"
+        with self._leaving_on_error():
+            if self._number is None:  # the run is over, but the trainer has taken further steps
+                self._run.load_newest()
+                return
+            self._counted += self._run.send(examples, metrics)
+            self._sent += 1
+            self._number = self._run.next_round()
+            self.planned = None
+            if self._number is not None:
+                self.planned = self._pace.plan(self._number, step)
 
     def load_newest(self) -> None:
-        """Give the model the final weights or, if the course is not over, those of the last exchange."""
-        if self._rounds is not None:
-            self._rounds.load_newest()
+        """Give the model the final weights or, if the run is not over, those of the last exchange. No round follows."""
+        if self._run is not None:
+            self._run.load_newest()
 
-    def end(self, error: BaseException | None = None) -> None:
-        """Leave the course. The model gets the final weights or, if it is not over, those of the last exchange."""
-        if error is None:
-            self.load_result()
-        rounds, self._rounds, self._round = self._rounds, None, None
-        if rounds is not None:
-            rounds.__exit__(None if error is None else type(error), error, None)
+    def end(self) -> None:
+        """Leave the run, with the weights of `load_newest`. Raises NoUpdates if none of its rounds has counted."""
+        run = self._run
+        if run is None:
+            return
+        with self._leaving_on_error():
+            run.load_newest()
+            self._check_counted(run)
+        if self._number is not None:
+            log.warning(
+                "the trainer has ended before round %d of %d of the %s; unless it was meant to stop early, raise %s "
+                "and start it again",
+                self._number + 1, run.rounds, run.kind, self._length.setting,
+            )  # fmt: skip
+        self._leave(None)
 
-    def _next(self) -> bool:
-        assert self._rounds is not None
-        self._round = next(self._rounds, None)
-        return self._round is not None
+    def fail(self, error: BaseException) -> None:
+        """Leave the run unfinished, so that the same program resumes it."""
+        self._leave(error)
+
+    def _open(self, whole: nn.Module, length: TrainerLength) -> TrainerRun:
+        model = whole if self._model is None else self._model
+        if isinstance(self._peers, Group | BlockingGroup):
+            self._run = TrainerGroup(self._peers, model, length)
+        else:
+            self._run = TrainerCourse(join(self._peers, model, evaluate=self._evaluate, **self._options))
+        self._sent = 0
+        self._counted = 0
+        self._run.enter()
+        atexit.register(self._leave_at_exit)
+        self._number = self._run.next_round()
+        return self._run
+
+    def _check_counted(self, run: TrainerRun) -> None:
+        if self._counted:
+            return
+        if self._sent:
+            raise NoUpdates(
+                f"none of this site's {self._sent} rounds has counted, so its training is not in the model; start it "
+                "together with the others, and see the warnings above"
+            )
+        if self._number is not None:
+            raise NoUpdates(
+                f"the trainer has ended without a step, while the {run.kind} is in round {self._number + 1} of "
+                f"{run.rounds}; give it training data, and check {self._length.setting}"
+            )
+
+    @contextmanager
+    def _leaving_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self._leave(error)
+            raise
+
+    def _leave_at_exit(self) -> None:
+        """The trainer has failed without a word to its callbacks. A later clean-up would wait for stopped threads."""
+        self._leave(SystemExit(1))
+
+    def _leave(self, error: BaseException | None) -> None:
+        run = self._run
+        self._run = None
+        self._number = None
+        self.planned = None
+        atexit.unregister(self._leave_at_exit)
+        if run is not None:
+            run.leave(error)

@@ -1,24 +1,25 @@
-"""Makes the `Trainer` of Lightning a client of a course.
+"""Lets the `Trainer` of Lightning train in a group or a course.
 
 from p2pfl.integrations.lightning import FederatedCallback
 
-Trainer(max_epochs=100, callbacks=[FederatedCallback("hub:7700")]).fit(model, loader)
+Trainer(max_epochs=100, callbacks=[FederatedCallback(p2pfl.Group(peers=HOSTS))]).fit(model, loader)
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.utilities.data import extract_batch_size
+from lightning.pytorch.utilities.data import _extract_batch_size, extract_batch_size
 
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate
-from p2pfl.integrations.exchange import Exchange
+from p2pfl.integrations.exchange import Exchange, Peers
+from p2pfl.integrations.pace import TrainerLength, step_scheduler
 
 if TYPE_CHECKING:
     from torch import nn
@@ -29,48 +30,46 @@ log = logging.getLogger("p2pfl.app")
 
 
 class FederatedCallback(Callback):
-    """Exchanges the model's weights with a course after each epoch, or after every so many steps.
+    """Exchanges the model's weights with a group or a course after each epoch, or after every so many steps.
 
     The exchange comes before the epoch's validation, so scores and checkpoints are both those of the common weights.
-    The optimizer and its schedule go on. The training ends with the course, and the model has the final weights. So
-    have `last.ckpt`, and the newest file of a `ModelCheckpoint` without a monitor.
+    The step count, the epoch and the schedules follow the run's rounds. The training ends with the run, and the model
+    has the final weights. So have `last.ckpt`, and the newest file of a `ModelCheckpoint` without a monitor.
     """
 
     def __init__(
         self,
-        peers: str | Sequence[str] | None = None,
+        peers: Peers = None,
         *,
         every_steps: int | None = None,
         model: nn.Module | None = None,
         evaluate: Evaluate | None = None,
         **options: Unpack[NodeKeywords],
     ) -> None:
-        """`every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
-        LightningModule that the course trains, if it is not all of it. For the others, see `p2pfl.join`.
+        """`peers`: a `Group`, which is entered for the training; one that you have entered; or the peers of a course.
+        `every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
+        LightningModule that is shared, if it is not all of it. The others are for courses; see `p2pfl.join`.
         """
         self._exchange = Exchange(peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options)
-        self._step = 0  # the one of the last exchange
-        self._examples = 0  # trained on since then
-        self._owes = False  # whether this epoch still needs its exchange
+        self._epoch_steps: int | None = None
+        self._counts_epochs = False  # in place of steps, if a round is an epoch of unknown length
+        self._examples = 0  # that this rank has trained on in the round
         self._has_warned = False
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._step, self._examples = trainer.global_step, 0
-        every, most = self._exchange.every_steps, None
-        if every is None and trainer.max_epochs not in (None, -1):
-            most = trainer.max_epochs - trainer.current_epoch
-        elif every is not None and trainer.max_steps != -1:
-            most = math.ceil((trainer.max_steps - trainer.global_step) / every)
-        going_on = self._exchange.begin(pl_module, trainer.world_size, most, "raise max_epochs or max_steps")
-        trainer.should_stop = trainer.should_stop or not going_on
+        self._epoch_steps = _epoch_steps(trainer)
+        has_epoch_rounds = self._exchange.every_steps is None
+        self._counts_epochs = has_epoch_rounds and self._epoch_steps is None and trainer.max_steps == -1
+        count = trainer.current_epoch if self._counts_epochs else trainer.global_step
+        self._exchange.begin(pl_module, self._length(trainer), count)
+        self._follow_round(trainer, count)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        self._examples += extract_batch_size(batch)
-        every = self._exchange.every_steps
-        self._owes = every is None
-        if every is not None and trainer.global_step - self._step >= every:
+        first_size = next(_extract_batch_size(batch), None)  # the public function warns if a batch has several sizes
+        self._examples += first_size or extract_batch_size(batch)
+        if not self._counts_epochs and self._exchange.is_due(trainer.global_step, ends_epoch=False):
             self._swap(trainer)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -85,7 +84,8 @@ class FederatedCallback(Callback):
             )
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self._owes:
+        is_due = self._counts_epochs or self._exchange.is_due(trainer.global_step, ends_epoch=True)
+        if self._examples and is_due:
             self._swap(trainer)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -96,20 +96,92 @@ class FederatedCallback(Callback):
             _save_last(checkpoint, trainer)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if not self._exchange.has_begun:  # Lightning skips the training if it has no steps left
+            self.on_train_start(trainer, pl_module)
         self._exchange.end()  # after `on_train_end`, in which callbacks that average put their own weights in
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
-        self._exchange.end(exception)
+        self._exchange.fail(exception)
+
+    def _length(self, trainer: Trainer) -> TrainerLength:
+        every = self._exchange.every_steps
+        has_max_epochs = trainer.max_epochs not in (None, -1)
+        has_max_steps = trainer.max_steps != -1
+        if self._counts_epochs:
+            epochs = trainer.max_epochs if has_max_epochs else None
+            return TrainerLength(epochs, 1, depends_on_data=False, setting="max_epochs")
+        limits = {}
+        if has_max_steps:
+            limits["max_steps"] = trainer.max_steps
+        if has_max_epochs and self._epoch_steps is not None:
+            limits["max_epochs"] = (trainer.max_epochs or 0) * self._epoch_steps
+        setting = min(limits, key=limits.__getitem__, default="max_epochs")
+        depends_on_data = has_max_steps if every is None else has_max_epochs
+        return TrainerLength(limits.get(setting), every or self._epoch_steps, depends_on_data, setting)
+
+    def _follow_round(self, trainer: Trainer, count: int) -> None:
+        """Move the step count, the epoch and the schedules on to the round that begins, or stop after the last."""
+        self._examples = 0
+        planned = self._exchange.planned
+        if planned is None:
+            trainer.should_stop = True
+        elif self._counts_epochs and planned.first > count:
+            _move_schedules(trainer, "epoch", count, planned.first)
+            trainer.fit_loop.epoch_progress.increment_by(planned.first - count)
+        elif not self._counts_epochs and planned.schedule > count:
+            _move_schedules(trainer, "step", count, planned.schedule)
+            _skip_steps(trainer, planned.first - count)
+            if self._epoch_steps is not None:
+                epochs_at = partial(_epochs_at, trainer, self._epoch_steps)
+                _move_schedules(trainer, "epoch", epochs_at(count), epochs_at(planned.schedule))
+                trainer.fit_loop.epoch_progress.increment_by(epochs_at(planned.first) - epochs_at(count))
 
     def _swap(self, trainer: Trainer) -> None:
         found = dict(trainer.callback_metrics)
         if trainer.validating:  # Lightning publishes the means of the epoch only after the validation
             found |= trainer.fit_loop.epoch_loop._results.metrics(on_step=False)["callback"]
         metrics = {name: value.item() for name, value in found.items()}
-        self._owes = False
-        going_on = self._exchange.exchange(self._examples, metrics)
-        trainer.should_stop = trainer.should_stop or not going_on
-        self._step, self._examples = trainer.global_step, 0
+        count = trainer.global_step
+        if self._counts_epochs:
+            count = trainer.fit_loop.epoch_progress.current.started
+        replicas = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1)
+        self._exchange.exchange(count, self._examples * replicas, metrics)
+        self._follow_round(trainer, count)
+
+
+def _epoch_steps(trainer: Trainer) -> int | None:
+    """None if the loader has no length, or the module steps its optimizers as it likes."""
+    batches = trainer.num_training_batches
+    if batches in (0, math.inf) or not trainer.lightning_module.automatic_optimization:
+        return None
+    return math.ceil(batches / trainer.accumulate_grad_batches)
+
+
+def _epochs_at(trainer: Trainer, epoch_steps: int, step: int) -> int:
+    """The whole epochs before a step. Those of the epoch under way do not count, since Lightning will end it."""
+    batches = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+    under_way = math.ceil(batches / trainer.accumulate_grad_batches) % epoch_steps
+    return (step - under_way) // epoch_steps
+
+
+def _skip_steps(trainer: Trainer, steps: int) -> None:
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        loop.automatic_optimization.optim_progress.optimizer.step.total.increment_by(steps)
+    else:
+        loop.manual_optimization.optim_step_progress.total.increment_by(steps)
+    loop._batches_that_stepped += steps  # the step that loggers show
+
+
+def _move_schedules(trainer: Trainer, interval: str, known: int, target: int) -> None:
+    """Move the schedulers that Lightning steps after each `interval`, and without a metric."""
+    module = trainer.lightning_module
+    if not module.automatic_optimization:
+        return
+    for config in trainer.lr_scheduler_configs:
+        if config.interval == interval and not config.reduce_on_plateau:
+            step = partial(module.lr_scheduler_step, config.scheduler, None)
+            step_scheduler(config.scheduler, known // config.frequency, target // config.frequency, step)
 
 
 def _checkpoints(trainer: Trainer) -> list[ModelCheckpoint]:

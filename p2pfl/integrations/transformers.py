@@ -1,22 +1,27 @@
-"""Makes the `Trainer` of Hugging Face's transformers a client of a course.
+"""Lets the `Trainer` of Hugging Face's transformers train in a group or a course.
 
 from p2pfl.integrations.transformers import FederatedCallback
 
-Trainer(model, arguments, train_dataset=mine, callbacks=[FederatedCallback("hub:7700")]).train()
+Trainer(model, arguments, train_dataset=mine, callbacks=[FederatedCallback(p2pfl.Group(peers=HOSTS))]).train()
 """
 
 from __future__ import annotations
 
+import inspect
 import logging
-import math
-from collections.abc import Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Unpack
 
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from accelerate.utils.memory import should_reduce_batch_size
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments, optimization
+from transformers.trainer_utils import has_length
 
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate
-from p2pfl.integrations.exchange import Exchange
+from p2pfl.errors import UserError
+from p2pfl.integrations.exchange import Exchange, Peers
+from p2pfl.integrations.pace import TrainerLength, step_scheduler
 
 if TYPE_CHECKING:
     from torch import nn
@@ -25,29 +30,36 @@ __all__ = ["FederatedCallback"]
 
 log = logging.getLogger("p2pfl.app")
 
+_PARTS = ("_run_epoch", "_evaluate", "_finalize_training")  # all that a Trainer runs after `on_train_begin`
+_SCHEDULERS_BY_METRIC = (ReduceLROnPlateau, getattr(optimization, "GreedyLR", ReduceLROnPlateau))
+
 
 class FederatedCallback(TrainerCallback):
-    """Exchanges the model's weights with a course after each epoch, or after every so many steps.
+    """Exchanges the model's weights with a group or a course after each epoch, or after every so many steps.
 
     A checkpoint that is due between two exchanges waits for the next one, so every checkpoint has common weights. So
-    does an evaluation that chooses the best checkpoint. The optimizer and its schedule go on. The training ends with
-    the course, and the model has the final weights.
+    does an evaluation that chooses the best checkpoint. The step count and the schedule follow the run's rounds. The
+    training ends with the run, and the model has the final weights.
     """
 
     def __init__(
         self,
-        peers: str | Sequence[str] | None = None,
+        peers: Peers = None,
         *,
         every_steps: int | None = None,
         model: nn.Module | None = None,
         evaluate: Evaluate | None = None,
         **options: Unpack[NodeKeywords],
     ) -> None:
-        """`every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
-        trainer's model that the course trains, if it is not all of it. For the others, see `p2pfl.join`.
+        """`peers`: a `Group`, which is entered for the training; one that you have entered; or the peers of a course.
+        `every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
+        trainer's model that is shared, if it is not all of it. The others are for courses; see `p2pfl.join`.
         """
         self._exchange = Exchange(peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options)
-        self._step = 0  # the one of the last exchange
+        self._trainer: Any = None  # while it trains
+        self._epoch_steps: int | None = None
+        self._skipped_epochs = 0.0
+        self._step = 0  # at which the round has begun
         self._logged: dict[str, float] = {}  # since then
         self._owes_checkpoint = False
         self._owes_evaluation = False
@@ -55,35 +67,38 @@ class FederatedCallback(TrainerCallback):
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
-        self._step, self._logged = state.global_step, {}
+        self._stop_watching()
+        self._trainer = _calling_trainer()
+        self._skipped_epochs = 0.0
         self._owes_checkpoint = self._owes_evaluation = False
         if args.load_best_model_at_end:
             log.warning(
-                "load_best_model_at_end is set, but all sites end with the course's final model; this site's best "
+                "load_best_model_at_end is set, but all sites end with the run's final model; this site's best "
                 "round stays in trainer.state.best_model_checkpoint"
             )
-        every = self._exchange.every_steps
-        if every is None:
-            most, remedy = math.ceil(state.num_train_epochs - (state.epoch or 0)), "raise num_train_epochs"
-        else:
-            steps_left = state.max_steps - state.global_step
-            most, remedy = math.ceil(steps_left / every), "raise num_train_epochs or max_steps"
-        control.should_training_stop = not self._exchange.begin(more["model"], args.world_size, most, remedy)
+        self._epoch_steps = None
+        if has_length(loader := more["train_dataloader"]):
+            self._epoch_steps = self._trainer.set_initial_training_values(args, loader)[1]
+        self._exchange.begin(more["model"], self._length(args, state), state.global_step)
+        self._watch_for_errors()
+        self._follow_round(state)
+        control.should_training_stop = self._exchange.planned is None
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any) -> None:
-        every = self._exchange.every_steps
-        if every is not None and state.global_step - self._step >= every:
+        ends_epoch = (state.epoch or 0) % 1 == 0
+        state.epoch = (state.epoch or 0) + self._skipped_epochs  # the trainer has just set it from its own count
+        if self._exchange.is_due(state.global_step, ends_epoch=False):
             self._swap(args, state, control, more["train_dataloader"])
         else:
-            ends_epoch = (state.epoch or 0) % 1 == 0
-            exchange_follows = control.should_training_stop or (every is None and ends_epoch)
-            self._postpone(args, control, exchange_follows=exchange_follows)
+            is_due = self._exchange.is_due(state.global_step, ends_epoch=ends_epoch)
+            self._postpone(args, control, exchange_follows=control.should_training_stop or is_due)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any) -> None:
-        has_own_weights = state.global_step > self._step
-        if self._exchange.every_steps is None or (has_own_weights and control.should_training_stop):
+        if state.global_step == self._step:
+            return
+        if control.should_training_stop or self._exchange.is_due(state.global_step, ends_epoch=True):
             self._swap(args, state, control, more["train_dataloader"])
-        elif has_own_weights:
+        else:
             self._postpone(args, control, exchange_follows=False)
 
     def on_log(
@@ -93,7 +108,63 @@ class FederatedCallback(TrainerCallback):
             self._logged |= {name: value for name, value in (logs or {}).items() if isinstance(value, (int, float))}
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any) -> None:
+        self._stop_watching()
         self._exchange.end()
+
+    def _length(self, args: TrainingArguments, state: TrainerState) -> TrainerLength:
+        every = self._exchange.every_steps
+        has_max_steps = args.max_steps > 0
+        return TrainerLength(
+            steps=state.max_steps,
+            round_steps=every or self._epoch_steps,
+            depends_on_data=has_max_steps == (every is None),
+            setting="max_steps" if has_max_steps else "num_train_epochs",
+        )
+
+    def _watch_for_errors(self) -> None:
+        """The trainer tells callbacks nothing of an exception, and the other sites would wait for this one."""
+        trainer = self._trainer
+
+        def watched(part: Callable[..., Any]) -> Callable[..., Any]:
+            def run(*arguments: Any, **keywords: Any) -> Any:
+                try:
+                    return part(*arguments, **keywords)
+                except BaseException as error:
+                    self._stop_watching()
+                    starts_over = trainer.args.auto_find_batch_size and should_reduce_batch_size(error)
+                    if not starts_over:
+                        self._exchange.fail(error)
+                    raise
+
+            return run
+
+        for name in _PARTS:
+            setattr(trainer, name, watched(getattr(trainer, name)))
+
+    def _stop_watching(self) -> None:
+        if self._trainer is not None:
+            for name in _PARTS:
+                vars(self._trainer).pop(name, None)
+        self._trainer = None
+
+    def _follow_round(self, state: TrainerState) -> None:
+        """Move the step count, the epoch and the schedule on to the round that begins."""
+        planned = self._exchange.planned
+        if planned is not None and planned.schedule > state.global_step:
+            trainer = self._trainer
+            scheduler = trainer.lr_scheduler
+            if not isinstance(scheduler, _SCHEDULERS_BY_METRIC):
+                step_scheduler(scheduler, state.global_step, planned.schedule, scheduler.step)
+            skipped = planned.first - state.global_step
+            state.global_step = planned.first
+            trainer._globalstep_last_logged += skipped  # it divides its losses by the steps since these two
+            if hasattr(trainer, "_initial_global_step"):
+                trainer._initial_global_step += skipped
+            if self._epoch_steps is not None:
+                self._skipped_epochs += skipped / self._epoch_steps
+                state.epoch = (state.epoch or 0) + skipped / self._epoch_steps
+        self._step = state.global_step
+        self._logged = {}
 
     def _postpone(self, args: TrainingArguments, control: TrainerControl, *, exchange_follows: bool) -> None:
         """Keep the trainer from saving the site's own weights, and from choosing them as the best."""
@@ -105,15 +176,25 @@ class FederatedCallback(TrainerCallback):
 
     def _swap(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, loader: Any) -> None:
         steps = state.global_step - self._step
-        seen = steps * args.train_batch_size * args.gradient_accumulation_steps
+        seen = steps * args.train_batch_size * args.gradient_accumulation_steps * args.world_size
         if hasattr(loader.dataset, "__len__"):
             seen = min(seen, len(loader.dataset))  # the last batch of an epoch may be smaller
-        going_on = self._exchange.exchange(seen, self._logged)
-        self._step, self._logged = state.global_step, {}
+        self._exchange.exchange(state.global_step, seen, self._logged)
+        self._follow_round(state)
         control.should_save |= self._owes_checkpoint
         control.should_evaluate |= self._owes_evaluation
         self._owes_checkpoint = self._owes_evaluation = False
-        if not going_on:  # the trainer ends as it does after its own last step
+        if self._exchange.planned is None:  # the trainer ends as it does after its own last step
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
             control.should_evaluate |= args.eval_strategy == "steps"
+
+
+def _calling_trainer() -> Trainer:
+    """The trainer that is calling a hook. It passes callbacks only some of its parts."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if isinstance(trainer := frame.f_locals.get("self"), Trainer):
+            return trainer
+        frame = frame.f_back
+    raise UserError("FederatedCallback was called outside of a Trainer; pass it in Trainer(callbacks=[...])")

@@ -1,0 +1,133 @@
+"""Divides the steps of a trainer among the rounds of a run."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass
+
+__all__ = ["Pace", "PlannedRound", "TrainerLength", "step_scheduler"]
+
+
+@dataclass(frozen=True, slots=True)
+class TrainerLength:
+    """The length of a training, and of a round in it, in steps of the optimizer."""
+
+    steps: int | None
+    """None if the trainer has no end, or does not know it."""
+    round_steps: int | None
+    """None if a round is an epoch of unknown length."""
+    depends_on_data: bool
+    """Whether one is given in epochs and the other in steps, so that sites with unequal data count different rounds."""
+    setting: str
+    """The trainer's argument that makes it longer."""
+
+    @property
+    def rounds(self) -> int | None:
+        """The rounds that the trainer would make by itself."""
+        if self.steps is None or self.round_steps is None:
+            return None
+        return math.ceil(self.steps / self.round_steps)
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedRound:
+    """The steps of one round at this site."""
+
+    first: int
+    """The trainer's step count when the round begins."""
+    schedule: int
+    """The step of the learning-rate schedule then. It is beyond `first` if the run is too short for all steps."""
+    end: int | None = None
+    """The step count at the exchange; None if that comes at the end of the epoch."""
+
+
+class Pace:
+    """Gives each round its steps. The trainer only ever moves forward, since a loop cannot get its epochs back."""
+
+    def __init__(self, length: TrainerLength, rounds: int, *, by_epoch: bool, trains_all: bool) -> None:
+        """`rounds`: those of the run. `by_epoch`: whether a round of the usual length is an epoch. `trains_all`:
+        whether rounds grow until they cover all steps of the trainer.
+        """
+        self._length = length
+        self._rounds = rounds
+        self._by_epoch = by_epoch
+        self._trains_all = trains_all
+        self._is_fitted = length.depends_on_data and length.rounds not in (None, rounds)
+        self._origin_round = 0
+        self._origin_step = 0
+        self._number: int | None = None
+
+    def plan(self, number: int, step: int) -> PlannedRound:
+        """The steps of round `number`, counted from 0, for a trainer that has counted `step`."""
+        is_first = self._number is None
+        is_repeated = number == self._number
+        self._number = number
+        if self._length.round_steps is None:
+            return PlannedRound(step, step)
+        is_ahead = is_repeated or (is_first and step >= self._first_step(number + 1))
+        is_out_of_reach = self._length.steps is not None and self._first_step(number) >= self._length.steps
+        if is_ahead or is_out_of_reach:
+            self._origin_round = number
+            self._origin_step = step
+        first = max(step, self._first_step(number))
+        schedule = first
+        if self._is_fitted and self._has_step_for_each_round:
+            schedule = max(first, self._even_step(number))
+        if self._by_epoch and not self._is_even:
+            return PlannedRound(first, schedule)
+        return PlannedRound(first, schedule, max(first + 1, self._first_step(number + 1)))
+
+    def rounds_within_reach(self, step: int) -> int | None:
+        """The rounds for which a trainer at `step` has steps left; None if that is all of the run's, or unknown."""
+        steps = self._length.steps
+        if steps is None or self._length.round_steps is None or self._number is None:
+            return None
+        if step >= steps:
+            return 0
+        if self._first_step(self._rounds - 1) < steps:
+            return None
+        return math.ceil((steps - self._first_step(self._number)) / self._length.round_steps)
+
+    def _first_step(self, number: int) -> int:
+        if self._is_even:
+            return self._even_step(number)
+        return self._usual_step(number)
+
+    def _usual_step(self, number: int) -> int:
+        assert self._length.round_steps is not None, "only such rounds are planned"
+        return self._origin_step + (number - self._origin_round) * self._length.round_steps
+
+    def _even_step(self, number: int) -> int:
+        """The first step of a round if all rounds from the origin on share the trainer's remaining steps equally."""
+        assert self._length.steps is not None, "only then can they be shared"
+        steps = self._length.steps - self._origin_step
+        rounds = self._rounds - self._origin_round
+        return self._origin_step + (number - self._origin_round) * steps // rounds
+
+    @property
+    def _has_step_for_each_round(self) -> bool:
+        if self._length.steps is None:
+            return False
+        return self._length.steps - self._origin_step >= self._rounds - self._origin_round > 0
+
+    @property
+    def _is_even(self) -> bool:
+        """Whether the rounds give up their usual length, so that the trainer ends with the run."""
+        steps = self._length.steps
+        own_rounds = self._length.rounds
+        if steps is None or own_rounds is None or not self._has_step_for_each_round:
+            return False
+        if self._is_fitted and self._trains_all:
+            return True
+        is_set_too_short = own_rounds < self._rounds and not self._length.depends_on_data
+        return self._usual_step(self._rounds - 1) >= steps and not is_set_too_short
+
+
+def step_scheduler(scheduler: object, known: int, target: int, step: Callable[[], object]) -> None:
+    """Call `step` until a scheduler has made `target` steps. `known`: those so far, if it does not count them."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", r".*`lr_scheduler\.step\(\)`", UserWarning)  # of steps without the optimizer
+        for _ in range(getattr(scheduler, "last_epoch", known), target):
+            step()

@@ -1,0 +1,157 @@
+"""The rounds of a course and those of a group, in the one form that the callbacks use. Both count from 0 here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, Protocol
+
+from p2pfl.app.client.training_loop import Round, Rounds
+from p2pfl.errors import ConfigError, NoUpdates
+from p2pfl.group.blocking import BlockingRound
+from p2pfl.group.group import BlockingGroup, Group
+from p2pfl.integrations.pace import TrainerLength
+from p2pfl.modules.names import named_tensors
+from p2pfl.modules.shards import local_part, write_part
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+__all__ = ["TrainerCourse", "TrainerGroup", "TrainerRun"]
+
+
+class TrainerRun(Protocol):
+    """A run in which a trainer takes part. Call `leave` also if `enter` fails."""
+
+    kind: str
+    """The word for it in a sentence."""
+    rounds: int
+    """Their number, once one has begun."""
+
+    def enter(self) -> None:
+        """Wait for the other sites."""
+
+    def next_round(self) -> int | None:
+        """Load the weights of the next round, and return its number. After the last, load the final ones."""
+
+    def send(self, examples: int, metrics: Mapping[str, float]) -> bool:
+        """End the round with the model's weights. Returns whether they count, as far as this site can know."""
+
+    def load_newest(self) -> None:
+        """Load the newest common weights, in place of what has been trained since. No round follows."""
+
+    def leave(self, error: BaseException | None) -> None:
+        """End this site's part. After an `error`, the run stays unfinished."""
+
+
+class TrainerCourse:
+    """See `TrainerRun`."""
+
+    kind = "course"
+
+    def __init__(self, joined: Rounds) -> None:
+        self.rounds = 0
+        self._joined = joined
+        self._stack = ExitStack()
+        self._round: Round | None = None
+
+    def enter(self) -> None:
+        self._stack.enter_context(self._joined)
+
+    def next_round(self) -> int | None:
+        self._round = next(self._joined, None)
+        if self._round is None:
+            return None
+        self.rounds = self._round.rounds
+        return self._round.number - 1
+
+    def send(self, examples: int, metrics: Mapping[str, float]) -> bool:
+        assert self._round is not None, "a round has begun"
+        self._round.done(examples, metrics)
+        return True
+
+    def load_newest(self) -> None:
+        self._joined.load_newest()
+
+    def leave(self, error: BaseException | None) -> None:
+        _close(self._stack, error)
+
+
+class TrainerGroup:
+    """See `TrainerRun`. A `Group` is entered and left here; a `BlockingGroup` stays open."""
+
+    kind = "group"
+
+    def __init__(self, group: Group | BlockingGroup, model: nn.Module, length: TrainerLength) -> None:
+        """Raises ConfigError if the number of rounds does not follow from the trainer."""
+        if length.round_steps is None:
+            raise ConfigError(
+                "every_steps is missing, and the steps of an epoch are unknown, so a group cannot count its rounds; "
+                "pass every_steps to the callback"
+            )
+        if length.rounds is None:
+            raise ConfigError(
+                "max_steps is missing, and the trainer does not know its last step, so a group cannot count its "
+                "rounds; give the trainer max_steps"
+            )
+        self.rounds = length.rounds
+        self._given = group
+        self._model = model
+        self._needs_agreement = length.depends_on_data
+        self._stack = ExitStack()
+        self._loop: Iterator[BlockingRound[Any]] | None = None
+        self._round: BlockingRound[Any] | None = None
+        self._final: dict[str, Tensor] | None = None  # this rank's parts, once the loop has ended
+
+    def enter(self) -> None:
+        group = self._given
+        if isinstance(group, Group):
+            group = self._stack.enter_context(group)
+        if self._needs_agreement:
+            self.rounds = group.average(self.rounds, name="rounds of the trainer")
+        self._group = group
+        self._step_before = group.step
+        self._shared = {each.name for each in named_tensors(self._model) if each.tensor.requires_grad}
+        self._loop = iter(group.rounds(self._model, self.rounds))
+
+    def next_round(self) -> int | None:
+        assert self._loop is not None, "the group has been entered"
+        following = next(self._loop, None)
+        if following is not None:
+            self._round = following
+            return following.number
+        if self._round is None and self._group.step == self._step_before:
+            raise NoUpdates("no round has begun, because too few members are left for a mean; start all sites again")
+        self.load_newest()
+        return None
+
+    def send(self, examples: int, metrics: Mapping[str, float]) -> bool:
+        assert self._round is not None, "a round has begun"
+        self._round.average(examples)
+        return self._round.counted
+
+    def load_newest(self) -> None:
+        self._loop = None  # as `break` does; the loop then loads the common weights
+        tensors = {
+            each.name: each.tensor
+            for each in named_tensors(self._model)
+            if each.name in self._shared or (each.is_saved and not each.is_parameter)
+        }
+        if self._final is None:
+            self._final = {name: local_part(tensor).to("cpu", copy=True) for name, tensor in tensors.items()}
+        else:
+            for name, values in self._final.items():
+                write_part(tensors[name], values)
+
+    def leave(self, error: BaseException | None) -> None:
+        try:
+            _close(self._stack, error)
+        finally:
+            self._loop = None
+
+
+def _close(stack: ExitStack, error: BaseException | None) -> None:
+    if error is None:
+        stack.close()
+    else:
+        stack.__exit__(type(error), error, error.__traceback__)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import ClassVar, NoReturn
 
@@ -11,11 +12,13 @@ from torch import Tensor, nn
 from p2pfl.errors import ConfigError
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.model import Model
-from p2pfl.learn.params import Layout, flatten, frozen_hash
+from p2pfl.learn.params import Layout, hash_of_named
 from p2pfl.learn.state_entries import StateEntry, entries_of
 from p2pfl.learn.tasks.task import Task
+from p2pfl.learn.tensor_kinds import ModelTensor, tensors_of
+from p2pfl.modules.shards import whole_of
 
-__all__ = ["BareModel", "first_of"]
+__all__ = ["BareModel", "first_of", "frozen_digest"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -50,11 +53,27 @@ class BareModel(Model):
         return None
 
 
-def first_of(module: nn.Module) -> FirstModel:
-    """The present weights of a module, without running it. Raises ConfigError if a course cannot train it."""
+def first_of(module: nn.Module, whole: Callable[[str, Tensor], Tensor] = whole_of) -> FirstModel:
+    """The present weights of a module, without running it. Raises ConfigError if a course cannot train it.
+
+    `whole`: gives all entries of a tensor that may be sharded.
+    """
     layout = Layout.of(module)
-    state = entries_of(module, [entry.name for entry in layout.entries])
-    return FirstModel(layout.schema, layout.trainable, frozen_hash(module), flatten(module, layout).numpy(), state)
+    names = [entry.name for entry in layout.entries]
+    flat = torch.empty(layout.numel, dtype=torch.float32, device="cpu")
+    for name, view, tensor in zip(names, layout.views(flat), layout.tensors(module), strict=True):
+        view.copy_(whole(name, tensor))
+    frozen = frozen_digest(tensors_of(module), whole)
+    return FirstModel(layout.schema, layout.trainable, frozen, flat.numpy(), entries_of(module, names))
+
+
+def frozen_digest(tensors: Collection[ModelTensor], whole: Callable[[str, Tensor], Tensor]) -> str:
+    """`frozen_hash` of these tensors. Only one of them at a time is whole; see `first_of`."""
+    constants = (each for each in tensors if each.kind == "constant")
+    frozen = [each for each in constants if each.is_parameter or each.tensor.is_floating_point()]
+    if not frozen:
+        return ""
+    return hash_of_named((each.name, whole(each.name, each.tensor)) for each in frozen)
 
 
 def _cannot_run(*arguments: object) -> NoReturn:

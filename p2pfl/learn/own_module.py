@@ -1,4 +1,4 @@
-"""The weights of a torch module that belongs to the user's own program, on any device.
+"""The weights of a torch module that belongs to the user's own program, on any device, whole or sharded.
 
 The module keeps its parameters, so the user's optimizer continues to work. The course names the tensors that are
 exchanged; p2pfl/learn/tensor_kinds.py decides about all others.
@@ -7,55 +7,86 @@ exchanged; p2pfl/learn/tensor_kinds.py decides about all others.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Mapping
-from itertools import takewhile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import Floats
+from p2pfl.learn.bare_model import first_of, frozen_digest
+from p2pfl.learn.course_names import Naming, best_namings
+from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.own_weights import Shapes, check_shapes
-from p2pfl.learn.params import Layout, frozen_hash, typed_as
-from p2pfl.learn.tensor_kinds import Constants, ModelTensor, exchanged, tensors_of
+from p2pfl.learn.params import Layout, typed_as
+from p2pfl.learn.tensor_kinds import HALF_TYPES, Constants, ModelTensor, exchanged, tensors_of
+from p2pfl.modules.names import named_tensors
+from p2pfl.modules.shards import is_sharded, local_part, region_of, slices_of, whole_of, write_part
 
-__all__ = ["OwnModule"]
+__all__ = ["OwnModule", "part_for"]
 
 log = logging.getLogger("p2pfl.app")
 
 _FREEZE_LATER = "leave it trainable in the course's model and until you have joined, and freeze it within the rounds"
 
 
-class OwnModule:
-    """Weights in a torch module.
+class _Slot(NamedTuple):
+    """The place of an exchanged tensor. The tensor itself is not kept, since the program may replace it."""
 
-    The names may begin differently from those of the course, as with `DistributedDataParallel`, `torch.compile` or a
-    model inside of another module.
-    """
+    name: str  # in the user's module
+    shape: tuple[int, ...]
+    layer: nn.Module
+    key: str
+    is_parameter: bool
+
+
+class OwnModule:
+    """Weights in a torch module, which is read anew at each call. It may be moved, cast, wrapped or sharded."""
 
     def __init__(self, module: nn.Module) -> None:
-        """Raises ConfigError for parameters that are not float32, and if none trains."""
+        """Raises ConfigError for parameters that float32 cannot hold, and if none trains."""
         Layout.of(module)
-        self._module = module
+        self.module = module
+        self._whole: Callable[[str, Tensor], Tensor] = whole_of
+        self._loaded_as: dict[str, torch.dtype] = {}
         self._follow(tensors_of(module))
 
     def _follow(self, tensors: list[ModelTensor]) -> None:
-        self._tensors = {each.name: each for each in exchanged(tensors)}
+        own_names = {id(each.tensor): each.name for each in named_tensors(self.module)}
+        self._slots = {
+            each.name: _Slot(
+                own_names[id(each.tensor)], tuple(each.tensor.shape), each.layer, each.key, each.is_parameter
+            )
+            for each in exchanged(tensors)
+        }
         self._constants = Constants(tensors, _FREEZE_LATER)
 
+    @contextmanager
+    def gathering(self, whole: Callable[[str, Tensor], Tensor]) -> Iterator[None]:
+        """Within the block, get whole tensors from this function of a name and a tensor, which may ask other ranks."""
+        self._whole = whole
+        try:
+            yield
+        finally:
+            self._whole = whole_of
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether torch has sharded a parameter, if only over one rank."""
+        return any(is_sharded(each.tensor) for each in named_tensors(self.module))
+
+    def first(self) -> FirstModel:
+        """The present weights, as the first ones of a course."""
+        return first_of(self.module, self._whole)
+
     def check(self, shapes: Shapes, frozen: str | None) -> None:
-        module = _aligned(self._module, shapes)
-        tensors = tensors_of(module, shapes)
-        own = {each.name: tuple(each.tensor.shape) for each in exchanged(tensors)}
-        check_shapes(shapes, own)
-        if frozen is not None and (digest := frozen_hash(module, shapes)) != frozen:
-            usual = (each for each in exchanged(tensors_of(module)) if each.tensor.is_floating_point())
-            check_shapes(shapes, own | {each.name: tuple(each.tensor.shape) for each in usual})
-            raise ConfigError(
-                f"the frozen parameters and constant buffers of your model have the digest {digest[:8] or 'none'}, "
-                f"those of the course {frozen[:8] or 'none'}; start from the same pretrained weights, and freeze the "
-                "same layers"
-            )
+        namings = best_namings(self.module, shapes)
+        tensors = namings[0].tensors(self.module, shapes)
+        check_shapes(shapes, _shapes_of(exchanged(tensors)))
+        if frozen is not None:
+            tensors = self._with_digest(namings, shapes, frozen)
         still = [each.name for each in tensors if each.is_parameter and each.kind == "averaged"]
         if still and frozen is not None:
             log.warning(
@@ -64,55 +95,97 @@ class OwnModule:
             )  # fmt: skip
         self._follow(tensors)
 
+    def _with_digest(self, namings: list[Naming], shapes: Shapes, frozen: str) -> list[ModelTensor]:
+        """The tensors, under the names with which the constant ones have this digest. Raises ConfigError."""
+        digests = []
+        for naming in namings:
+            tensors = naming.tensors(self.module, shapes)
+            digests.append(frozen_digest(tensors, self._whole))
+            if digests[-1] == frozen:
+                return tensors
+        usual = [each for each in exchanged(namings[0].tensors(self.module)) if each.tensor.is_floating_point()]
+        check_shapes(shapes, {**shapes, **_shapes_of(usual)})
+        raise ConfigError(
+            f"the frozen parameters and constant buffers of your model have the digest {digests[0][:8] or 'none'}, "
+            f"those of the course {frozen[:8] or 'none'}; start from the same pretrained weights, and freeze the "
+            "same layers"
+        )
+
     def load(self, weights: Mapping[str, Floats]) -> None:
-        with torch.no_grad():
-            for name, array in weights.items():
-                tensor = self._present(name, array)
-                tensor.copy_(typed_as(tensor, torch.from_numpy(array)))
+        """For a sharded tensor, the array may be the whole or this rank's part."""
+        tensors = self.tensors()
+        for name, array in weights.items():
+            tensor = tensors[name]
+            write_part(tensor, typed_as(tensor, part_for(name, tensor, torch.from_numpy(array))))
+            self._loaded_as[name] = tensor.dtype
 
-    def save(self, weights: Mapping[str, Floats]) -> None:
-        """Raises ConfigError if a tensor has changed that the course does not send."""
+    def check_unsent(self) -> None:
+        """Raise ConfigError if a tensor is gone or resized, or if one has changed that the course does not send."""
+        self.tensors()  # also makes a sharded module show its shards
         self._constants.check()
-        with torch.no_grad():
-            for name, array in weights.items():
-                torch.from_numpy(array).copy_(self._present(name, array))
 
-    @property
+    def save(self, weights: Mapping[str, Floats]) -> bool:
+        """Raises ConfigError if a tensor has changed that the course does not send."""
+        tensors = self.tensors()
+        self._constants.check()
+        has_trained = False
+        for name, array in weights.items():
+            is_parameter = self._slots[name].is_parameter
+            now = self._whole(name, tensors[name])
+            common = torch.from_numpy(array).reshape(now.shape)
+            loaded = common
+            for dtype in (self._loaded_as.get(name), now.dtype):  # the program may have cast it since
+                if dtype in HALF_TYPES:
+                    loaded = loaded.to(dtype).float()
+            if is_parameter and not has_trained:
+                has_trained = not torch.equal(now.cpu().float(), loaded)
+            if loaded is common:
+                common.copy_(now)
+            else:
+                _add_change(common, loaded, now.cpu().float(), is_parameter=is_parameter)
+        return has_trained
+
     def tensors(self) -> dict[str, Tensor]:
-        """The tensors that are exchanged, by the course's names."""
-        return {name: each.present for name, each in self._tensors.items() if each.present is not None}
-
-    def _present(self, name: str, array: Floats) -> Tensor:
-        """The tensor that has this name now. Raises ConfigError if the program has removed or resized it."""
-        tensor = self._tensors[name].present
-        if tensor is None or (tensor.shape != array.shape and not tensor.numel() == array.size == 1):
-            now = "is gone" if tensor is None else f"now has the shape {tuple(tensor.shape)}"
-            raise ConfigError(f"model tensor {name!r} {now}, but the course needs {array.shape}; keep it as it was")
-        return tensor
-
-
-def _aligned(module: nn.Module, course: Collection[str]) -> nn.Module:
-    """The part of a module, or a module around it, whose tensors have most of the course's names."""
-    tensors, theirs = tensors_of(module), _prefix(course)
-    floats = [each for each in exchanged(tensors) if each.tensor.is_floating_point()]
-    prefixes = (_prefix(each.name for each in some) for some in (floats, exchanged(tensors), tensors) if some)
-    candidates = [module, *(_renamed(module, mine, theirs) for mine in prefixes)]
-    return max(candidates, key=lambda found: sum(each.name in course for each in tensors_of(found)))
+        """The exchanged tensors, by the course's names. Raises ConfigError if one is gone or has been resized."""
+        present = {each.name: each.tensor for each in named_tensors(self.module)}
+        found = {}
+        for name, slot in self._slots.items():
+            tensor = present.get(slot.name)
+            if tensor is None:  # it may have been tied to another one, whose name comes first
+                tensor = getattr(slot.layer, slot.key, None)
+            if tensor is None:
+                raise _changed(name, "is gone", slot.shape)
+            is_one_number = tensor.numel() == torch.Size(slot.shape).numel() == 1
+            if tensor.shape != slot.shape and not is_one_number:
+                raise _changed(name, f"now has the shape {tuple(tensor.shape)}", slot.shape)
+            found[name] = tensor
+        return found
 
 
-def _renamed(module: nn.Module, mine: list[str], theirs: list[str]) -> nn.Module:
-    """A module in which names begin with `theirs` instead of `mine`; the module itself if neither ends in the other."""
-    if mine[len(mine) - len(theirs) :] == theirs:
-        return module.get_submodule(".".join(mine[: len(mine) - len(theirs)]))
-    if theirs[len(theirs) - len(mine) :] == mine:
-        for name in reversed(theirs[: len(theirs) - len(mine)]):
-            around = nn.Module()
-            around.add_module(name, module)
-            module = around
-    return module
+def part_for(name: str, tensor: Tensor, values: Tensor) -> Tensor:
+    """The values for this rank's part of a tensor, out of the whole or that part. Raises ConfigError."""
+    shape = local_part(tensor).shape
+    if values.shape == shape or values.numel() == shape.numel() == 1:
+        return values.reshape(shape)
+    if values.shape != tensor.shape:
+        raise ConfigError(f"model tensor {name!r} has been sharded anew within a round; do that between two rounds")
+    return values[slices_of(region_of(name, tensor))]
 
 
-def _prefix(names: Iterable[str]) -> list[str]:
-    """The modules that contain all these parameters, from the outside."""
-    levels = zip(*(name.split(".")[:-1] for name in names), strict=False)
-    return [level[0] for level in takewhile(lambda level: len(set(level)) == 1, levels)]
+def _add_change(common: Tensor, loaded: Tensor, now: Tensor, *, is_parameter: bool) -> None:
+    """Change the common weights as the site has changed its rounded copy, so that they keep their finer digits.
+
+    A changed entry of a buffer is taken as it is, since those digits could make a variance negative.
+    """
+    changed = now
+    if is_parameter:
+        changed = common + (now - loaded)
+    common.copy_(torch.where(now == loaded, common, changed))
+
+
+def _shapes_of(tensors: list[ModelTensor]) -> dict[str, tuple[int, ...]]:
+    return {each.name: tuple(each.tensor.shape) for each in tensors}
+
+
+def _changed(name: str, how: str, shape: tuple[int, ...]) -> ConfigError:
+    return ConfigError(f"model tensor {name!r} {how}, but the course needs {shape}; keep it as it was")

@@ -32,8 +32,11 @@ class OwnWeights(Protocol):
     def load(self, weights: Mapping[str, Floats]) -> None:
         """Copy these weights into the model."""
 
-    def save(self, weights: Mapping[str, Floats]) -> None:
-        """Copy the model's weights into these arrays."""
+    def save(self, weights: Mapping[str, Floats]) -> bool:
+        """Bring these arrays, which were loaded, up to date with the model. Returns whether it has trained since.
+
+        Of 16-bit weights, only the change is added, so the arrays keep the digits that the model could not hold.
+        """
 
 
 class OwnArrays:
@@ -48,6 +51,7 @@ class OwnArrays:
             if not array.flags.writeable:
                 raise ConfigError(f"model[{name!r}] is read-only; give a copy of the array")
         self._arrays = arrays
+        self._loaded_as: dict[str, np.dtype[Any]] = {}
 
     def check(self, shapes: Shapes, frozen: str | None) -> None:
         check_shapes(shapes, {name: array.shape for name, array in self._arrays.items()})
@@ -55,10 +59,18 @@ class OwnArrays:
     def load(self, weights: Mapping[str, Floats]) -> None:
         for name, array in weights.items():
             self._arrays[name][...] = array
+            self._loaded_as[name] = self._arrays[name].dtype
 
-    def save(self, weights: Mapping[str, Floats]) -> None:
+    def save(self, weights: Mapping[str, Floats]) -> bool:
+        has_trained = False
         for name, array in weights.items():
-            array[...] = self._arrays[name]
+            now = np.asarray(self._arrays[name])
+            if np.float16 in (self._loaded_as.get(name), now.dtype):
+                loaded = array.astype(np.float16).astype(np.float32)
+                now = np.where(now == loaded, array, array + (now - loaded))
+            has_trained = has_trained or not np.array_equal(now.astype(np.float32, copy=False), array)
+            array[...] = now
+        return has_trained
 
 
 def check_shapes(course: Shapes, own: Shapes) -> None:

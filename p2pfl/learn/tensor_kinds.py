@@ -25,6 +25,7 @@ from torch.nn.parameter import is_lazy
 from p2pfl.errors import ConfigError
 from p2pfl.learn.module_state import ModuleState, Writes, memory_of
 from p2pfl.modules.names import named_tensors
+from p2pfl.modules.shards import local_part
 
 __all__ = [
     "HALF_TYPES", "Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "is_same", "keep_local",
@@ -219,13 +220,13 @@ class Constants:
     def __init__(self, tensors: Collection[ModelTensor], leave_trainable: str) -> None:
         """`leave_trainable`: tells the user how to build a layer that is frozen only for some time."""
         constants = (each for each in tensors if each.kind == "constant" and not _renormalised(each))
-        self._first = [(each, each.tensor.shape, _sample(each.tensor)) for each in constants if _is_plain(each.tensor)]
+        self._first = [_sampled(each, each.tensor) for each in constants if _is_plain(each.tensor)]
         self._advice = leave_trainable
 
     def check(self) -> None:
         """Raise ConfigError, with the name of the tensor, if one has changed or has begun to train."""
-        for at, (each, shape, first) in enumerate(self._first):
-            present = each.present
+        for at, (each, shape, part_shape) in enumerate(self._first):
+            first, present = each.tensor, each.present
             if present is None or (present.shape != shape and not each.is_parameter):  # a cache that has grown
                 continue
             if each.is_parameter and present.requires_grad:
@@ -234,8 +235,9 @@ class Constants:
                     f"trains; {self._advice}"
                 )
             sample = _sample(present)
-            if sample.dtype != first.dtype:  # the module was converted, which may round
-                self._first[at] = each, shape, sample
+            is_sharded_anew = present.shape == shape and local_part(present).shape != part_shape
+            if is_sharded_anew or sample.dtype != first.dtype:  # a conversion may round
+                self._first[at] = _sampled(each, present)
             elif not is_same(sample, first.to(sample.device)):
                 raise ConfigError(
                     f"model tensor {each.name!r} has changed, but the course takes it for a constant and does not "
@@ -252,7 +254,13 @@ def _cure(each: ModelTensor, first: Tensor) -> str:
     return f"make it a float32 buffer of finite numbers, so that it is averaged, or {local}"
 
 
+def _sampled(each: ModelTensor, tensor: Tensor) -> tuple[ModelTensor, torch.Size, torch.Size]:
+    """A sample in place of the tensor, which the program may drop; its shape; and that of this rank's part."""
+    return each._replace(tensor=_sample(tensor)), tensor.shape, local_part(tensor).shape
+
+
 def _sample(tensor: Tensor) -> Tensor:
+    tensor = local_part(tensor)
     step = (tensor.numel() // _SAMPLE - 1) | 1 if tensor.numel() > _SAMPLE else 1  # odd, so that it meets all columns
     return tensor.detach().reshape(-1)[::step].clone(memory_format=torch.contiguous_format)
 

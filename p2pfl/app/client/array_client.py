@@ -306,7 +306,7 @@ class _ArraySite(JoiningSite[Ready]):
             f"clients of this {self.terms.algorithm} course need torch, because they do more than train the model "
             "that they receive; install torch, and start the same program again",
         )
-        self.code.check(course)
+        await asyncio.to_thread(self.code.check, course)
 
     async def load(self, seated: Seated) -> Ready:
         if (before := seated.before) is not None:  # an earlier release may have stored another hash of the course

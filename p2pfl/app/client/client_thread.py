@@ -10,10 +10,12 @@ import atexit
 import logging
 import threading
 import time
-from collections.abc import Mapping
-from concurrent.futures import Future
+from collections.abc import Callable, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, TypeVar
 
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse, Script
 from p2pfl.app.client.arrivals import Arrivals
@@ -22,43 +24,71 @@ from p2pfl.app.host.service.process import loop_factory
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import Correction
-from p2pfl.errors import RunReplaced, require_posix
+from p2pfl.errors import CourseError, RunReplaced, require_posix
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.node.events import Event, PeerJoined, PeerLost, RoundAsked, RoundEnded
 
-__all__ = ["ClientThread", "EvaluationRequest", "Item", "TrainingRequest"]
+__all__ = ["ClientThread", "Errand", "EvaluationRequest", "Item", "ModelToRate", "ModelToTrain", "TrainingRequest"]
 
 log = logging.getLogger("p2pfl.app")
 
 Metrics = Mapping[str, float]
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
-class TrainingRequest:
-    """The server asks for a training that starts from these weights. Rounds count from 0."""
+class ModelToTrain:
+    """The weights from which a training starts, and its settings. Rounds count from 0."""
 
     round: int
     seed: int
     spec: TrainSpec
     correction: Correction | None
     weights: dict[str, Floats]
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingRequest(ModelToTrain):
+    """The server asks for a training."""
+
     answer: asyncio.Future[tuple[int, Metrics, int | None]]
     """The number of examples, the metrics, and the steps of the optimizer if they were counted."""
 
 
 @dataclass(frozen=True, slots=True)
-class EvaluationRequest:
-    """The server asks for an evaluation of these weights: the number of examples, and metrics by name."""
+class ModelToRate:
+    """The weights of an evaluation."""
 
     round: int
     seed: int
     weights: dict[str, Floats]
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationRequest(ModelToRate):
+    """The server asks for an evaluation: the number of examples, and metrics by name."""
+
     answer: asyncio.Future[tuple[int, Metrics] | Exception]
 
 
-Item = JoinedCourse | TrainingRequest | EvaluationRequest | RunFolder | Exception
+@dataclass(frozen=True, slots=True)
+class Errand:
+    """The client needs something from the model, which only the user's thread may read."""
+
+    work: Callable[[], Any]
+    answer: Future[Any]
+
+    def run(self) -> None:
+        """Do the work on this thread. The client gets its result or its error."""
+        try:
+            self.answer.set_result(self.work())
+        except Exception as error:  # noqa: BLE001 - the client raises it
+            self.answer.set_exception(error)
+
+
+Item = JoinedCourse | TrainingRequest | EvaluationRequest | Errand | RunFolder | Exception
 """The last item is the run folder with the final model, or the error that has ended the client."""
 
 
@@ -70,9 +100,11 @@ class ClientThread:
         self.neighbors: tuple[str, ...] = ()
         self.mixed_at: float | None = None
         """For both, see `TrainingNode`. The client's thread sets them."""
-        self._options = options
+        self.options = options
         self._weights = weights
-        self._script = script
+        self._script = replace(script, first=partial(self._from_model, script.first))
+        self._sends_errands = False
+        self._closed = Future[None]()
         self._evaluates = evaluates
         self._loop: asyncio.AbstractEventLoop
         self._items: asyncio.Queue[Item]
@@ -82,9 +114,10 @@ class ClientThread:
         self._began = Future[None]()
         self._thread = threading.Thread(target=self._serve, name="p2pfl client", daemon=True)
 
-    def start(self) -> None:
-        """Start the client. Its errors are items of the queue."""
+    def start(self, *, sends_errands: bool = False) -> None:
+        """Start the client. Its errors are items of the queue. `sends_errands`: it does not read the model itself."""
         require_posix("a course")
+        self._sends_errands = sends_errands
         self._thread.start()
         self._began.result()
         atexit.register(self.close)  # for programs that end without leaving the block
@@ -140,7 +173,7 @@ class ClientThread:
 
     def _serve(self) -> None:
         try:
-            with asyncio.Runner(loop_factory=loop_factory(self._options.loop)) as runner:
+            with asyncio.Runner(loop_factory=loop_factory(self.options.loop)) as runner:
                 runner.run(self._main())
         except BaseException as error:
             if self._began.done():
@@ -152,6 +185,7 @@ class ClientThread:
         self._began.set_result(None)
         running = asyncio.create_task(self._run())
         await self._closing.wait()
+        self._closed.set_result(None)
         if self._lingering is not None and not self._lingering.done():
             self._lingering.cancel()
         running.cancel()
@@ -163,7 +197,7 @@ class ClientThread:
         while True:
             try:
                 client = ArrayClient(
-                    self._options, self._fit, score, check=self._check, entered=self._enter, script=self._script
+                    self.options, self._fit, score, check=self._check, entered=self._enter, script=self._script
                 )
                 self._node = client.node
                 self._node.observe(self)
@@ -172,7 +206,7 @@ class ClientThread:
                 item: Item = await client.run()
             except RunReplaced as replaced:
                 log.warning("%s; this client joins the new run", replaced)
-                self._options = replace(self._options, fresh=False)  # the new run must protect no less
+                self.options = replace(self.options, fresh=False)  # the new run must protect no less
                 continue
             except Exception as error:  # noqa: BLE001 - the user's thread raises it
                 item = error
@@ -195,7 +229,19 @@ class ClientThread:
         self._items.put_nowait(entry)
 
     def _check(self, course: CourseText) -> None:
-        self._weights.check(ArrayLayout(course.layout).shapes, course.frozen)
+        self._from_model(partial(self._weights.check, ArrayLayout(course.layout).shapes, course.frozen))
+
+    def _from_model(self, work: Callable[[], ResultT]) -> ResultT:
+        """Do work that reads the model. It blocks, so the client calls it from a further thread."""
+        if not self._sends_errands:
+            return work()
+        answer = Future[Any]()
+        self._loop.call_soon_threadsafe(self._items.put_nowait, Errand(work, answer))
+        wait([answer, self._closed], return_when=FIRST_COMPLETED)
+        if not answer.done():
+            raise CourseError("this client has left the course")
+        result: ResultT = answer.result()
+        return result
 
     async def _fit(
         self, weights: dict[str, Floats], spec: TrainSpec, round: int, seed: int, correction: Correction | None = None

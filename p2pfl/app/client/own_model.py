@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping, MutableMapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +17,7 @@ from p2pfl.learn.first_model import FirstModel, check_layout
 from p2pfl.learn.own_weights import OwnArrays, OwnWeights
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
 
     from p2pfl.learn.own_module import OwnModule
     from p2pfl.learn.training.corrected import CorrectedSteps
@@ -30,17 +30,17 @@ class OwnModel:
 
     def __init__(self, model: nn.Module | MutableMapping[str, Any]) -> None:
         """Raises ConfigError if no course can train it."""
-        self._module: OwnModule | None = None
-        self._layers: tuple[nn.Module, ...] = () if isinstance(model, MutableMapping) else tuple(model.modules())
+        self.module: OwnModule | None = None
         self.weights: OwnWeights
+        self._read: Callable[[], FirstModel]
         if isinstance(model, MutableMapping):
-            self.weights, self._read = OwnArrays(model), partial(_first_of, model)
+            self.weights = OwnArrays(model)
+            self._read = partial(_first_of, model)
         else:
-            from p2pfl.learn.bare_model import first_of  # noqa: PLC0415 - a dict of arrays does not need torch
-            from p2pfl.learn.own_module import OwnModule  # noqa: PLC0415 - the same
+            from p2pfl.learn.own_module import OwnModule  # noqa: PLC0415 - a dict of arrays does not need torch
 
-            self.weights = self._module = OwnModule(model)
-            self._read = partial(first_of, model)
+            self.weights = self.module = OwnModule(model)
+            self._read = self.module.first
         self._first: FirstModel | None = None
         self._is_changed = False
         self._changing = threading.Lock()
@@ -49,7 +49,16 @@ class OwnModel:
     @property
     def hooks(self) -> bool:
         """Whether its gradients can be corrected."""
-        return self._module is not None
+        return self.module is not None
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether it is a sharded module."""
+        return self.module is not None and self.module.is_sharded
+
+    def gathering(self, whole: Callable[[str, Tensor], Tensor]) -> AbstractContextManager[None]:
+        """See `OwnModule.gathering`."""
+        return nullcontext() if self.module is None else self.module.gathering(whole)
 
     def first(self) -> FirstModel:
         """The weights that the script has begun with. Raises ConfigError if rounds have replaced them.
@@ -73,11 +82,12 @@ class OwnModel:
     @contextmanager
     def keeping_mode(self) -> Iterator[None]:
         """Undo `model.eval()` after the block, for a loop that does not call `model.train()` in each round."""
-        modes = [layer.training for layer in self._layers]
+        layers = [] if self.module is None else list(self.module.module.modules())
+        modes = [layer.training for layer in layers]
         try:
             yield
         finally:
-            for layer, is_training in zip(self._layers, modes, strict=True):
+            for layer, is_training in zip(layers, modes, strict=True):
                 layer.training = is_training
 
     def begin_training(self, correction: Correction | None) -> None:
@@ -86,18 +96,23 @@ class OwnModel:
         if correction is not None:
             from p2pfl.learn.training.corrected import CorrectedSteps  # noqa: PLC0415 - needs torch
 
-            assert self._module is not None, "only a module is given corrections"
-            self._steps = CorrectedSteps(self._module.tensors, *correction)
+            assert self.module is not None, "only a module is given corrections"
+            self._steps = CorrectedSteps(self.module.tensors, *correction)
 
-    def end_training(self, num_examples: int) -> int | None:
-        """The number of steps, if they were counted. Raises ConfigError if the training has passed the hooks by."""
-        if self._steps is None:
-            return None
+    def check_training(self, num_examples: int) -> None:
+        """Raise ConfigError if the training has passed the hooks by, or has changed what the course does not send."""
         require(
-            self._steps.steps > 0 or num_examples == 0,
+            self._steps is None or self._steps.steps > 0 or num_examples == 0,
             "the algorithm corrects or counts the steps of your optimizer, but has seen none in this round; update the "
             "model with a class of torch.optim, or use an algorithm such as fedavg",
         )
+        if self.module is not None:
+            self.module.check_unsent()
+
+    def end_training(self) -> int | None:
+        """The number of steps, if they were counted."""
+        if self._steps is None:
+            return None
         self._steps.remove()
         return self._steps.steps
 

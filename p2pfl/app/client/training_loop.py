@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import operator
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -12,22 +13,18 @@ from pathlib import Path
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Self, SupportsIndex, Unpack
 
-import numpy as np
-from safetensors.numpy import load_file
-
-from p2pfl.app.client.array_client import JoinedCourse, Script
-from p2pfl.app.client.client_thread import ClientThread, EvaluationRequest, Item, TrainingRequest
-from p2pfl.app.client.keyword_options import as_keywords, process_options
+from p2pfl.app.client.array_client import Script
+from p2pfl.app.client.client_thread import ClientThread, ModelToRate, ModelToTrain
+from p2pfl.app.client.keyword_options import process_options
 from p2pfl.app.client.launched import Launched
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.own_model import OwnModel
-from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.client.own_site import CourseEnd, Metrics, News, OwnSite, SiteSeat
 from p2pfl.app.host.service.process_options import SiteOptions
-from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import further_parameters
-from p2pfl.errors import ConfigError, P2pflError, require
+from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arrays import Floats
-from p2pfl.learn.seeded import reseed, seeded
+from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.link.address import parse_address
 
@@ -38,7 +35,6 @@ __all__ = ["Evaluate", "Round", "Rounds", "join"]
 
 log = logging.getLogger("p2pfl.app")
 
-Metrics = Mapping[str, float]
 Evaluate = Callable[..., tuple[int, Metrics]]
 
 
@@ -58,6 +54,7 @@ def join(
 
     `async with` and `async for` work too. The client runs on a thread of its own, so training may block.
     After the loop, the model has the course's final weights; if you leave early, those with which your round began.
+    Under `torchrun`, every rank runs these lines, and all of them are one site.
 
     `peers`: one or more addresses of nodes of the course, or an invitation, or the path of a file with one.
     `model`: a torch module on any device, or a dict of numpy arrays. Each round begins with the course's weights in it.
@@ -109,15 +106,16 @@ def _evaluated(evaluate: Evaluate, model: object, round: int) -> object:
 class Round:
     """One round of a course, in which this client trains."""
 
-    def __init__(self, training: TrainingRequest, entry: JoinedCourse, done: Callable[[int, Metrics], None]) -> None:
+    def __init__(self, training: ModelToTrain, seat: SiteSeat, done: Callable[[int, Metrics], None]) -> None:
         """`done`: called with the number of examples and the metrics."""
         self.number = training.round + 1
         """Counts from 1."""
-        self.rounds: int = entry.shape.settings.rounds
+        self.rounds: int = seat.rounds
         """The number of rounds of the course; 10**12 if it is endless."""
         self.seed = training.seed
         """The seed of this round and client. The default generators of Python, numpy and torch have been seeded with
-        it. Other sites cannot compute it, unless the policy has `seeds = "course"`."""
+        it. Other sites cannot compute it, unless the policy has `seeds = "course"`.
+        It is the same on all ranks."""
         self.settings = training.spec
         """The training settings of this round and client, such as `lr` and `epochs`. `lr` follows the course's schedule
         and warm-up. You need not follow them."""
@@ -129,6 +127,7 @@ class Round:
 
         `num_examples`: the number of examples that you trained on, by which the update is weighted. `metrics`: numbers
         by name. The server's `train_loss` contains `loss`, or else `train_loss`. All metrics are in the run folder.
+        At a site of several ranks, all call this, and the numbers of the first stand for the site.
 
         Raises ConfigError for impossible values, and if the model has NaN or infinite numbers. Nothing is sent then.
         """
@@ -153,9 +152,6 @@ class _CourseWeights:
     arrays: Mapping[str, Floats]
     when: str
 
-    def copy(self) -> _CourseWeights:
-        return replace(self, arrays={name: array.copy() for name, array in self.arrays.items()})
-
 
 class Rounds:
     """The rounds in which a client trains: `with ... as rounds: for round in rounds: ...`, also with `async`.
@@ -168,11 +164,12 @@ class Rounds:
     def __init__(self, client: ClientThread, model: OwnModel, evaluate: Callable[[int], object] | None):
         self._client = client
         self._model = model
+        self._site = OwnSite(client, model)
         self._evaluate = evaluate
-        self._entry: JoinedCourse | None = None
+        self._entry: SiteSeat | None = None
         self._round: Round | None = None
         self._newest: _CourseWeights | None = None
-        self._ended: RunFolder | None = None
+        self._ended: CourseEnd | None = None
         self._is_open = False
 
     @property
@@ -183,12 +180,12 @@ class Rounds:
     @property
     def seat(self) -> int:
         """The seat of this client."""
-        return self._known.seat
+        return self._known.number
 
     @property
     def folder(self) -> Path:
-        """The run folder. It has metrics and logs and, after the last round, the final model."""
-        return self._known.folder if self._ended is None else self._ended.path
+        """The run folder. It has metrics and logs and, after the last round, the final model. The first rank has it."""
+        return Path(self._known.folder) if self._ended is None else self._ended.folder
 
     @property
     def is_over(self) -> bool:
@@ -198,9 +195,7 @@ class Rounds:
     def load_result(self) -> None:
         """Load the final weights of the course into the model, as at the end of the last round."""
         require(self.is_over, "the course is not over yet; use rounds.is_over to check")
-        final = load_file(self.folder / "model.safetensors")
-        self._model.weights.check({name: array.shape for name, array in final.items()}, None)
-        self._model.load(final)
+        self._model.load(self._site.final_weights())
 
     def load_newest(self) -> None:
         """Load the newest weights that the course has given this site, in place of what has been trained since."""
@@ -210,7 +205,7 @@ class Rounds:
             self._model.load(self._newest.arrays)
 
     @property
-    def _known(self) -> JoinedCourse:
+    def _known(self) -> SiteSeat:
         if self._entry is None:
             raise ConfigError(
                 "this client has no seat in a running course; use `with p2pfl.join(...) as rounds`, and check "
@@ -219,19 +214,25 @@ class Rounds:
         return self._entry
 
     def __enter__(self) -> Self:
-        self._client.start()
+        if _has_other_ranks():
+            from p2pfl.app.client.ranked_site import ranked_site  # noqa: PLC0415 - needs torch
+
+            self._site = ranked_site(self._client, self._model)
+        self._start()
         try:
             while self._entry is None and self._ended is None:
-                self._take(self._client.next().result())
+                self._take(self._site.next())
         except BaseException:
-            self._client.close()
+            self._site.hang_up()
+            self._site.close()
             raise
         self._is_open = True
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._hang_up_if_early(kind)
         try:
-            self._client.close(self._round_to_share(kind))
+            self._site.close(self._round_to_share(kind))
         finally:
             self._leave(kind)
 
@@ -246,22 +247,28 @@ class Rounds:
     def __next__(self) -> Round:
         self._check_done()
         while self._ended is None:
-            if (round := self._take(self._client.next().result())) is not None:
+            if (round := self._take(self._site.next())) is not None:
                 return round
         raise StopIteration
 
     async def __aenter__(self) -> Self:
-        self._client.start()
+        if _has_other_ranks():
+            from p2pfl.app.client.ranked_site import ranked_site_async  # noqa: PLC0415 - needs torch
+
+            self._site = await ranked_site_async(self._client, self._model)
+        self._start()
         try:
             while self._entry is None and self._ended is None:
-                self._take(await asyncio.wrap_future(self._client.next()))
+                self._take(await self._site.anext())
         except BaseException:
+            self._site.hang_up()
             await self._closed()
             raise
         self._is_open = True
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._hang_up_if_early(kind)
         try:
             await self._closed(self._round_to_share(kind))
         finally:
@@ -273,24 +280,34 @@ class Rounds:
     async def __anext__(self) -> Round:
         self._check_done()
         while self._ended is None:
-            if (round := self._take(await asyncio.wrap_future(self._client.next()))) is not None:
+            if (round := self._take(await self._site.anext())) is not None:
                 return round
         raise StopAsyncIteration
 
+    def _start(self) -> None:
+        try:
+            self._site.start()
+        except BaseException:
+            self._site.hang_up()
+            raise
+
+    def _hang_up_if_early(self, kind: type[BaseException] | None) -> None:
+        """Other ranks may be stuck in a collective of the program, so only the course's own end waits for them."""
+        if _is_failure(kind) or not self.is_over:
+            self._site.hang_up()
+
     async def _closed(self, last_round: int | None = None) -> None:
         try:
-            await asyncio.to_thread(self._client.close, last_round)
+            await asyncio.to_thread(self._site.close, last_round)
         finally:
-            self._client.leave()  # a cancellation ends the wait for others
+            self._site.leave()  # a cancellation ends the wait for others
 
     def _round_to_share(self, kind: type[BaseException] | None) -> int | None:
         """The round, from 0, that must reach the other scripts before this one leaves; None if it may go at once."""
         is_interrupted = kind is not None and issubclass(kind, (KeyboardInterrupt, asyncio.CancelledError))
         if is_interrupted or self._round is None or self.is_over:
             return None
-        shape = self._known.shape
-        is_server = shape.flow == "server" and self.seat == 0
-        if is_server or shape.settings.is_elected:
+        if self._known.is_server or self._known.is_elected:
             return self._round.number - 1
         return None
 
@@ -304,22 +321,33 @@ class Rounds:
         if self._round is not None and not self._round.is_done:
             raise ConfigError(
                 f"round {self._round.number} has ended without an update; call round.done(num_examples) after your "
-                "training"
+                "training, and on every rank if there are several"
             )
 
     def _leave(self, kind: type[BaseException] | None) -> None:
         self._is_open = False
         self._model.unhook()
-        has_failed = kind not in (None, GeneratorExit)  # the latter: it has left `for round in p2pfl.join(...)`
+        has_failed = _is_failure(kind)
         if self._ended is not None:
             if not has_failed:
-                self._ended.end()  # last, or a program that is killed before would begin a new run
+                self._end_run()  # last, or a program that is killed before would begin a new run
         elif not has_failed:
             leaves = "this client leaves before the end of the course; start the program again to continue"
-            log.warning("%s. The model %s", leaves, self._go_back())
+            self._warn(f"{leaves}. The model {self._go_back()}")
         elif self._newest is not None:
-            log.warning("the loop has ended before the course. The model %s", self._go_back())
+            self._warn(f"the loop has ended before the course. The model {self._go_back()}")
         self._newest = None
+
+    def _end_run(self) -> None:
+        try:
+            self._site.end_run()
+        finally:
+            self._site.hang_up()
+
+    def _warn(self, sentence: str) -> None:
+        """Warn once for the site, however many ranks it has."""
+        if self._site.speaks:
+            log.warning("%s", sentence)
 
     def _go_back(self) -> str:
         """Load the newest weights of the course. Returns the words for what the model then holds."""
@@ -329,76 +357,67 @@ class Rounds:
             self.load_newest()
         except (ConfigError, ValueError) as error:  # the script has resized a tensor or an array
             return f"may still hold this site's own training, because {error}"
-        if _has_one_model(self._known.shape):
+        if self._known.has_one_model:
             return f"now holds the common weights {self._newest.when}, without your training since"
         return f"now holds this site's weights {self._newest.when}; in this course, other sites may have different ones"
 
-    def _take(self, item: Item) -> Round | None:
-        """Handle an item. Returns the round if it begins one. Raises the error that has ended the client."""
-        match item:
-            case JoinedCourse():
-                self._entry = item
-                if self._evaluate is None and item.shape.settings.evaluate in ("clients", "both"):
-                    log.warning(
+    def _take(self, news: News) -> Round | None:
+        """Handle news of the course. Returns the round if it begins one."""
+        match news:
+            case SiteSeat():
+                self._entry = news
+                if self._evaluate is None and news.clients_evaluate:
+                    self._warn(
                         "the course lets clients evaluate, but this client does not; to take part, use "
                         "p2pfl.join(..., evaluate=function)"
                     )
-            case TrainingRequest():
-                return self._begin(item)
-            case EvaluationRequest():
-                if self._known.shape.settings.is_elected:
-                    self._measure(item)
-                else:
-                    self._client.answer(item, self._rated(item))
-            case RunFolder():
-                self._ended = item
+            case ModelToTrain():
+                return self._begin(news)
+            case ModelToRate():
+                self._site.rate(self._measured(news) if self._known.is_elected else self._rated(news))
+            case CourseEnd():
+                self._ended = news
                 self._newest = None
                 self.load_result()
-            case Exception():
-                raise as_keywords(item) if isinstance(item, P2pflError) else item
         return None
 
-    def _rated(self, request: EvaluationRequest) -> tuple[int, Metrics]:
-        assert self._evaluate is not None, "the client asks only then"
+    def _rated(self, request: ModelToRate) -> tuple[int, Metrics]:
+        require(self._evaluate is not None, "evaluate is given only on the first rank; give it on every rank")
+        assert self._evaluate is not None, "see above"
         self._model.load(request.weights)
         self._newest = _CourseWeights(request.weights, f"of round {request.round + 1}")
         with seeded(request.seed):
-            return _rating(self._evaluate(request.round + 1))
+            found = self._evaluate(request.round + 1)
+        if not self._site.speaks:  # the result may have been gathered on the first rank only
+            return 0, {}
+        return _rating(found)
 
-    def _measure(self, request: EvaluationRequest) -> None:
+    def _measured(self, request: ModelToRate) -> tuple[int, Metrics] | Exception:
         """Evaluate among peers, where that must neither end the training nor change it."""
         try:
             with self._model.keeping_mode():
-                self._client.answer(request, self._rated(request))
+                return self._rated(request)
         except Exception as error:  # noqa: BLE001 - the user's own function may raise anything; the node reports it
-            self._client.answer(request, error)
+            return error
 
-    def _begin(self, training: TrainingRequest) -> Round:
+    def _begin(self, training: ModelToTrain) -> Round:
         def done(num_examples: int, metrics: Metrics) -> None:
-            steps = self._model.end_training(num_examples)
-            if self._newest is not None and self._newest.arrays is training.weights:
-                self._newest = self._newest.copy()  # only now, so that the training needs no more memory
-            self._model.weights.save(training.weights)
-            if broken := [name for name, array in training.weights.items() if not np.isfinite(array).all()]:
-                raise ConfigError(
-                    f"the model has NaN or infinite numbers after the training of round {training.round + 1}, first in "
-                    f"{broken[0]!r}, so it cannot be averaged; lower the learning rate, or clip gradients"
-                )
-            self._client.answer(training, (num_examples, dict(metrics), steps))
+            begun = self._site.send(training, num_examples, metrics)
+            if self._newest is not None and self._newest.arrays is training.weights:  # they now hold the update
+                self._newest = replace(self._newest, arrays=begun)
 
         self._model.load(training.weights)
         if not self._follows_personal_training(training):
             self._newest = _CourseWeights(training.weights, f"with which round {training.round + 1} began")
         self._model.begin_training(training.correction)
-        reseed(training.seed)
+        self._site.reseed(training.seed)
         self._round = Round(training, self._known, done)
         return self._round
 
-    def _follows_personal_training(self, training: TrainingRequest) -> bool:
+    def _follows_personal_training(self, training: ModelToTrain) -> bool:
         """Whether this is Ditto's second training in a round. The first has the model that the site ends with."""
-        shape = self._known.shape
         is_repeated = self._round is not None and self._round.number == training.round + 1
-        return is_repeated and "ditto" in (shape.algorithm, shape.settings.personal)
+        return is_repeated and self._known.is_ditto
 
 
 class _Loop:
@@ -423,11 +442,17 @@ class _Loop:
         self._rounds._end_loop()
 
 
-def _has_one_model(shape: CourseShape) -> bool:
-    """Whether all sites get the same weights in a round."""
-    is_tuned = shape.settings.personal != "none" or shape.settings.finetune_epochs > 0
-    has_one_server = shape.flow == "server" and shape.entry.receivers != "edge"
-    return has_one_server and not is_tuned and not shape.has_personal_models
+def _has_other_ranks() -> bool:
+    """Whether this process is one of several in a job of torch. A script without torch does not load it."""
+    if sys.modules.get("torch") is None:
+        return False
+    from p2pfl.modules.meeting import has_other_ranks  # noqa: PLC0415 - needs torch
+
+    return has_other_ranks()
+
+
+def _is_failure(kind: type[BaseException] | None) -> bool:
+    return kind not in (None, GeneratorExit)  # the latter: it has left `for round in p2pfl.join(...)`
 
 
 def _numbers(metrics: Mapping[str, Any]) -> dict[str, float]:

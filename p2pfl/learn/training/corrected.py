@@ -10,7 +10,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pfl.learn.arrays import Floats
+from p2pfl.learn.own_module import part_for
 from p2pfl.learn.training.step_hooks import StepArguments, StepHook, require_sgd
+from p2pfl.modules.shards import local_part
 
 __all__ = ["CorrectedSteps"]
 
@@ -24,20 +26,22 @@ class CorrectedSteps:
 
     def __init__(
         self,
-        tensors: Mapping[str, Tensor],
+        tensors: Callable[[], Mapping[str, Tensor]],
         drift: Mapping[str, Floats],
         proximal: float,
         lr: float | None,
         momentum: float = 0.0,
     ) -> None:
-        """`tensors`: of the module, by the names in `drift`.
+        """`tensors`: gives those of the module, by the names in `drift`. A drift may be whole, or this rank's part.
 
         If `lr` is given, each step must be one of SGD with this rate and `momentum`.
         """
-        weights = {name: tensor for name, tensor in tensors.items() if tensor.requires_grad}
-        self._drifts = {id(w): torch.tensor(drift[name], device=w.device) for name, w in weights.items() if drift}
-        self._starts = {id(w): w.detach().clone() for w in weights.values() if proximal}
-        self._steps = dict.fromkeys(map(id, weights.values()), 0)
+        weights = {name: tensor for name, tensor in tensors().items() if tensor.requires_grad}
+        self._tensors = tensors
+        self._drifts = {name: torch.tensor(drift[name], device="cpu") for name in weights if drift}
+        self._starts = {name: local_part(weight).clone() for name, weight in weights.items() if proximal}
+        self._steps = dict.fromkeys(weights, 0)
+        self._names: dict[int, str] = {}
         self._proximal = proximal
         self._lr = lr
         self._momentum = momentum
@@ -46,7 +50,7 @@ class CorrectedSteps:
     @property
     def steps(self) -> int:
         """The number of steps so far. Optimizers that each have a part of the module make one step together."""
-        return max(self._steps.values())
+        return max(self._steps.values(), default=0)
 
     def remove(self) -> None:
         """Stop correcting. May be called several times."""
@@ -70,23 +74,43 @@ class CorrectedSteps:
 
     def _stepped(self, optimizer: Optimizer) -> list[Tensor]:
         """Count a step. Returns the weights that it changes; raises ConfigError if the algorithm assumes another."""
+        if not self.steps:  # the program may have sharded the module since the round began
+            self._names = {id(tensor): name for name, tensor in self._tensors().items() if name in self._steps}
         found = []
         for group in optimizer.param_groups:
-            ours = [weight for weight in group["params"] if id(weight) in self._steps]
+            ours = [weight for weight in group["params"] if id(weight) in self._names]
             if ours and self._lr is not None:
                 require_sgd(optimizer, group, self._lr, self._momentum, "round.settings")
             found += ours
         for weight in found:
-            self._steps[id(weight)] += 1
+            self._steps[self._names[id(weight)]] += 1
         return found
 
     def _correct(self, weights: list[Tensor], scale: Tensor | None) -> None:
         """`scale`: by which a fused optimizer has yet to divide the gradients."""
         for weight in weights:
-            key = id(weight)
             if weight.grad is None or not (self._drifts or self._starts):
                 continue
-            term = self._drifts.get(key, 0.0)
-            if self._starts:
-                term = (weight.detach() - self._starts[key]).mul_(self._proximal).add_(term)
-            weight.grad = weight.grad.to_dense() + (term if scale is None else term * scale)
+            term = self._term(self._names[id(weight)], weight)
+            if scale is not None:
+                term = term * scale
+            weight.grad = _dense_copy(weight.grad)
+            local_part(weight.grad).add_(term)
+
+    def _term(self, name: str, weight: Tensor) -> Tensor:
+        """The correction for this rank's part of a weight, in float32 at least."""
+        present = local_part(weight)
+        for kept in (self._drifts, self._starts):
+            if kept:
+                kept[name] = part_for(name, weight, kept[name]).to(present.device)
+        if not self._starts:
+            return self._drifts[name]
+        moved = present.to(torch.promote_types(present.dtype, torch.float32)) - self._starts[name]
+        return moved.mul_(self._proximal).add_(self._drifts.get(name, 0.0))
+
+
+def _dense_copy(gradient: Tensor) -> Tensor:
+    """The gradient itself may be a view of memory that others use."""
+    if gradient.layout is torch.strided:
+        return gradient.clone()
+    return gradient.to_dense()

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
         P2pflError,
         PeerUnreachable,
         PolicyError,
+        RankLost,
         RemoteError,
         RemoteProtocolError,
         SumLost,
@@ -84,11 +85,11 @@ __all__ = [
     "HandlerFailed", "HandshakeFailed", "Identity", "IdentityError", "InvalidTree", "LinkClosed", "LinkError",
     "Listening", "MemoryNetwork", "Message", "MessageError", "MessageIgnored", "MessageMismatch", "MissingPackage",
     "NetworkKey", "Node", "NodeSettings", "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved",
-    "PeerRefused", "PeerUnreachable", "PeerUnreached", "Policy", "PolicyError", "RemoteError", "RemoteProtocolError",
-    "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Setup", "Stream", "Study", "SumLost", "Sweep",
-    "TensorSpec", "Tensors", "TooFewMembers", "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest",
-    "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "from_mapping",
-    "join", "load_config", "load_run", "mount", "prepare", "run_virtual", "simulate", "study", "sweep",
+    "PeerRefused", "PeerUnreachable", "PeerUnreached", "Policy", "PolicyError", "RankLost", "RemoteError",
+    "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Setup", "Stream", "Study",
+    "SumLost", "Sweep", "TensorSpec", "Tensors", "TooFewMembers", "Topology", "TopologySpec", "TrainingNode", "Trouble",
+    "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport",
+    "from_mapping", "join", "load_config", "load_run", "mount", "prepare", "run_virtual", "simulate", "study", "sweep",
 ]  # fmt: skip
 
 _HOMES = {
@@ -105,7 +106,7 @@ _HOMES = {
     "errors": (
         "ConfigError CourseError HandshakeFailed IdentityError LinkClosed LinkError MessageError MessageMismatch "
         "MissingPackage P2pflError PeerUnreachable PolicyError RemoteError RemoteProtocolError UnknownRequest "
-        "InvalidTree SumLost TooFewMembers UntrustedPeer UserError "
+        "InvalidTree RankLost SumLost TooFewMembers UntrustedPeer UserError "
     ),
     "group.group": "BlockingGroup Group",
     "link.memory": "MemoryNetwork",

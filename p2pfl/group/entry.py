@@ -5,20 +5,71 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.group.member import GroupMember, become_member
-from p2pfl.group.program import LastResult, Program
+from p2pfl.group.program import LastResult, Program, TreeCall
+from p2pfl.group.rounds import GroupRounds, LastLoop
 from p2pfl.group.site import GroupOptions, GroupSite, open_site
 from p2pfl.host.interruption import interrupted_by
+from p2pfl.node.node import Node
+from p2pfl.sums.trees.flat import FlatTree
 
-__all__ = ["GroupEntry"]
+__all__ = ["Entry", "GroupEntry"]
 
 log = logging.getLogger("p2pfl.events")
+TreeT = TypeVar("TreeT")
+
+
+class Entry(Protocol):
+    """The work behind `Group`, which describes each part: of a single process, or of one rank among several."""
+
+    @property
+    def node(self) -> Node: ...
+
+    @property
+    def members(self) -> tuple[str, ...]: ...
+
+    @property
+    def leader(self) -> str | None: ...
+
+    @property
+    def step(self) -> int: ...
+
+    @property
+    def contributors(self) -> tuple[str, ...]: ...
+
+    @property
+    def counted(self) -> bool: ...
+
+    @property
+    def latest(self) -> Any: ...
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether this process is a child of the one that has entered."""
+
+    def invitation(self) -> str: ...
+
+    async def open(self) -> None:
+        """Open the site, and begin the admission. Raises UserError and ListenFailed."""
+
+    async def ready(self) -> None: ...
+
+    async def call(self, asked: TreeCall[TreeT]) -> TreeT: ...
+
+    def rounds(self, model: TreeT, count: int, momentum: float) -> GroupRounds[TreeT]: ...
+
+    async def finish(self) -> None: ...
+
+    async def close(self, error: type[BaseException] | None) -> None:
+        """Leave the group; in good order, unless the program ends with an `error`."""
 
 
 class GroupEntry:
-    """The site opens at once. The admission takes as long as the others need, so it has a task of its own."""
+    """See `Entry`. The site opens at once. The admission takes as long as the others need, so it has its own task."""
 
     def __init__(self, options: GroupOptions) -> None:
         self.site: GroupSite
@@ -29,6 +80,9 @@ class GroupEntry:
         self._stack = AsyncExitStack()
         self._admission: asyncio.Task[Program] | None = None
         self._waiting = 0  # the callers of `admitted`
+        self._loop = LastLoop()
+
+    # -- what a member knows -----------------------------------------------------------------------------------------
 
     @property
     def member(self) -> GroupMember | None:
@@ -39,8 +93,72 @@ class GroupEntry:
         """The result of this member's last call."""
         return None if self.program is None else self.program.last
 
+    @property
+    def node(self) -> Node:
+        return self.site.node
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        return () if self.member is None else self.member.ids
+
+    @property
+    def leader(self) -> str | None:
+        lead = None if self.member is None else self.member.commits.consensus.leadership
+        record = None if lead is None else self.node.members.at(lead.seat)
+        return None if record is None else record.id
+
+    @property
+    def step(self) -> int:
+        return 0 if self.program is None else self.program.history.step
+
+    @property
+    def contributors(self) -> tuple[str, ...]:
+        return () if self.last is None else self.last.contributors
+
+    @property
+    def counted(self) -> bool:
+        return self.last is not None and self.last.is_counted
+
+    @property
+    def latest(self) -> Any:
+        last = self.last
+        return None if last is None else last.form.rebuilt(last.result.content)
+
+    @property
+    def is_forked(self) -> bool:
+        return self.node.home.is_forked
+
+    def invitation(self) -> str:
+        if (network := self.site.network) is None:
+            raise UserError("a group on a node of your own does not know its key; give the others its address")
+        if self.member is None:
+            raise UserError("only a member can invite; call `group.ready()` first")
+        hosts = self.member.hosts
+        return network.invitation_to(self.node.id, None if hosts.position is None else hosts.addresses[hosts.position])
+
+    # -- calls -------------------------------------------------------------------------------------------------------
+
+    async def ready(self) -> None:
+        await self.admitted()
+
+    async def call(self, asked: TreeCall[TreeT]) -> TreeT:
+        program = await self.admitted()
+        return await program.call(asked, partial(FlatTree.of, asked.tree))
+
+    def rounds(self, model: TreeT, count: int, momentum: float) -> GroupRounds[TreeT]:
+        return GroupRounds(self._begin_rounds, model, count, momentum)
+
+    async def _begin_rounds(self, rounds: GroupRounds[Any]) -> Program:
+        program = await self.admitted()
+        self._loop.begin(rounds)
+        return program
+
+    async def finish(self) -> None:
+        await self._loop.finish()
+
+    # -- life --------------------------------------------------------------------------------------------------------
+
     async def open(self) -> None:
-        """Open the site, and begin the admission. Raises UserError and ListenFailed."""
         self.site = await self._stack.enter_async_context(open_site(self._options))
         self._admission = asyncio.create_task(self._be_admitted())
         self._admission.add_done_callback(self._report_failure)
@@ -71,8 +189,8 @@ class GroupEntry:
         return admission.result()
 
     async def close(self, error: type[BaseException] | None) -> None:
-        """Leave the group; in good order, unless the program ends with an `error`."""
         async with self._stack:
+            error = self._loop.close(error)
             if self._admission is not None and self._admission.cancel():
                 await asyncio.wait([self._admission])
             program = self.program

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import sys
 from collections.abc import Hashable, Sequence
 from pathlib import Path
 from types import TracebackType
@@ -12,8 +12,8 @@ from p2pfl.errors import UserError
 from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread, calling_line
 from p2pfl.group.calls.identity import Operation
-from p2pfl.group.entry import GroupEntry
-from p2pfl.group.program import Program, checked_name, checked_weight
+from p2pfl.group.entry import Entry, GroupEntry
+from p2pfl.group.program import TreeCall, checked_name, checked_weight
 from p2pfl.group.rounds import GroupRounds
 from p2pfl.group.site import GroupOptions
 from p2pfl.host.token_file import MonitorOptions
@@ -42,6 +42,9 @@ class Group:
 
     Calls wait as long as it takes; give them a deadline with `asyncio.timeout`. A cancelled call leaves the group
     usable. A call copies its tree when it begins, so it may run as a task beside the training.
+
+    The ranks of a `torchrun` job are one member, if they run the same lines. Rank 0 speaks for them, with its weights
+    and values, and all get each result and error. If one of them dies, the others raise RankLost.
     """
 
     def __init__(  # noqa: PLR0913 - options, each given by its name
@@ -120,15 +123,14 @@ class Group:
             ),
         )
         self._waits = wait
-        self._entry: GroupEntry | None = None
+        self._entry: Entry | None = None
         self._is_open = False
-        self._rounds: GroupRounds[Any] | None = None  # the last loop that has begun
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
     async def ready(self) -> None:
         """Wait until this node is a member, as every call does. Only a group that was entered at once needs that."""
-        await self._open_entry().admitted()
+        await self._open_entry().ready()
 
     def rounds(self, model: TreeT, count: int, *, momentum: float = 0) -> GroupRounds[TreeT]:
         """The rounds of a model, until the group has made `count`. Each begins with the common state.
@@ -138,22 +140,11 @@ class Group:
 
         The loop raises InvalidTree if the run has another model.
         """
-        self._open_entry()
-        return GroupRounds(self._begin_rounds, model, count, momentum)
-
-    async def _begin_rounds(self, rounds: GroupRounds[Any]) -> Program:
-        program = await self._open_entry().admitted()
-        if self._rounds is not None and self._rounds.is_open:
-            raise UserError("another loop of rounds is under way; end it first, or put both models into one module")
-        self._rounds = rounds
-        return program
+        return self._open_entry().rounds(model, count, momentum)
 
     async def finish(self) -> None:
         """End the loop of rounds for all members, after this member's present round."""
-        self._open_entry()
-        if self._rounds is None:
-            raise UserError("finish ends a loop of rounds, and none has begun; call it within group.rounds")
-        await self._rounds.finish()
+        await self._open_entry().finish()
 
     async def start_from(self, tree: TreeT, *, name: str = "") -> TreeT:
         """One member's tree, which travels without a mask. A member that comes later gets the latest mean of it.
@@ -179,8 +170,8 @@ class Group:
         return await self._call("sum", tree, 1, name, calling_line())
 
     async def _call(self, operation: Operation, tree: TreeT, weight: float, name: str, line: Hashable) -> TreeT:
-        program = await self._open_entry().admitted()
-        return await program.call(operation, tree, checked_weight(weight), checked_name("name", name), line)
+        entry = self._open_entry()
+        return await entry.call(TreeCall(operation, tree, checked_weight(weight), checked_name("name", name), line))
 
     # -- what a member knows -----------------------------------------------------------------------------------------
 
@@ -190,21 +181,17 @@ class Group:
 
         In a named run on a node of your own, it is a guest of that node: it has the same id, and links of its own.
         """
-        return self._entered().site.node
+        return self._entered().node
 
     @property
     def members(self) -> tuple[str, ...]:
         """The ids of this member and of those that are linked with it, in the order in which they were admitted."""
-        member = self._entered().member
-        return () if member is None else member.ids
+        return self._entered().members
 
     @property
     def leader(self) -> str | None:
         """The id of the member that coordinates the steps; None during an election."""
-        member = self._entered().member
-        lead = None if member is None else member.commits.consensus.leadership
-        record = None if lead is None else self.node.members.at(lead.seat)
-        return None if record is None else record.id
+        return self._entered().leader
 
     @property
     def is_leader(self) -> bool:
@@ -214,48 +201,38 @@ class Group:
     @property
     def step(self) -> int:
         """The number of the group's sums and means, up to the result of this member's last call."""
-        program = self._entered().program
-        return 0 if program is None else program.history.step
+        return self._entered().step
 
     @property
     def contributors(self) -> tuple[str, ...]:
         """The ids of the members whose values are in the result of this member's last call."""
-        last = self._entered().last
-        return () if last is None else last.contributors
+        return self._entered().contributors
 
     @property
     def counted(self) -> bool:
         """Whether the result of this member's last call has the value of that call."""
-        last = self._entered().last
-        return last is not None and last.is_counted
+        return self._entered().counted
 
     @property
     def latest(self) -> Any:
         """A new copy of the result of this member's last call; None before the first."""
-        last = None if self._entry is None else self._entry.last
-        return None if last is None else last.form.rebuilt(last.result.content)
+        return None if self._entry is None else self._entry.latest
 
     def invitation(self) -> str:
         """A line with which another host joins, as its `network_key`. It holds the key, so send it in a safe way."""
-        entry = self._open_entry()
-        if (network := entry.site.network) is None:
-            raise UserError("a group on a node of your own does not know its key; give the others its address")
-        if entry.member is None:
-            raise UserError("only a member can invite; call `group.ready()` first")
-        hosts = entry.member.hosts
-        return network.invitation_to(self.node.id, None if hosts.position is None else hosts.addresses[hosts.position])
+        return self._open_entry().invitation()
 
     # -- life --------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         if self._entry is not None:
             raise UserError("a group can be entered only once; create a new Group for each start")
-        self._entry = entry = GroupEntry(self._options)
+        self._entry = entry = await _entry_for(self._options)
         node = self._options.node
         try:
             await entry.open()
             if self._waits and (node is None or not node.is_port_pending):
-                await entry.admitted()
+                await entry.ready()
         except BaseException as error:
             self._entry = None
             await entry.close(type(error))
@@ -266,14 +243,10 @@ class Group:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self.node.home.is_forked:  # the member goes on in the parent
+        if self._entered().is_forked:  # the member goes on in the parent
             abandon(self)
             return
         self._is_open = False
-        if self._rounds is not None:
-            if kind is None and self._rounds.is_interrupted:
-                kind = asyncio.CancelledError  # its rounds go on after a restart, and the others wait if they need it
-            self._rounds.close()
         await self._entered().close(kind)
 
     def __enter__(self) -> BlockingGroup:
@@ -291,7 +264,7 @@ class Group:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self.node.home.is_forked:
+        if self._entered().is_forked:
             abandon(self)
             return
         try:
@@ -299,12 +272,12 @@ class Group:
         finally:
             self._thread.stop()
 
-    def _entered(self) -> GroupEntry:
+    def _entered(self) -> Entry:
         if self._entry is None:
             raise UserError("the group has not been entered; use it within `with Group(...) as group:`")
         return self._entry
 
-    def _open_entry(self) -> GroupEntry:
+    def _open_entry(self) -> Entry:
         entry = self._entered()
         if not self._is_open:
             raise UserError("the group has been left; call it within `with Group(...) as group:`")
@@ -314,6 +287,19 @@ class Group:
         return (
             f"<Group of {len(self.members)} members at step {self.step}>" if self._is_open else "<Group, not entered>"
         )
+
+
+async def _entry_for(options: GroupOptions) -> Entry:
+    """A group on a node of the user's own belongs to that process alone."""
+    if options.node is None and "torch.distributed" in sys.modules:
+        from p2pfl.modules.meeting import has_other_ranks  # noqa: PLC0415 - needs torch
+
+        if has_other_ranks():
+            from p2pfl.group.ranks.entry import RankEntry, ranks_of  # noqa: PLC0415 - the same
+
+            if (ranks := await ranks_of(options)) is not None:
+                return RankEntry(options, ranks)
+    return GroupEntry(options)
 
 
 class BlockingGroup:

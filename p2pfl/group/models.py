@@ -1,6 +1,6 @@
 """A user's model in a loop of rounds: a torch module, or a tree.
 
-torch and JAX are never imported here. A model can have their types only if its owner has loaded them.
+Loading this module loads neither torch nor JAX. A model can have their types only if its owner has loaded them.
 """
 
 from __future__ import annotations
@@ -8,18 +8,18 @@ from __future__ import annotations
 import hashlib
 import re
 import sys
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any, Protocol
 
 import numpy as np
 
 from p2pfl.errors import InvalidTree
-from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.flat import FlatTree, write_leaf
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector, vector_hash
-from p2pfl.wire.arrays import is_torch, to_torch
+from p2pfl.wire.arrays import bytes_of
 
-__all__ = ["SharedModel", "shared_model"]
+__all__ = ["SharedModel", "frozen_digest", "shared_model"]
 
 _STATISTIC = re.compile(r"(^|\.)(batch_stats\.|running_mean$|running_var$)")  # as Flax and torch name them
 
@@ -36,8 +36,8 @@ class SharedModel(Protocol):
     def statistics(self, layout: TreeLayout) -> tuple[int, ...]:
         """The numbers of the leaves that are not trained by gradients."""
 
-    def frozen_digest(self) -> str:
-        """A hash of the parameters that stay at home."""
+    def frozen(self) -> dict[str, Any]:
+        """The parameters that stay at home, sorted by their names."""
 
     def load(self, form: FlatTree[Any], content: Vector) -> None:
         """Give the model these numbers. `form`: that of `tree`."""
@@ -50,12 +50,22 @@ def shared_model(model: object) -> SharedModel:
     return _Tree(model)
 
 
+def frozen_digest(tensors: Iterable[tuple[str, Any]]) -> str:
+    """A hash of whole tensors, in the order of `SharedModel.frozen`. Raises ConfigError for a part of one."""
+    digest = hashlib.blake2b(digest_size=16)
+    for name, tensor in tensors:
+        from p2pfl.modules.shards import whole_of  # noqa: PLC0415 - needs torch
+
+        raw = bytes_of(whole_of(name, tensor))
+        digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)} {vector_hash(raw)}\n".encode())
+    return digest.hexdigest()
+
+
 class _Module:
     """Shares the trainable parameters and the buffers of a `state_dict`. A tied tensor counts once."""
 
     def __init__(self, module: Any) -> None:
         self._module = module
-        self._torch = sys.modules["torch"]
 
     @property
     def state(self) -> Any:
@@ -63,46 +73,45 @@ class _Module:
 
     @state.setter
     def state(self, module: Any) -> None:
-        if module is not self._module:
+        from p2pfl.modules.names import bare  # noqa: PLC0415 - needs torch
+
+        if not isinstance(module, sys.modules["torch"].nn.Module) or bare(module) is not bare(self._module):
             raise InvalidTree("round.state is a module, which is trained in place; do not assign another one")
 
     def _tensors(self) -> dict[str, Any]:
+        from p2pfl.modules.names import plain_state  # noqa: PLC0415 - needs torch
+
         names: dict[int, str] = {}
-        entries = self._module.state_dict(keep_vars=True)
-        for name, value in entries.items():
-            if is_torch(value):
-                names.setdefault(id(value), name)
+        entries = plain_state(self._module)
+        for name, tensor in entries.items():
+            names.setdefault(id(tensor), name)
         return {name: entries[name] for name in names.values()}
 
-    def _is_parameter(self, tensor: Any) -> bool:
-        return isinstance(tensor, self._torch.nn.Parameter)
-
-    def _is_frozen(self, tensor: Any) -> bool:
-        return self._is_parameter(tensor) and not tensor.requires_grad
-
     def tree(self) -> dict[str, Any]:
-        shared = {name: tensor for name, tensor in self._tensors().items() if not self._is_frozen(tensor)}
+        shared = {name: tensor for name, tensor in self._tensors().items() if not _is_frozen(tensor)}
         if not shared:
             raise InvalidTree("the model has no trainable parameter; call requires_grad_() on those to train")
         return shared
 
     def statistics(self, layout: TreeLayout) -> tuple[int, ...]:
         tensors = self._tensors()
-        return tuple(number for number, leaf in enumerate(layout.leaves) if not self._is_parameter(tensors[leaf.name]))
+        return tuple(number for number, leaf in enumerate(layout.leaves) if not _is_parameter(tensors[leaf.name]))
 
-    def frozen_digest(self) -> str:
-        digest = hashlib.blake2b(digest_size=16)
-        for name, tensor in sorted(self._tensors().items()):
-            if self._is_frozen(tensor):
-                raw = tensor.detach().cpu().contiguous().reshape(-1).view(self._torch.uint8).numpy()
-                digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)} {vector_hash(raw)}\n".encode())
-        return digest.hexdigest()
+    def frozen(self) -> dict[str, Any]:
+        return {name: tensor for name, tensor in sorted(self._tensors().items()) if _is_frozen(tensor)}
 
     def load(self, form: FlatTree[Any], content: Vector) -> None:
         tensors = self._tensors()
-        with self._torch.no_grad():
-            for leaf, entries in form.layout.views(content):
-                tensors[leaf.name].copy_(to_torch(leaf, entries.view(np.uint8).data))
+        for leaf, entries in form.layout.views(content):
+            write_leaf(tensors[leaf.name], leaf, entries)
+
+
+def _is_parameter(tensor: Any) -> bool:
+    return isinstance(tensor, sys.modules["torch"].nn.Parameter)
+
+
+def _is_frozen(tensor: Any) -> bool:
+    return _is_parameter(tensor) and not tensor.requires_grad
 
 
 class _Tree:
@@ -120,11 +129,11 @@ class _Tree:
     def statistics(self, layout: TreeLayout) -> tuple[int, ...]:
         return tuple(number for number, leaf in enumerate(layout.leaves) if _STATISTIC.search(leaf.name))
 
-    def frozen_digest(self) -> str:
-        return ""
+    def frozen(self) -> dict[str, Any]:
+        return {}
 
     def load(self, form: FlatTree[Any], content: Vector) -> None:
-        self.state = _filled(self._given, form.rebuilt(content))
+        self.state = _filled(self._given, form.rebuilt_in(self._given, content))
 
 
 def _leaves(tree: Any) -> Iterator[Any]:
@@ -147,12 +156,8 @@ def _filled(target: Any, source: Any) -> Any:
             return getattr(type(target), "_make", type(target))(children)  # a named tuple has its own
         target[:] = children
         return target
-    if type(target) is type(source) and isinstance(target, np.ndarray):
-        is_writable = target.flags.writeable
-    else:
-        is_writable = is_torch(target) and is_torch(source)
+    is_writable = type(target) is type(source) and isinstance(target, np.ndarray) and target.flags.writeable
     if not is_writable or (target.shape, target.dtype) != (source.shape, source.dtype):
         return source
-    entries = target.detach() if is_torch(target) else target
-    entries[...] = source
+    target[...] = source
     return target

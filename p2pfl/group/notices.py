@@ -9,7 +9,7 @@ from p2pfl.node.events import Trouble
 
 __all__ = [
     "MeanLost", "OldResult", "OlderRelease", "ResultsForgotten", "RoundsAbandoned", "RunFinished", "RunJoined",
-    "StartReplaced", "StepsMissed", "WeightsDiscarded",
+    "StartReplaced", "StepsMissed", "UnequalWeights", "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
 
 
@@ -110,6 +110,32 @@ class WeightsDiscarded(Trouble):
         return (
             "WARNING: this member's first weights differ from the run's, and are replaced; to start from a checkpoint "
             "or a seed, use it on every host, in a new run"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ZeroUpdate(Trouble):
+    """This member's training has left the common state as it was. Under masks, no other member can see that."""
+
+    round: int
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this member's update of round {self.round} is exactly zero; check that the optimizer has this "
+            "model's parameters and a learning rate above 0, or pass weight=0 to add nothing"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class UnequalWeights(Trouble):
+    """The ranks of this site pass different weights, as counts of their own examples are."""
+
+    weights: tuple[float, ...]
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the ranks of this site pass the weights {', '.join(f'{each:g}' for each in self.weights)}, and "
+            "only the first one counts; pass the number of examples of the whole site on every rank"
         )
 
 

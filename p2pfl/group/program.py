@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -28,13 +28,24 @@ from p2pfl.sums.trees.values import TreeAddend, check_values, has_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import release_idle
 
-__all__ = ["Program", "checked_name", "checked_weight"]
+__all__ = ["LastResult", "Program", "TreeCall", "checked_name", "checked_weight"]
 
 TreeT = TypeVar("TreeT")
 _LEAST_WEIGHT = 1e-12
 _IDLE_SECONDS = 1.0  # a call that follows sooner reuses the last one's buffers; otherwise the training needs the room
 _SHARE_OF_A_CHANGE = 0.25  # of the norm of the weights; no training shrinks a model so much in one step
 _MISSES_TO_TELL = (4, 40, 400)  # fewer are usual for a member that returns
+
+
+class TreeCall(NamedTuple, Generic[TreeT]):
+    """A program's call of `start_from`, `average` or `sum`."""
+
+    operation: Operation
+    tree: TreeT
+    weight: float
+    name: str
+    line: Hashable
+    """Stands for the place in the source that makes the call."""
 
 
 class LastResult(NamedTuple):
@@ -81,11 +92,12 @@ class Program:
         self._repeats.clear()
         self._node.notify_change()
 
-    async def call(self, operation: Operation, tree: TreeT, weight: float, name: str, line: Hashable) -> TreeT:
-        """A call of `start_from`, `average` or `sum`. `line`: stands for the place in the source that makes it."""
+    async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
+        """`read`: copies the call's tree, or raises InvalidTree."""
+        operation, _, weight, name, line = asked
         is_in_round = self.position.round != NO_ROUND
         with self.turn(), self._counted(name) if is_in_round else self._counted_start(operation, name) as repeat:
-            form, addend = await self.copy(tree, weight)
+            form, addend = await self.copy(read, weight)
             identity = CallId(operation, form.layout.digest, name, self.position, repeat)
             call = GroupCall(identity, form.layout, addend, is_watching=not weight)
             del addend  # the call frees it as soon as it can
@@ -161,9 +173,9 @@ class Program:
         else:
             yield 0
 
-    async def copy(self, tree: TreeT, weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
+    async def copy(self, read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
         """The form of a tree, and a copy of its numbers. Raises InvalidTree."""
-        flat = FlatTree.of(tree)  # before the first wait, after which the program may change the tree
+        flat = read()  # before the first wait, after which the program may change the tree
         addend = TreeAddend(flat.content, weight)
         if weight:
             await offload(flat.layout.numel, check_values, flat.layout, addend)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
@@ -16,14 +17,16 @@ from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError, require
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
-from p2pfl.group.models import shared_model
-from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
+from p2pfl.group.models import frozen_digest, shared_model
+from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded, ZeroUpdate
 from p2pfl.group.program import Program, checked_weight
 from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.layout import chunks_of
 from p2pfl.sums.vectors import Vector, hash_of
 
-__all__ = ["GroupRound", "GroupRounds"]
+__all__ = ["GroupRound", "GroupRounds", "LastLoop"]
 
+log = logging.getLogger("p2pfl.events")
 ModelT = TypeVar("ModelT")
 
 
@@ -76,11 +79,12 @@ class GroupRounds(Generic[ModelT]):
         self._form: FlatTree[Any] | None = None  # once the loop has its common state
         self._stage: int | None = None  # once it has begun
         self._is_closed = False
-        self._task: asyncio.Task[Any] | None = None  # that runs the loop
+        self._task: asyncio.Task[Any] | None = None  # that runs `async for`
         self._was_cancelled = False  # that task, when the loop closed
         self._round: GroupRound[ModelT] | None = None
         self._has_averaged = False  # in this round
         self._unsent: Vector | None = None  # this member's weights, if the mean of this round is lost
+        self._has_told_of_zero = False
         self._trainings = 0  # that are in the model beyond its common state, and whose means were lost
 
     @property
@@ -110,7 +114,6 @@ class GroupRounds(Generic[ModelT]):
         """Begin the next round; None if the loop has ended."""
         if self._is_closed:
             raise UserError("this loop of rounds has ended; call group.rounds again for another one")
-        self._task = asyncio.current_task()
         if self._stage is None:
             await self._open()
         if self._round is not None and not self._has_averaged:
@@ -127,7 +130,7 @@ class GroupRounds(Generic[ModelT]):
             self._tell_late_start()
         is_repeated = self._round is not None and self._round.number == number == self._common.rounds
         if is_repeated and self._unsent is not None:
-            self._model.load(self._known_form, self._unsent)
+            self._put(self._unsent)
             self._trainings += 1  # the same change must not enter a second sum
         else:
             self._load(self._common)
@@ -146,8 +149,8 @@ class GroupRounds(Generic[ModelT]):
             self._stage = program.position.stage + 1
             program.move_to(self._stage)
             program.member.program.begin_loop(self._stage, self._count)
-            form, addend = await program.copy(self._model.tree(), 1.0)
-            frozen = await asyncio.to_thread(self._model.frozen_digest)
+            form, addend = await program.copy(self._flat, 1.0)
+            frozen = await asyncio.to_thread(self._frozen_digest)
             statistics = self._model.statistics(form.layout) if self._momentum else ()
             terms = LoopTerms(self._momentum, statistics, frozen)
             name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
@@ -223,7 +226,7 @@ class GroupRounds(Generic[ModelT]):
         if self._is_closed or self._stage is None:
             return
         self._is_closed = True
-        self._was_cancelled = self._task is not None and self._task.cancelling() > 0
+        self._note_cancellation()
         if self._form is None:  # it has failed to begin, and may be tried again
             self._program.move_to(self._stage - 1)
             return
@@ -233,20 +236,31 @@ class GroupRounds(Generic[ModelT]):
             self._program.ended_loops[self._stage] = LoopEnd(self._common.rounds, self._count)
         self._load(self._common)
 
+    def _note_cancellation(self) -> None:
+        self._was_cancelled = self._task is not None and self._task.cancelling() > 0
+
     @property
     def is_open(self) -> bool:
         """Whether the loop has begun, and has not ended."""
         return self._stage is not None and not self._is_closed
 
     @property
-    def is_interrupted(self) -> bool:
-        """Whether the caller has cut off a loop in another task, as a service does when it is stopped.
+    def failure(self) -> BaseException | None:
+        """The error that has ended the loop's task. Once it is read here, asyncio no longer reports it."""
+        task = self._task
+        return task.exception() if task is not None and task.done() and not task.cancelled() else None
 
-        A task that handles its cancellation, as by `asyncio.timeout`, has ended its loop as by `break`.
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the loop's task has failed, or the caller has cut it off, as a service does when it is stopped.
+
+        A task that handles its error or cancellation, as by `asyncio.timeout`, has ended its loop as by `break`.
         """
         task = self._task
-        if task is None or task is asyncio.current_task() or (task.done() and not task.cancelled()):
+        if task is None or task is asyncio.current_task():
             return False
+        if task.done() and not task.cancelled():
+            return self.failure is not None
         return self.is_open or self._was_cancelled
 
     # -- the calls of a round ----------------------------------------------------------------------------------------
@@ -262,7 +276,7 @@ class GroupRounds(Generic[ModelT]):
             try:
                 common = await program.ask(call, form)
             except SumLost:
-                self._unsent = FlatTree.of(self._model.tree()).content
+                self._unsent = self._flat().content
                 program.history.is_mean_lost = True
                 program.member.node.emit(MeanLost(round.number))
                 common = self._common
@@ -275,10 +289,13 @@ class GroupRounds(Generic[ModelT]):
 
     async def _mean_call(self, weight: float) -> tuple[GroupCall, FlatTree[Any]]:
         position = self._program.position
-        form, addend = await self._program.copy(self._model.tree(), weight)
+        form, addend = await self._program.copy(self._flat, weight)
         if form.layout.digest != self._known_form.layout.digest:
             difference = form.layout.difference(self._known_form.layout, "at the start of the loop")
             raise InvalidTree(f"{difference}; start with the tensors and types that training gives, in a new run")
+        if weight and not self._has_told_of_zero and self._is_unchanged(addend.content):
+            self._has_told_of_zero = True
+            self._program.member.node.emit(ZeroUpdate(position.round))
         basis = f"{self._loop.origin} {position.stage} {position.round} {self._trainings}"
         call = GroupCall(
             CallId("round.average", form.layout.digest, position=position),
@@ -288,6 +305,15 @@ class GroupRounds(Generic[ModelT]):
             is_watching=not weight,
         )
         return call, form
+
+    def _is_unchanged(self, content: Vector) -> bool:
+        """Whether all trained leaves are those of the common state. After a training, the first chunk tells."""
+        layout = self._known_form.layout
+        statistics = set(self._model.statistics(layout))
+        leaves = zip(layout.views(content), layout.views(self._common.content), strict=True)
+        trained = [(own, common) for at, ((_, own), (_, common)) in enumerate(leaves) if at not in statistics]
+        chunks = ((own[chunk], common[chunk]) for own, common in trained for chunk in chunks_of(len(own)))
+        return bool(trained) and all(np.array_equal(*pair) for pair in chunks)
 
     async def finish(self) -> None:
         """See `Group.finish`."""
@@ -325,8 +351,19 @@ class GroupRounds(Generic[ModelT]):
         return self._form
 
     def _load(self, common: StepResult) -> None:
-        self._model.load(self._known_form, common.content)
+        self._put(common.content)
         self._program.history.rounds = common.rounds
+
+    # -- the model, which a site with several ranks reads and writes in another way ------------------------------------
+
+    def _flat(self) -> FlatTree[Any]:
+        return FlatTree.of(self._model.tree())
+
+    def _frozen_digest(self) -> str:
+        return frozen_digest(self._model.frozen().items())
+
+    def _put(self, content: Vector) -> None:
+        self._model.load(self._known_form, content)
 
 
 class _Iterator(Generic[ModelT]):
@@ -339,6 +376,7 @@ class _Iterator(Generic[ModelT]):
         return self
 
     async def __anext__(self) -> GroupRound[ModelT]:
+        self._rounds._task = asyncio.current_task()
         try:
             round = await self._rounds.advance()
         except BaseException:
@@ -347,3 +385,32 @@ class _Iterator(Generic[ModelT]):
         if round is None:
             raise StopAsyncIteration
         return round
+
+
+class LastLoop:
+    """The last loop of rounds that a program has begun."""
+
+    def __init__(self) -> None:
+        self._rounds: GroupRounds[Any] | None = None
+
+    def begin(self, rounds: GroupRounds[Any]) -> None:
+        if self._rounds is not None and self._rounds.is_open:
+            raise UserError("another loop of rounds is under way; end it first, or put both models into one module")
+        self._rounds = rounds
+
+    async def finish(self) -> None:
+        if self._rounds is None:
+            raise UserError("finish ends a loop of rounds, and none has begun; call it within group.rounds")
+        await self._rounds.finish()
+
+    def close(self, error: type[BaseException] | None) -> type[BaseException] | None:
+        """End the loop, as the group is left with this error or none. Returns the error that has ended the program."""
+        rounds = self._rounds
+        if rounds is None:
+            return error
+        if error is None and rounds.is_interrupted:
+            error = asyncio.CancelledError  # its rounds go on after a restart, and the others wait if they need it
+            if rounds.failure is not None:
+                log.error("the task with the loop of rounds has failed; a restart resumes it", exc_info=rounds.failure)
+        rounds.close()
+        return error

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from p2pfl.errors import CallCancelled, RankLost, UserError
 from p2pfl.modules.ranks import Ranks
 
-__all__ = ["meet_ranks"]
+__all__ = ["has_other_ranks", "meet_ranks"]
 
 log = logging.getLogger("p2pfl.node")
 
@@ -33,11 +33,10 @@ def meet_ranks(site: str, *, needs_all: bool = False, is_cancelled: Callable[[],
 
     Raises RankLost, CallCancelled, and UserError for a rank that comes after rank 0 has gone on alone.
     """
-    job = _job()
-    if job is None:
+    if not has_other_ranks():
         return None
-    store, rank, size = job
     try:
+        store, rank, size = _job()
         meeting = _Meeting(store, rank, size)
         numbers = meeting.ranks_of(site, needs_all, is_cancelled)
         if len(numbers) == 1:
@@ -48,16 +47,20 @@ def meet_ranks(site: str, *, needs_all: bool = False, is_cancelled: Callable[[],
         raise RankLost(f"the ranks of this site cannot reach each other ({error}); start all of them again") from None
 
 
-def _job() -> tuple[Any, int, int] | None:
-    """The store, this process's rank, and the number of ranks; None for a single process."""
+def has_other_ranks() -> bool:
+    """Whether this process is one of several in a job. torchrun has a store before the program has a process group."""
     if not dist.is_available():
-        return None
+        return False
     if dist.is_initialized():
-        size = dist.get_world_size()
-        return (dist.distributed_c10d._get_default_store(), dist.get_rank(), size) if size > 1 else None
-    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and os.environ.get("WORLD_SIZE", "1") != "1":
-        return next(dist.rendezvous("env://"))  # torchrun has its store before the program has a process group
-    return None
+        return dist.get_world_size() > 1
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and os.environ.get("WORLD_SIZE", "1") != "1"
+
+
+def _job() -> tuple[Any, int, int]:
+    """The store, this process's rank, and the number of ranks."""
+    if dist.is_initialized():
+        return dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size()
+    return next(dist.rendezvous("env://"))
 
 
 class _Meeting:
@@ -72,6 +75,7 @@ class _Meeting:
         self._names = [str(number) for number in range(size)]
 
     def ranks_of(self, site: str, needs_all: bool, is_cancelled: Callable[[], bool]) -> list[int]:
+        self._check_not_left(site)
         self.store.set(str(self._rank), site)
         late = time.monotonic() + _LONE_SECONDS
         while not self.store.check(self._names):

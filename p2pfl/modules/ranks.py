@@ -18,7 +18,7 @@ from torch import Tensor
 
 from p2pfl import errors
 from p2pfl.errors import CallCancelled, P2pflError, RankLost, UserError
-from p2pfl.modules.shards import Region, local_part, region_of, slices_of
+from p2pfl.modules.shards import Region, Shard, slices_of
 
 __all__ = ["Ranks"]
 
@@ -38,6 +38,11 @@ class Ranks:
     def speaks(self) -> bool:
         """Whether this rank has the site's node."""
         return self._place == 0
+
+    @property
+    def is_open(self) -> bool:
+        """False once this rank has hung up, or has lost another."""
+        return self._gloo is not None
 
     def __len__(self) -> int:
         return len(self._numbers)
@@ -92,13 +97,12 @@ class Ranks:
 
     # -- tensors -----------------------------------------------------------------------------------------------------
 
-    def gathered(self, call: str, tensors: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+    def gathered(self, call: str, tensors: Mapping[str, Tensor | Shard]) -> Iterator[tuple[str, Tensor]]:
         """The whole tensors, one at a time, for the speaker. The other ranks must run the loop too, and get none.
 
         A sharded tensor is put together in host memory. Any other is the speaker's own, and no copy.
         """
-        for name, regions in self._regions(call, tensors).items():
-            part = local_part(tensors[name])
+        for name, (part, _, shape), regions in self._shards(call, tensors):
             senders = [place for place, region in enumerate(regions) if regions.index(region) == place]
             if not self.speaks:
                 if self._place in senders:
@@ -106,35 +110,40 @@ class Ranks:
             elif senders == [0]:
                 yield name, part
             else:
-                whole = torch.empty(tensors[name].shape, dtype=part.dtype, device="cpu")
+                whole = torch.empty(shape, dtype=part.dtype, device="cpu")
                 whole[slices_of(regions[0])] = part.cpu()
                 for place in senders[1:]:
                     whole[slices_of(regions[place])] = self._received(regions[place], part.dtype, place)
                 yield name, whole
 
     def scattered(
-        self, call: str, tensors: Mapping[str, Tensor], wholes: Mapping[str, Tensor], dtype: torch.dtype | None = None
+        self,
+        call: str,
+        tensors: Mapping[str, Tensor | Shard],
+        wholes: Mapping[str, Tensor],
+        dtype: torch.dtype | None = None,
     ) -> Iterator[tuple[str, Tensor]]:
         """For each tensor, this rank's part of the speaker's values for it, in host memory. See `write_part`.
 
         `wholes`: is read only by the speaker, whose parts are views of it. `dtype`: theirs, if not the tensors'.
         """
-        for name, regions in self._regions(call, tensors).items():
+        for name, shard, regions in self._shards(call, tensors):
             if self.speaks:
                 for place in range(1, len(self)):
                     self._send(wholes[name][slices_of(regions[place])], place)
                 yield name, wholes[name][slices_of(regions[0])]
             else:
-                yield name, self._received(regions[self._place], dtype or tensors[name].dtype, 0)
+                yield name, self._received(regions[self._place], dtype or shard.part.dtype, 0)
 
     def broadcast(self, values: Tensor) -> None:
         """Copy the speaker's entries into the others' tensors, which must be contiguous, and in host memory."""
         self._run(lambda gloo: gloo.broadcast(_bytes(values), 0))
 
-    def _regions(self, call: str, tensors: Mapping[str, Tensor]) -> dict[str, list[Region]]:
-        """Each rank's part of each tensor. Raises UserError if the ranks have different tensors."""
-        kinds = [f"{name} {tuple(tensor.shape)} {tensor.dtype}" for name, tensor in tensors.items()]
-        told = self.exchange(call, [kinds, [region_of(name, tensor) for name, tensor in tensors.items()]])
+    def _shards(self, call: str, tensors: Mapping[str, Tensor | Shard]) -> list[tuple[str, Shard, list[Region]]]:
+        """This rank's part of each tensor, and the regions of all. Raises UserError if the ranks' tensors differ."""
+        shards = {name: Shard.of(name, tensor) for name, tensor in tensors.items()}
+        kinds = [f"{name} {shard.shape} {shard.part.dtype}" for name, shard in shards.items()]
+        told = self.exchange(call, [kinds, [shard.region for shard in shards.values()]])
         for number, (other, _) in zip(self._numbers, told, strict=True):
             if other != told[0][0]:
                 unlike = min(set(other) ^ set(told[0][0]), default="the order of the tensors")
@@ -142,7 +151,7 @@ class Ranks:
                     f"rank {self._numbers[0]} and rank {number} differ in {unlike}; give {call} the same tensors on "
                     "every rank, whole or sharded"
                 )
-        return {name: [regions[at] for _, regions in told] for at, name in enumerate(tensors)}
+        return [(name, shards[name], [regions[at] for _, regions in told]) for at, name in enumerate(shards)]
 
     # -- gloo --------------------------------------------------------------------------------------------------------
 

@@ -2,23 +2,50 @@
 
 from __future__ import annotations
 
-import sys
-from typing import Any
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from p2pfl.errors import ConfigError
+from p2pfl.wire.arrays import is_sharded
 
-__all__ = ["Region", "is_sharded", "local_part", "region_of", "slices_of", "whole_of", "write_part"]
+__all__ = [
+    "Region", "Shard", "is_sharded", "local_part", "region_of", "sharding_of", "slices_of", "whole_of", "write_part",
+]  # fmt: skip
 
 Region = list[list[int]]
 """The start and the stop of a part in each dimension."""
 
 
-def is_sharded(tensor: object) -> bool:
-    """Whether this is a `DTensor`, as `fully_shard` makes them."""
-    return isinstance(tensor, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+class Shard(NamedTuple):
+    """A rank's part of a tensor, and its place in the whole."""
+
+    part: Tensor
+    region: Region
+    shape: tuple[int, ...]
+    """That of the whole."""
+
+    @classmethod
+    def of(cls, name: str, tensor: Tensor | Shard) -> Shard:
+        """Makes no copy. Raises ConfigError."""
+        if isinstance(tensor, Shard):
+            return tensor
+        return cls(local_part(tensor), region_of(name, tensor), tuple(tensor.shape))
+
+    @property
+    def is_whole(self) -> bool:
+        return tuple(self.part.shape) == self.shape
+
+    @staticmethod
+    def refusal(name: str) -> str:
+        """The sentence for a process that needs the whole tensor, but works alone."""
+        return (
+            f"{name} is sharded over ranks that are not part of this site; run the same lines on every rank, with the "
+            "same peers, listen and folder, and without a node of your own"
+        )
 
 
 def local_part(tensor: Tensor) -> Tensor:
@@ -45,13 +72,20 @@ def slices_of(region: Region) -> tuple[slice, ...]:
 
 def whole_of(name: str, tensor: Tensor) -> Tensor:
     """A tensor for a process that works alone, without a copy. Raises ConfigError if other ranks have parts of it."""
-    part = local_part(tensor)
-    if part.shape != tensor.shape:
-        raise ConfigError(
-            f"{name} is sharded over ranks that are not part of this site; run the same lines on every rank, with the "
-            "same peers, listen and folder, and without a node of your own"
-        )
-    return part
+    shard = Shard.of(name, tensor)
+    if not shard.is_whole:
+        raise ConfigError(shard.refusal(name))
+    return shard.part
+
+
+def sharding_of(tensor: Any) -> Callable[[Tensor], Tensor]:
+    """A function that makes a tensor like this sharded one from a rank's part. It needs no other rank."""
+    from torch.distributed.tensor import DTensor  # noqa: PLC0415 - takes a second, unless the caller has loaded it
+
+    mesh, placements = tensor.device_mesh, tensor.placements
+    return partial(
+        DTensor.from_local, device_mesh=mesh, placements=placements, shape=tensor.shape, stride=tensor.stride()
+    )
 
 
 def write_part(tensor: Tensor, values: Tensor) -> None:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "UNNAMED", "Array", "ArrayType", "UnfitArrayError", "array_type", "as_tensors", "bytes_of", "is_array",
-    "is_numpy_number", "is_torch", "named_arrays", "schema_of", "spec_of", "to_torch",
+    "is_numpy_number", "is_sharded", "is_torch", "named_arrays", "schema_of", "spec_of", "to_torch",
 ]  # fmt: skip
 
 UNNAMED = ""  # the name in the schema of an array that is not in a dict
@@ -56,6 +56,11 @@ def is_torch(value: object) -> bool:
     return isinstance(value, _loaded("torch", "Tensor") or ())
 
 
+def is_sharded(value: object) -> bool:
+    """Whether this is a `DTensor`, as torch's `fully_shard` makes them."""
+    return isinstance(value, _loaded("torch.distributed.tensor", "DTensor") or ())
+
+
 def is_array(value: object) -> TypeGuard[Array]:
     """Whether this is a `torch.Tensor` or an `np.ndarray`."""
     return is_torch(value) or isinstance(value, _loaded("numpy", "ndarray") or ())
@@ -86,6 +91,8 @@ def named_arrays(value: object) -> Mapping[str, Array] | None:
 
 def spec_of(name: str, array: Any) -> TensorSpec:
     """Describe an array. Raises UnfitArrayError."""
+    if is_sharded(array):
+        raise UnfitArrayError(name, "is sharded over ranks; call its full_tensor() on all of them, and pass that")
     if is_torch(array):
         if array.layout != _loaded("torch", "strided") or array.is_nested or array.is_meta:
             raise UnfitArrayError(name, "is sparse or nested, or has no numbers; pass a dense tensor")

@@ -175,6 +175,26 @@ async def test_a_dead_host_does_not_fill_the_log_of_a_node_that_nobody_observes(
     assert 0 < len(caplog.messages) < 15, caplog.messages
 
 
+async def test_a_loop_that_has_failed_in_its_task_is_reported_and_goes_on_after_a_restart(tmp_path, caplog):
+    async def service(group, number):
+        numbers = []
+
+        async def learn():
+            async for round in group.rounds(0.0, 100):
+                if len(numbers) == 3:
+                    raise RuntimeError("out of memory")
+                await round.average()
+                numbers.append(round.number)
+
+        await asyncio.wait([asyncio.create_task(learn())])
+        return numbers
+
+    hosts = Hosts(3, tmp_path)
+    assert await hosts.run(service) == [[0, 1, 2]] * 3
+    assert [type(each.exc_info[1]) for each in caplog.records if each.exc_info] == [RuntimeError] * 3
+    assert await hosts.run(service) == [[3, 4, 5]] * 3
+
+
 @pytest.mark.parametrize("is_awaited", [True, False])
 async def test_a_loop_that_was_cancelled_goes_on_after_a_restart_of_all(is_awaited, tmp_path):
     """The first host to return is alone for a while, and the last one to stop has been."""

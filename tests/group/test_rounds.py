@@ -337,6 +337,7 @@ async def test_the_others_make_the_mean_if_only_one_has_revealed_before_a_restar
 async def test_a_finished_run_says_where_the_model_is_if_the_tree_cannot_be_loaded(tmp_path):
     async def program(group, number):
         async for each in group.rounds((0.0,), 1):
+            each.state = (1.0,)
             await each.average()
 
     hosts = Hosts(1, tmp_path, masked=False)
@@ -362,6 +363,7 @@ async def test_the_next_leader_finishes_the_mean_of_a_round(monkeypatch):
 async def test_members_whose_first_weights_are_discarded_are_told_once(tmp_path):
     async def program(group, number):
         async for each in group.rounds({"w": float(number == 2)}, count):
+            each.state["w"] += 1
             await each.average()
 
     hosts = Hosts(3, tmp_path)
@@ -373,6 +375,7 @@ async def test_members_whose_first_weights_are_discarded_are_told_once(tmp_path)
 async def test_a_restart_with_other_first_weights_of_the_same_shapes_is_warned(tmp_path):
     async def program(group, number):
         async for each in group.rounds({"w": 10.0 * count}, count):
+            each.state["w"] += 1
             await each.average()
 
     hosts = Hosts(1, tmp_path, masked=False)

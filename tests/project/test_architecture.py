@@ -21,9 +21,9 @@ CORE = (
     ("link",),
     ("node", "journal"),
     ("host",),
+    ("modules",),  # needs torch, so the core imports it only for a program that has loaded torch
     ("sums",),
     ("privacy",),
-    ("modules",),  # needs torch, so the core imports it only for a program that has loaded torch
     ("group",),
 )
 LAYERS = (

@@ -5,38 +5,45 @@ torch and JAX are never imported here. A tree can have their arrays only if its 
 
 from __future__ import annotations
 
-import copy
 import sys
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 
-from p2pfl.errors import InvalidTree
+from p2pfl.errors import ConfigError, InvalidTree
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.walk import Rebuild, walk
 from p2pfl.sums.vectors import Vector
-from p2pfl.wire.arrays import UnfitArrayError, bytes_of, is_torch, spec_of, to_torch
+from p2pfl.wire.arrays import UnfitArrayError, bytes_of, is_sharded, is_torch, spec_of, to_torch
 from p2pfl.wire.memory import LARGE_BYTES, allocate
 from p2pfl.wire.tensor import TensorSpec
 
-__all__ = ["FlatTree"]
+if TYPE_CHECKING:
+    from p2pfl.modules.shards import Shard
+
+__all__ = ["FlatTree", "TreeLeaf", "write_leaf"]
 
 TreeT = TypeVar("TreeT")
-_ROOT = "the value"  # the name of a tree that is a single leaf
 _SHARING_BYTES = 1 << 16  # of the shortest leaf of a result that shares a block
 _ALIGNED = 64  # bytes, as torch aligns its tensors
 
-_Rebuild = Callable[[list[Vector]], Any]
-"""Makes a part of a tree from the bytes of all leaves."""
 
+class TreeLeaf(NamedTuple):
+    """A tensor, an array or a number. Of a sharded tensor, it is the part that this process has."""
 
-class _Leaf(NamedTuple):
     spec: TensorSpec
     raw: Callable[[], Vector]
     """Gives its bytes."""
     like: Callable[[Vector], Any]
     """Makes a leaf of the same kind from bytes, which it may keep. It holds no reference to the first one."""
+    shard: Shard | None = None
+
+    @property
+    def whole_spec(self) -> TensorSpec:
+        return self.spec if self.shard is None else TensorSpec(self.spec.name, self.spec.dtype, self.shard.shape)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,23 +52,37 @@ class FlatTree(Generic[TreeT]):
 
     layout: TreeLayout
     content: Vector
-    _rebuild: _Rebuild
+    _likes: Sequence[Callable[[Vector], Any]]
+    _rebuild: Rebuild
 
     @classmethod
     def of(cls, tree: TreeT) -> FlatTree[TreeT]:
         """Raises InvalidTree for a part that is no tensor, array, number, dict, list, tuple or None."""
-        leaves: list[_Leaf] = []
+        leaves, form = cls.form_of(tree)
+        content = form.layout.blank()
+        for leaf, (_, entries) in zip(leaves, form.layout.views(content), strict=True):
+            if leaf.shard is not None and not leaf.shard.is_whole:
+                raise InvalidTree(leaf.shard.refusal(leaf.spec.name))
+            entries.view(np.uint8)[:] = leaf.raw()
+        return replace(form, content=content)
+
+    @classmethod
+    def form_of(cls, tree: TreeT) -> tuple[list[TreeLeaf], FlatTree[TreeT]]:
+        """The leaves of a tree, and its flat tree without content. Raises InvalidTree."""
+        named, rebuild = walk(tree)
         try:
-            rebuild = _walk(tree, "", leaves)
+            leaves = [_leaf(value, name) for name, value in named]
         except UnfitArrayError as error:
             raise InvalidTree(str(error)) from None
         if not leaves:
             raise InvalidTree("the tree has no tensor, array or number; pass at least one")
         layout = TreeLayout(tuple(leaf.spec for leaf in leaves))
-        content = layout.blank()
-        for leaf, (_, entries) in zip(leaves, layout.views(content), strict=True):
-            entries.view(np.uint8)[:] = leaf.raw()
-        return cls(layout, content, rebuild)
+        return leaves, cls(layout, np.empty(0, np.uint8), [leaf.like for leaf in leaves], rebuild)
+
+    @staticmethod
+    def of_bytes(layout: TreeLayout, content: Vector) -> FlatTree[None]:
+        """A tree that is known only by its numbers, and is rebuilt as None."""
+        return FlatTree(layout, content, [lambda _: None] * len(layout.leaves), lambda _: None)
 
     def without_content(self) -> FlatTree[TreeT]:
         """Only what `rebuilt` needs."""
@@ -89,8 +110,31 @@ class FlatTree(Generic[TreeT]):
 
     def assembled(self, leaves: list[Vector]) -> TreeT:
         """The second half. It is for the caller's thread, since torch and JAX have settings for each thread."""
-        tree: TreeT = self._rebuild(leaves)
+        tree: TreeT = self._rebuild([like(raw) for like, raw in zip(self._likes, leaves, strict=True)])
         return tree
+
+    def rebuilt_in(self, target: Any, content: Vector) -> TreeT:
+        """As `rebuilt`, but with the torch tensors of `target`, which get the numbers. So a device needs no room."""
+        olds: defaultdict[str, deque[Any]] = defaultdict(deque)  # keys with dots can give two leaves one name
+        for name, leaf in walk(target)[0]:
+            olds[name].append(leaf)
+        values = []
+        for like, (spec, entries) in zip(self._likes, self.layout.views(content), strict=True):
+            old = olds[spec.name].popleft() if olds[spec.name] else None
+            if is_torch(old) and _leaf(old, spec.name).spec == spec:
+                write_leaf(old, spec, entries)
+                values.append(old)
+            else:
+                values.append(like(entries.view(np.uint8).copy()))
+        tree: TreeT = self._rebuild(values)
+        return tree
+
+
+def write_leaf(tensor: Any, spec: TensorSpec, entries: Vector) -> None:
+    """Copy stored entries into a torch tensor, or into the part of it that this process has."""
+    from p2pfl.modules.shards import write_part  # noqa: PLC0415 - needs torch, which the tensor's owner has loaded
+
+    write_part(tensor, to_torch(spec, entries.view(np.uint8).data))
 
 
 def _blocks(sizes: dict[int, int]) -> list[dict[int, int]]:
@@ -108,44 +152,10 @@ def _blocks(sizes: dict[int, int]) -> list[dict[int, int]]:
     return blocks
 
 
-def _walk(part: Any, path: str, leaves: list[_Leaf]) -> _Rebuild:
-    """Append the leaves of a part of a tree."""
-    if part is None:
-        return lambda _: None
-    if isinstance(part, Mapping):
-        return _walk_mapping(part, path, leaves)
-    if isinstance(part, list | tuple):
-        children = [_walk(child, f"{path}[{place}]", leaves) for place, child in enumerate(part)]
-        make: Callable[[Iterator[Any]], Any] = getattr(type(part), "_make", type(part))  # a named tuple has its own
-        return lambda entries: make(child(entries) for child in children)
-    number = len(leaves)
-    leaves.append(_leaf(part, path or _ROOT))
-    like = leaves[number].like
-    return lambda entries: like(entries[number])
-
-
-def _walk_mapping(part: Mapping[Any, Any], path: str, leaves: list[_Leaf]) -> _Rebuild:
-    children = {key: _walk(part[key], f"{path}.{key}" if path else str(key), leaves) for key in sorted(part, key=str)}
-    keys = list(part)
-    kind: Any = type(part)
-    empty = None
-    if isinstance(part, dict):
-        empty = copy.copy(part)  # keeps attributes, such as the versions of modules in a state_dict
-        empty.clear()
-
-    def rebuild(entries: list[Vector]) -> Any:
-        items = {key: children[key](entries) for key in keys}
-        if empty is None:
-            return kind(items)
-        filled: MutableMapping[Any, Any] = copy.copy(empty)
-        filled.update(items)
-        return filled
-
-    return rebuild
-
-
-def _leaf(value: Any, name: str) -> _Leaf:
+def _leaf(value: Any, name: str) -> TreeLeaf:
     jax = sys.modules.get("jax")
+    if is_sharded(value):
+        return _sharded_leaf(value, name)
     if is_torch(value):
         return _torch_leaf(value, name)
     if jax is not None and isinstance(value, jax.Array):
@@ -160,18 +170,30 @@ def _leaf(value: Any, name: str) -> _Leaf:
     raise InvalidTree(f"{name} is a {type(value).__name__}; leave it out, or pass a tensor, an array or a number")
 
 
-def _numpy_leaf(array: Vector, name: str, finish: Callable[[Vector], Any]) -> _Leaf:
+def _numpy_leaf(array: Vector, name: str, finish: Callable[[Vector], Any]) -> TreeLeaf:
     dtype = array.dtype
     native = dtype.newbyteorder("=")
     shape = array.shape
-    return _Leaf(
+    return TreeLeaf(
         spec_of(name, array),
         lambda: bytes_of(array),
         lambda raw: finish(raw.view(native).astype(dtype, copy=False).reshape(shape)),
     )
 
 
-def _torch_leaf(tensor: Any, name: str) -> _Leaf:
+def _torch_leaf(tensor: Any, name: str) -> TreeLeaf:
     spec = spec_of(name, tensor)
     device = tensor.device
-    return _Leaf(spec, lambda: bytes_of(tensor), lambda raw: to_torch(spec, raw.data).to(device))
+    return TreeLeaf(spec, lambda: bytes_of(tensor), lambda raw: to_torch(spec, raw.data).to(device))
+
+
+def _sharded_leaf(tensor: Any, name: str) -> TreeLeaf:
+    from p2pfl.modules.shards import Shard, sharding_of  # noqa: PLC0415 - as in write_leaf
+
+    try:
+        shard = Shard.of(name, tensor)
+    except ConfigError as error:
+        raise InvalidTree(str(error)) from None
+    spec, raw, like, _ = _torch_leaf(shard.part, name)
+    sharded = sharding_of(tensor)
+    return TreeLeaf(spec, raw, lambda entries: sharded(like(entries)), shard)

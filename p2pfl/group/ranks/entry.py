@@ -1,0 +1,153 @@
+"""The stay of one rank in a group, behind the same `Group` that a single process has."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from dataclasses import dataclass
+from typing import Any, NoReturn, TypeVar, cast
+
+from p2pfl.errors import RankLost, UserError
+from p2pfl.group.entry import GroupEntry
+from p2pfl.group.program import TreeCall
+from p2pfl.group.ranks.rounds import RankRounds
+from p2pfl.group.ranks.trees import SplitTree
+from p2pfl.group.ranks.voice import SiteVoice, seen_through
+from p2pfl.group.rounds import GroupRounds, LastLoop
+from p2pfl.group.site import GroupOptions
+from p2pfl.modules.meeting import meet_ranks
+from p2pfl.modules.ranks import Ranks
+from p2pfl.node.node import Node
+from p2pfl.sums.vectors import Vector
+
+__all__ = ["RankEntry", "ranks_of"]
+
+TreeT = TypeVar("TreeT")
+
+
+async def ranks_of(options: GroupOptions) -> Ranks | None:
+    """The ranks that enter a group with the same place as this one; None if it is a member by itself."""
+    place = options.peers, options.listen, options.advertise, str(options.folder), options.run
+    cancelled = threading.Event()
+    return await seen_through(asyncio.to_thread(meet_ranks, repr(place), is_cancelled=cancelled.is_set), cancelled)
+
+
+@dataclass(frozen=True)
+class SpeakersNode:
+    """Stands in for the site's node on the ranks that have none."""
+
+    id: str
+    name: str
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(f"only rank 0 has the site's node; use group.node.{name} under `if rank == 0`")
+
+
+class RankEntry:
+    """See `Entry`."""
+
+    def __init__(self, options: GroupOptions, ranks: Ranks) -> None:
+        self._ranks = ranks
+        self._speaker = GroupEntry(options) if ranks.speaks else None
+        self._voice = SiteVoice(ranks, self._speaker)
+        self._loop = LastLoop()
+        self._process = os.getpid()
+
+    # -- what a member knows -----------------------------------------------------------------------------------------
+
+    @property
+    def node(self) -> Node:
+        if self._speaker is not None:
+            return self._speaker.node
+        return cast("Node", SpeakersNode(self._voice.facts.id, self._voice.facts.name))
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        return self._voice.facts.members
+
+    @property
+    def leader(self) -> str | None:
+        return self._voice.facts.leader
+
+    @property
+    def step(self) -> int:
+        return self._voice.facts.step
+
+    @property
+    def contributors(self) -> tuple[str, ...]:
+        return self._voice.facts.contributors
+
+    @property
+    def counted(self) -> bool:
+        return self._voice.facts.counted
+
+    @property
+    def latest(self) -> Any:
+        if self._voice.last is None:
+            return None
+        form, content = self._voice.last
+        return form.rebuilt(content)
+
+    @property
+    def is_forked(self) -> bool:
+        return os.getpid() != self._process
+
+    def invitation(self) -> str:
+        if self._speaker is None:
+            raise UserError("an invitation holds the key, so only rank 0 gets it; ask for it under `if rank == 0`")
+        return self._speaker.invitation()
+
+    # -- calls -------------------------------------------------------------------------------------------------------
+
+    async def ready(self) -> None:
+        await self._voice.together(lambda: self._voice.spoken("ready", GroupEntry.ready))
+
+    async def call(self, asked: TreeCall[TreeT]) -> TreeT:
+        call = f"{asked.operation} with name={asked.name!r}" if asked.name else asked.operation
+        tree = SplitTree(self._ranks, lambda: asked.tree)
+        result: Vector | None = None
+
+        async def speak(speaker: GroupEntry) -> None:
+            nonlocal result
+            program = await speaker.admitted()
+            await program.call(asked, tree.whole)
+            assert program.last is not None, "the call has a result"
+            result = program.last.result.content
+
+        async def make() -> Vector:
+            await asyncio.to_thread(tree.gather, call)
+            await self._voice.spoken(call, speak, asked.weight)
+            tree.release()
+            return await asyncio.to_thread(tree.scatter, call, result)
+
+        share = await self._voice.together(make)
+        self._voice.last = tree.form, share
+        rebuilt: TreeT = tree.form.rebuilt(share)
+        return rebuilt
+
+    def rounds(self, model: TreeT, count: int, momentum: float) -> GroupRounds[TreeT]:
+        return RankRounds(self._voice, self._loop, model, count, momentum)
+
+    async def finish(self) -> None:
+        await self._loop.finish()
+
+    # -- life --------------------------------------------------------------------------------------------------------
+
+    async def open(self) -> None:
+        await self._voice.together(lambda: self._voice.spoken("the start of `with`", GroupEntry.open))
+
+    async def close(self, error: type[BaseException] | None) -> None:
+        """After an error, a rank hangs up at once. Otherwise all wait until the speaker has left."""
+        try:
+            error = self._loop.close(error)
+            if error is None and self._ranks.is_open:
+                await self._voice.together(lambda: self._voice.spoken("the end of `with`", _leave))
+        finally:
+            self._ranks.close()
+            if self._speaker is not None:
+                await self._speaker.close(error or RankLost)  # it does nothing if the speaker has left
+
+
+async def _leave(speaker: GroupEntry) -> None:
+    await speaker.close(None)

@@ -1,0 +1,139 @@
+"""A loop of rounds on every rank of a site."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from p2pfl.errors import UserError
+from p2pfl.group.entry import GroupEntry
+from p2pfl.group.models import frozen_digest
+from p2pfl.group.program import Program
+from p2pfl.group.ranks.trees import SplitTree
+from p2pfl.group.ranks.voice import SiteVoice
+from p2pfl.group.rounds import GroupRound, GroupRounds, LastLoop
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.vectors import Vector
+
+__all__ = ["RankRounds"]
+
+ModelT = TypeVar("ModelT")
+
+
+class RankRounds(GroupRounds[ModelT]):
+    """The speaker runs the plain loop on a copy of the whole model in host memory. Each rank then loads its share.
+
+    A rank keeps its share of the common state. So it leaves the loop without the others, which after an error may be
+    stuck in a collective of the program.
+    """
+
+    def __init__(self, voice: SiteVoice, loops: LastLoop, model: ModelT, count: int, momentum: float) -> None:
+        super().__init__(self._admitted, model, count, momentum)
+        self._voice = voice
+        self._loops = loops
+        self._speaker: GroupEntry
+        self._tree: SplitTree  # the model as it was read last
+        self._frozen = ""
+        self._wanted: Vector | None = None  # the speaker's loop has put it into the model
+        self._given_out: Vector | None = None  # the speaker's common state, of which all have their shares
+        self._share: tuple[FlatTree[Any], Vector] | None = None
+        self._has_left = False  # on this rank
+
+    async def _admitted(self, _: GroupRounds[Any]) -> Program:
+        return await self._speaker.admitted()
+
+    # -- on every rank -----------------------------------------------------------------------------------------------
+
+    async def advance(self) -> GroupRound[ModelT] | None:
+        if self._has_left:
+            raise UserError("this loop of rounds has ended; call group.rounds again for another one")
+        return await self._voice.together(self._advance)
+
+    async def _advance(self) -> GroupRound[ModelT] | None:
+        call = "the next round"
+        if self._share is None:
+            self._loops.begin(self)
+            await self._gather(call)
+            frozen = self._voice.ranks.gathered(call, self._model.frozen())
+            self._frozen = await asyncio.to_thread(frozen_digest, frozen)
+        number = await self._spoken(call, self._speak_number)
+        if number is None:
+            self.close()
+            return None
+        if not self._voice.ranks.speaks:
+            self._round = GroupRound(self, number)
+        return self._round
+
+    async def average(self, round: GroupRound[ModelT], weight: float) -> bool:
+        if round is not self._round or self._has_left:
+            raise UserError(f"round {round.number} is over; call round.average() once in each round")
+        work = super().average
+
+        async def call() -> bool:
+            valid = self._tree
+            try:
+                await self._gather("round.average")
+                return bool(await self._spoken("round.average", lambda: work(round, weight), weight))
+            except BaseException:
+                self._tree = valid  # the next round needs the places of the shards
+                raise
+
+        return await self._voice.together(call)
+
+    async def finish(self) -> None:
+        work = super().finish
+        await self._voice.together(lambda: self._voice.spoken("finish", lambda _: work()))
+
+    def close(self) -> None:
+        if self._has_left:
+            return
+        super().close()
+        if self._share is not None:
+            self._has_left = True
+            self._note_cancellation()
+            self._model.load(*self._share)
+
+    @property
+    def is_open(self) -> bool:
+        return self._share is not None and not self._has_left
+
+    async def _gather(self, call: str) -> None:
+        self._tree = SplitTree(self._voice.ranks, self._model.tree)
+        await asyncio.to_thread(self._tree.gather, call)
+
+    async def _spoken(self, call: str, work: Callable[[], Awaitable[Any]], weight: float = 1) -> Any:
+        """The result of the speaker's work. Each rank loads its share of what that has put into the model."""
+
+        async def speak(speaker: GroupEntry) -> list[Any]:
+            self._speaker = speaker
+            result = await work()
+            return [result, self._wanted is self._given_out, self._wanted is self._common.content]
+
+        try:
+            result, is_known, is_common = await self._voice.spoken(call, speak, weight)
+        finally:
+            self._tree.release()
+        share = self._share
+        if not is_known or share is None:
+            share = self._tree.form, await asyncio.to_thread(self._tree.scatter, call, self._wanted)
+        if is_common:
+            self._given_out = self._wanted
+            self._voice.last = self._share = share
+        self._model.load(*share)
+        return result
+
+    # -- on the speaker ----------------------------------------------------------------------------------------------
+
+    async def _speak_number(self) -> int | None:
+        round = await super().advance()
+        return None if round is None else round.number
+
+    def _flat(self) -> FlatTree[Any]:
+        return self._tree.whole()
+
+    def _frozen_digest(self) -> str:
+        return self._frozen
+
+    def _put(self, content: Vector) -> None:
+        self._wanted = content

@@ -1,0 +1,117 @@
+"""A tree of which each rank has a copy or a shard, and of which the speaker adds the whole."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+
+from p2pfl.errors import InvalidTree, UserError
+from p2pfl.modules.ranks import Ranks
+from p2pfl.modules.shards import Shard
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.vectors import Vector
+from p2pfl.wire.arrays import bytes_of, to_torch
+from p2pfl.wire.tensor import TensorSpec
+
+__all__ = ["SplitTree"]
+
+
+class SplitTree:
+    """The speaker's leaves stand for the site, except sharded ones, which are put together in its host memory."""
+
+    def __init__(self, ranks: Ranks, read: Callable[[], Any]) -> None:
+        """Copy this rank's share of the tree that `read` gives. If that is invalid, `whole` says so."""
+        self.form: FlatTree[Any]
+        """That of this rank's tree, in which a shard is a leaf."""
+        self._ranks = ranks
+        self._layout: TreeLayout  # of the whole
+        self._content: Vector | None = None
+        self._shards: dict[int, Shard] = {}  # by the numbers of their leaves
+        self._problem = ""
+        try:
+            self._copy(read())
+        except UserError as error:
+            self._problem = str(error)
+
+    def _copy(self, tree: Any) -> None:
+        leaves, self.form = FlatTree.form_of(tree)
+        self._layout = TreeLayout(tuple(leaf.whole_spec for leaf in leaves))
+        for number, (_, _, _, shard) in enumerate(leaves):
+            if shard is not None:
+                self._shards[number] = shard._replace(part=shard.part.to("cpu", copy=True))
+        if self._ranks.speaks:
+            self._content = self._layout.blank()
+            for leaf, (_, entries) in zip(leaves, self._layout.views(self._content), strict=True):
+                if leaf.shard is None:
+                    entries.view(np.uint8)[:] = leaf.raw()
+
+    def gather(self, call: str) -> None:
+        """Bring the shards to the speaker. All ranks call it."""
+        self._problem = self._common_problem(call)
+        if self._problem:
+            return
+        views = [] if self._content is None else list(self._layout.views(self._content))
+        for number, whole in self._ranks.gathered(call, self._named_shards):
+            _, entries = views[int(number)]
+            entries.view(np.uint8)[:] = bytes_of(whole)
+        for number, shard in self._shards.items():  # from here on, only their types and places matter
+            self._shards[number] = shard._replace(part=shard.part.new_empty(0))
+
+    def _common_problem(self, call: str) -> str:
+        """A reason why the ranks' trees do not make one tree; empty if they do."""
+        own = None if self._problem else [self._layout.encoded.tobytes().decode(), list(self._shards)]
+        problems, forms = zip(*self._ranks.exchange(call, [self._problem, own]), strict=True)
+        if any(problems):
+            return str(next(filter(None, problems)))
+        first, *others = (TreeLayout.parse(np.frombuffer(text.encode(), np.uint8)) for text, _ in forms)
+        for other in others:
+            if difference := first.difference(other, "on another rank"):
+                return f"{difference}; give {call} the same tensors on every rank, whole or sharded"
+        if any(form != forms[0] for form in forms):
+            return f"a tensor is sharded on some ranks only; give {call} the same tensors on every rank"
+        return ""
+
+    @property
+    def _named_shards(self) -> dict[str, Shard]:
+        return {str(number): shard for number, shard in self._shards.items()}
+
+    def whole(self) -> FlatTree[None]:
+        """The site's tree, for the speaker. Raises InvalidTree."""
+        if self._problem:
+            raise InvalidTree(self._problem)
+        assert self._content is not None, "only the speaker has it, until the result has come"
+        return FlatTree.of_bytes(self._layout, self._content)
+
+    def release(self) -> None:
+        """Free the copy of the whole."""
+        self._content = None
+
+    def scatter(self, call: str, result: Vector | None) -> Vector:
+        """This rank's share of the speaker's result, as the content for `form`. All ranks call it."""
+        if not self._shards:
+            own = self._layout.blank() if result is None else result
+            self._ranks.broadcast(_as_tensor(own))
+            return own
+        own = self.form.layout.blank()
+        places = list(self.form.layout.views(own))
+        wholes = [] if result is None else list(self._layout.views(result))
+        for number, (_, entries) in enumerate(places):
+            if number not in self._shards:
+                if wholes:
+                    entries[:] = wholes[number][1]
+                self._ranks.broadcast(_as_tensor(entries))
+        tensors = {str(at): to_torch(spec, entries.view(np.uint8).data) for at, (spec, entries) in enumerate(wholes)}
+        for number, part in self._ranks.scattered(call, self._named_shards, tensors):
+            _, entries = places[int(number)]
+            entries.view(np.uint8)[:] = bytes_of(part)
+        return own
+
+
+def _as_tensor(entries: Vector) -> torch.Tensor:
+    raw = entries.view(np.uint8)
+    tensor: torch.Tensor = to_torch(TensorSpec("", "u8", raw.shape), raw.data)
+    return tensor

@@ -1,0 +1,103 @@
+"""The calls of a site with several ranks: all ranks come to each one, the speaker makes it, and all get its outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, NamedTuple, TypeVar
+
+from p2pfl.errors import UserError
+from p2pfl.group.entry import GroupEntry
+from p2pfl.group.notices import UnequalWeights
+from p2pfl.modules.ranks import Ranks
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.vectors import Vector
+
+__all__ = ["MemberFacts", "SiteVoice", "seen_through"]
+
+ResultT = TypeVar("ResultT")
+
+
+class MemberFacts(NamedTuple):
+    """The speaker's knowledge after the last call. All ranks read it from here, so that they take the same branches."""
+
+    id: str = ""
+    name: str = ""
+    members: tuple[str, ...] = ()
+    leader: str | None = None
+    step: int = 0
+    contributors: tuple[str, ...] = ()
+    counted: bool = False
+
+
+class SiteVoice:
+    """The ranks talk on other threads, so the speaker's node goes on answering while it waits for them."""
+
+    def __init__(self, ranks: Ranks, speaker: GroupEntry | None) -> None:
+        """`speaker`: None on the other ranks."""
+        self.ranks = ranks
+        self.facts = MemberFacts()
+        self.last: tuple[FlatTree[Any], Vector] | None = None
+        """This rank's share of the last result."""
+        self._speaker = speaker
+        self._cancelled: threading.Event | None = None  # during a call
+        self._has_told_of_weights = False
+
+    async def together(self, call: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
+        """Make a call, which may use `spoken`. A cancellation waits until all ranks know, so they stay in step."""
+        if self._cancelled is not None:
+            raise UserError("another call of this group is under way; await it first, or put both trees into one dict")
+        self._cancelled = threading.Event()
+        try:
+            return await seen_through(call(), self._cancelled)
+        finally:
+            self._cancelled = None
+
+    async def spoken(self, call: str, work: Callable[[GroupEntry], Awaitable[Any]], weight: float = 1) -> Any:
+        """Once all ranks have come, the speaker does the work. All get its result as JSON keeps it, or its error."""
+        assert self._cancelled is not None, "it is called within `together`"
+        self._compare(await asyncio.to_thread(self.ranks.exchange, call, weight))
+        news = None if self._speaker is None else Future[Any]()
+        task = None if news is None else asyncio.create_task(self._work(work, news))
+        try:
+            result, facts = await asyncio.to_thread(self.ranks.outcome, call, news, self._cancelled.is_set)
+        finally:
+            if task is not None and task.cancel():
+                await asyncio.wait([task])
+        self.facts = MemberFacts(*(tuple(each) if isinstance(each, list) else each for each in facts))
+        return result
+
+    async def _work(self, work: Callable[[GroupEntry], Awaitable[Any]], news: Future[Any]) -> None:
+        entry = self._speaker
+        assert entry is not None, "only the speaker works"
+        try:
+            result = await work(entry)
+            node = entry.node
+            known = entry.members, entry.leader, entry.step, entry.contributors, entry.counted
+            news.set_result([result, [node.id, node.name, *known]])
+        except Exception as error:  # noqa: BLE001 - every rank raises it
+            news.set_exception(error)
+
+    def _compare(self, weights: list[float]) -> None:
+        if self._speaker is not None and len(set(weights)) > 1 and not self._has_told_of_weights:
+            self._has_told_of_weights = True
+            self._speaker.node.emit(UnequalWeights(tuple(weights)))
+
+
+async def seen_through(work: Coroutine[Any, Any, ResultT], cancelled: threading.Event) -> ResultT:
+    """Await work that cannot be cut off, since it talks to other ranks. A cancellation sets the event, and waits."""
+    task = asyncio.create_task(work)
+    cancellation = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+            cancelled.set()
+    if cancellation is not None:
+        if not task.cancelled():
+            task.exception()  # it says no more than the cancellation does
+        raise cancellation
+    return task.result()

@@ -1,0 +1,225 @@
+"""Three sites in one job of five ranks: two with FSDP2, two with DDP, and one process. test_ranks.py runs it.
+
+Each function is a part of a program that all ranks run, and asserts what this rank must see.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import faulthandler
+import os
+import signal
+import sys
+import time
+from contextlib import nullcontext
+from datetime import timedelta
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+
+from p2pfl import Group, InvalidTree, RankLost, UserError
+from p2pfl.modules import meeting
+from tests.group.members import until
+
+RANK = int(os.environ["RANK"])
+SITE = RANK // 2
+HOSTS = sys.argv[1:]
+TIMEOUT = 3  # of a site's own collectives, once it is under way
+
+
+def group_of(run, **options):
+    return Group(peers=HOSTS, listen=HOSTS[SITE], folder=f"site{SITE}", run=run, **options)
+
+
+def alone(run):
+    return Group(peers=HOSTS[SITE], listen=HOSTS[SITE], run=run, masked=False)
+
+
+def network(dtype=torch.float32):
+    """With a frozen layer, tied weights, a buffer, and a tensor with fewer rows than there are ranks."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 5), nn.Tanh(), nn.Linear(5, 5), nn.Linear(5, 1))
+    model[0].requires_grad_(False)
+    model[3].weight = model[1].weight
+    model.register_buffer("steps", torch.zeros(2))
+    return model.to(dtype)
+
+
+def parallel(model):
+    if SITE == 0:
+        fully_shard(model[4], mesh=MESH)
+        return fully_shard(model, mesh=MESH)
+    if SITE == 1:
+        model[4] = checkpoint_wrapper(model[4])
+        return nn.parallel.DistributedDataParallel(model, process_group=OWN)
+    return model
+
+
+def whole(model):
+    """As torch itself gathers and names it."""
+    return get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
+
+
+def train(model, optimizer, site, rows=slice(None)):
+    inputs = torch.randn(8, 3, generator=torch.Generator().manual_seed(site))[rows]
+    for _ in range(2):
+        optimizer.zero_grad()
+        (model(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
+        optimizer.step()
+    getattr(model, "module", model).steps += site
+
+
+def fedavg(rounds):
+    common = network()
+    for _ in range(rounds):
+        models = [copy.deepcopy(common) for _ in range(3)]
+        for site, model in enumerate(models):
+            train(model, torch.optim.SGD(model.parameters(), 0.1), site)
+        states = [model.state_dict() for model in models]
+        common.load_state_dict({name: sum((s + 1) * states[s][name] for s in range(3)) / 6 for name in states[0]})
+    return common.state_dict()
+
+
+def sites_train_as_by_fedavg():
+    model = parallel(network())
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    rows = slice(None) if SITE == 2 else slice(RANK % 2, None, 2)
+    seen = []
+    with group_of("fedavg") as group:
+        for each in group.rounds(model, 9):
+            train(model, optimizer, SITE, rows)
+            with torch.no_grad():
+                model(torch.ones(1, 3))  # leaves the root of FSDP2 unsharded
+            each.average(weight=SITE + 1)
+            seen.append((each.number, each.counted, group.sum(10**SITE), len(group.contributors)))
+            if each.number == 2:
+                train(model, optimizer, SITE, rows)
+                break
+        assert len(group.members) == 3 and group.node.id in group.members
+        assert group.sum(group.is_leader * 1) == 1
+    assert seen == [(number, True, 111, 3) for number in range(3)]
+    torch.testing.assert_close(whole(model), fedavg(3), atol=1e-5, rtol=0)
+
+
+def a_restart_loads_the_finished_model():
+    model = parallel(network())
+    with group_of("fedavg") as group:
+        assert list(group.rounds(model, 9)) == []
+    torch.testing.assert_close(whole(model), fedavg(3), atol=1e-5, rtol=0)
+
+
+def trees_keep_their_kinds():
+    model = parallel(network(torch.bfloat16))
+    weight = (model.module if SITE == 1 else model)[1].weight
+    with torch.no_grad():
+        weight.fill_(SITE)
+    with group_of("trees") as group:
+        mean = group.average({"weight": weight, "rest": (np.full(2, SITE + 10.0 * (RANK % 2)), SITE)})
+        assert mean["rest"][0].tolist() == [1, 1] and mean["rest"][1] == 1
+        assert isinstance(mean["weight"], DTensor) == (SITE == 0) and mean["weight"].dtype == torch.bfloat16
+        found = mean["weight"].full_tensor() if SITE == 0 else mean["weight"]
+        assert found.shape == (5, 5) and (found - 1).abs().max() < 0.1 and group.latest["rest"][1] == 1
+        for each in group.rounds({"weight": weight}, 1):
+            with torch.no_grad():
+                weight.fill_(2 * SITE)
+            each.average(weight=1 + (RANK == 3))
+    assert ((weight.full_tensor() if SITE == 0 else weight) - 2).abs().max() < 0.1
+
+
+def waiting_outlasts_the_time_out_of_collectives():
+    with group_of("slow") as group:
+        dist.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT), OWN)
+        if SITE == 2:
+            time.sleep(TIMEOUT + 1)
+        assert group.sum(1) == 3
+        dist.distributed_c10d._set_pg_timeout(timedelta(minutes=5), OWN)
+
+
+def all_ranks_get_each_error():
+    model = parallel(network())
+    with alone("errors") as group:
+        with pytest.raises(InvalidTree, match="NaN"):
+            group.average(float("nan"))
+        with pytest.raises(InvalidTree, match="is a str"):
+            group.average("text" if RANK % 2 or SITE == 2 else 1.0)
+        with pytest.raises(InvalidTree, match="on another rank") if SITE < 2 else nullcontext():
+            group.average(np.zeros(1 + RANK % 2))
+        for each in group.rounds(model, 1):
+            with torch.no_grad():
+                list(model.parameters())[3].fill_(float("nan"))
+            with pytest.raises(InvalidTree, match=r"1\.bias has NaN"):
+                each.average()
+            break
+        torch.testing.assert_close(whole(model), network().state_dict())
+    if SITE < 2:
+        with pytest.raises(UserError, match="every rank must make the same calls"), alone("unlike") as group:
+            if RANK % 2 == 0:
+                group.sum(1)
+    else:
+        with alone("unlike"):
+            pass
+
+
+async def a_deadline_ends_the_call_on_all_ranks():
+    async with group_of("deadline") as group:
+        if SITE == 0:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.3 if RANK else 60):
+                    await group.sum(1, name="never")
+            await asyncio.to_thread(Path("cancelled").touch)
+        await until(Path("cancelled").exists)
+        assert await group.sum(2) == 6
+
+
+def rank_0_may_take_part_alone():
+    dist.barrier()
+    meeting._LONE_SECONDS = 0.2
+    if RANK == 0:
+        with alone("lone") as group:
+            assert group.sum(5) == 5
+    dist.barrier()
+    if RANK == 1:
+        with pytest.raises(UserError, match="barrier"), alone("lone"):
+            pass
+    meeting._LONE_SECONDS = 60
+    dist.barrier()
+
+
+def a_dead_rank_ends_only_its_site():
+    model = {"w": 0.0}
+    with pytest.raises(RankLost) if SITE == 1 else nullcontext(), group_of("killed", masked=False) as group:
+        for each in group.rounds(model, 3):
+            if RANK == 3 and each.number == 1:
+                os.kill(os.getpid(), signal.SIGKILL)
+            model["w"] += 1
+            each.average()
+    assert model["w"] == (1 if SITE == 1 else 3)
+
+
+if __name__ == "__main__":
+    faulthandler.dump_traceback_later(200, exit=True)
+    dist.init_process_group("gloo")
+    OWN = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3], [4])][SITE]
+    MESH = DeviceMesh.from_group(OWN, "cpu")
+    for part in (
+        sites_train_as_by_fedavg,
+        a_restart_loads_the_finished_model,
+        trees_keep_their_kinds,
+        waiting_outlasts_the_time_out_of_collectives,
+        all_ranks_get_each_error,
+        lambda: asyncio.run(a_deadline_ends_the_call_on_all_ranks()),
+        rank_0_may_take_part_alone,
+        a_dead_rank_ends_only_its_site,
+    ):
+        part()
+        print("passed:", part.__name__, flush=True)

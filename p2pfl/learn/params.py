@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, chain
 
@@ -243,8 +243,9 @@ def named_constants(module: nn.Module, course: Collection[str] | None = None) ->
     return [(each.name, each.as_built) for each in constants if each.is_parameter or each.tensor.is_floating_point()]
 
 
-def hash_of_named(frozen: Sequence[tuple[str, Tensor]]) -> str:
+def hash_of_named(tensors: Iterable[tuple[str, Tensor]]) -> str:
     """A digest of tensors and their names; empty if there are none."""
+    frozen = list(tensors)
     found = blake3(derive_key_context="p2pfl frozen parameters")
     for name, tensor in frozen:
         found.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())

@@ -178,3 +178,30 @@ async def test_every_host_fails_and_keeps_a_sound_model(tmp_path: Path, kind: st
     for seat, error in enumerate(await hosts(tmp_path, course(kind, factor))):
         assert isinstance(error, CourseError) and "diverged" in str(error), f"seat {seat}"
         assert_sound(tmp_path / str(seat) / "runs" / "run")
+
+
+class OnCopies(nn.Module):
+    """Computes with copies of its weights, so that their gradient is zero. Its running statistics do change."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.linear, self.norm = nn.Linear(64, 10), nn.BatchNorm1d(10, affine=False)
+        self.kept = self.linear.weight.detach().clone()
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.norm(x.flatten(1) @ (self.kept + 0 * self.linear.weight).T)
+
+
+@pytest.mark.parametrize(
+    ("tables", "warnings"),
+    [
+        ({}, 0),
+        ({"train": {"lr": 1e-30}}, 1),
+        ({"model": {"name": f"{__name__}:OnCopies"}, "data": {"source": "digits"}}, 1),
+    ],
+)
+def test_an_update_of_exactly_zero_is_warned_of_once(
+    tables: dict[str, Any], warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    played(course(**tables))
+    assert caplog.text.count("exactly zero") == warnings

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack
 
@@ -22,7 +23,7 @@ from p2pfl.integrations.exchange import Exchange, Peers
 from p2pfl.integrations.pace import TrainerLength, step_scheduler
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
 
 __all__ = ["FederatedCallback"]
 
@@ -54,6 +55,7 @@ class FederatedCallback(Callback):
         self._epoch_steps: int | None = None
         self._counts_epochs = False  # in place of steps, if a round is an epoch of unknown length
         self._examples = 0  # that this rank has trained on in the round
+        self._losses: Tensor | float = 0.0  # their sum, on the device
         self._has_warned = False
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -68,7 +70,10 @@ class FederatedCallback(Callback):
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         first_size = next(_extract_batch_size(batch), None)  # the public function warns if a batch has several sizes
-        self._examples += first_size or extract_batch_size(batch)
+        size = first_size or extract_batch_size(batch)
+        self._examples += size
+        if isinstance(outputs, Mapping) and "loss" in outputs:  # Lightning has divided it by the batches of a step
+            self._losses = self._losses + outputs["loss"].float().mean() * size * trainer.accumulate_grad_batches
         if not self._counts_epochs and self._exchange.is_due(trainer.global_step, ends_epoch=False):
             self._swap(trainer)
 
@@ -122,6 +127,7 @@ class FederatedCallback(Callback):
     def _follow_round(self, trainer: Trainer, count: int) -> None:
         """Move the step count, the epoch and the schedules on to the round that begins, or stop after the last."""
         self._examples = 0
+        self._losses = 0.0
         planned = self._exchange.planned
         if planned is None:
             trainer.should_stop = True
@@ -141,6 +147,8 @@ class FederatedCallback(Callback):
         if trainer.validating:  # Lightning publishes the means of the epoch only after the validation
             found |= trainer.fit_loop.epoch_loop._results.metrics(on_step=False)["callback"]
         metrics = {name: value.item() for name, value in found.items()}
+        if not metrics.keys() & {"loss", "train_loss"} and not isinstance(self._losses, float):
+            metrics["loss"] = float(self._losses) / self._examples
         count = trainer.global_step
         if self._counts_epochs:
             count = trainer.fit_loop.epoch_progress.current.started

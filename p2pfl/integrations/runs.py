@@ -17,7 +17,7 @@ from p2pfl.modules.shards import local_part, write_part
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-__all__ = ["TrainerCourse", "TrainerGroup", "TrainerRun"]
+__all__ = ["TrainerCourse", "TrainerGroup", "TrainerRun", "agreed_rounds"]
 
 
 class TrainerRun(Protocol):
@@ -89,7 +89,7 @@ class TrainerGroup:
                 "every_steps is missing, and the steps of an epoch are unknown, so a group cannot count its rounds; "
                 "pass every_steps to the callback"
             )
-        if length.rounds is None:
+        if length.steps is None or length.rounds is None:
             raise ConfigError(
                 "max_steps is missing, and the trainer does not know its last step, so a group cannot count its "
                 "rounds; give the trainer max_steps"
@@ -97,6 +97,7 @@ class TrainerGroup:
         self.rounds = length.rounds
         self._given = group
         self._model = model
+        self._steps = length.steps
         self._needs_agreement = length.depends_on_data
         self._stack = ExitStack()
         self._loop: Iterator[BlockingRound[Any]] | None = None
@@ -108,7 +109,7 @@ class TrainerGroup:
         if isinstance(group, Group):
             group = self._stack.enter_context(group)
         if self._needs_agreement:
-            self.rounds = group.average(self.rounds, name="rounds of the trainer")
+            self.rounds = agreed_rounds(group, self.rounds, self._steps)
         self._group = group
         self._step_before = group.step
         self._shared = {each.name for each in named_tensors(self._model) if each.tensor.requires_grad}
@@ -148,6 +149,14 @@ class TrainerGroup:
             _close(self._stack, error)
         finally:
             self._loop = None
+
+
+def agreed_rounds(group: BlockingGroup, own: int, steps: int) -> int:
+    """The mean of the sites' `own` numbers of rounds, halved until each has `steps` for all. Both calls are sums."""
+    mean = group.average(own, name="rounds of the trainer")
+    choices = [mean >> halvings for halvings in range(mean.bit_length())]
+    too_short = group.sum([int(steps < choice) for choice in choices], name=f"trainers too short for {mean}")
+    return choices[too_short.index(0)]
 
 
 def _close(stack: ExitStack, error: BaseException | None) -> None:

@@ -60,6 +60,7 @@ class FederatedCallback(TrainerCallback):
         self._epoch_steps: int | None = None
         self._skipped_epochs = 0.0
         self._step = 0  # at which the round has begun
+        self._loss_before = 0.0  # the trainer's total then
         self._logged: dict[str, float] = {}  # since then
         self._owes_checkpoint = False
         self._owes_evaluation = False
@@ -70,6 +71,7 @@ class FederatedCallback(TrainerCallback):
         self._stop_watching()
         self._trainer = _calling_trainer()
         self._skipped_epochs = 0.0
+        self._loss_before = 0.0
         self._owes_checkpoint = self._owes_evaluation = False
         if args.load_best_model_at_end:
             log.warning(
@@ -166,6 +168,12 @@ class FederatedCallback(TrainerCallback):
         self._step = state.global_step
         self._logged = {}
 
+    def _total_loss(self) -> float:
+        """The sum over all steps so far. By default, the trainer logs a loss only once in 500 steps."""
+        trainer = self._trainer
+        not_logged = trainer.accelerator.reduce(trainer._tr_loss.clone(), "mean")
+        return float(trainer._total_loss_scalar + not_logged.item())
+
     def _postpone(self, args: TrainingArguments, control: TrainerControl, *, exchange_follows: bool) -> None:
         """Keep the trainer from saving the site's own weights, and from choosing them as the best."""
         self._owes_checkpoint |= control.should_save
@@ -179,7 +187,10 @@ class FederatedCallback(TrainerCallback):
         seen = steps * args.train_batch_size * args.gradient_accumulation_steps * args.world_size
         if hasattr(loader.dataset, "__len__"):
             seen = min(seen, len(loader.dataset))  # the last batch of an epoch may be smaller
-        self._exchange.exchange(state.global_step, seen, self._logged)
+        total_loss = self._total_loss()
+        metrics = self._logged | {"loss": (total_loss - self._loss_before) / steps}
+        self._loss_before = total_loss
+        self._exchange.exchange(state.global_step, seen, metrics)
         self._follow_round(state)
         control.should_save |= self._owes_checkpoint
         control.should_evaluate |= self._owes_evaluation

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import threading
 import warnings
@@ -22,6 +23,7 @@ from torch.utils.data import DataLoader
 
 from p2pfl import BlockingGroup, Group
 from p2pfl.errors import ConfigError, NoUpdates
+from p2pfl.integrations.runs import agreed_rounds
 from tests.app.client.test_training_loop import hub, mine
 from tests.end_to_end.process import free_port
 from tests.integrations import test_callbacks
@@ -130,6 +132,9 @@ class ScriptedGroup(BlockingGroup):
     def average(self, tree: Any, weight: float = 1, *, name: str = "") -> int:
         return self._count
 
+    def sum(self, tree: Any, *, name: str = "") -> Any:
+        return tree
+
     def rounds(self, model: Any, count: int, *, momentum: float = 0) -> Iterator[Any]:
         assert count == self._count
         for number in self._numbers:
@@ -217,14 +222,14 @@ def test_a_trainer_that_fails_goes_on_in_its_round(train: Train, resumes: bool, 
 def test_sites_with_unequal_data_agree_on_the_rounds(
     train: Train, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """This site would make 2 rounds, and the others 5. They are so large that the mean is not this site's model."""
+    """This site would make 2 rounds, and the others 38. It has 12 steps, so the mean of 26 is halved twice."""
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
 
     def other(host: str) -> tuple[Tensor, list[bool]]:
         net = nn.Linear(1, 1)
         counts = []
         with Group(peers=hosts, listen=host) as group:
-            for each in group.rounds(net, group.average(5, name="rounds of the trainer")):
+            for each in group.rounds(net, agreed_rounds(group, 38, 228)):
                 net.bias.data += 1
                 each.average(100)
                 counts.append(len(group.contributors))
@@ -234,7 +239,7 @@ def test_sites_with_unequal_data_agree_on_the_rounds(
         others = pool.map(other, hosts[1:])
         train(site := Site(tmp_path, every_steps=6), Group(peers=hosts, listen=hosts[0]))
         for bias, counts in others:
-            assert counts == [3] * 4
+            assert counts == [3] * 6
             assert torch.equal(site.net.bias, bias)
             assert torch.equal(site.saved_bias(), bias)
     assert site.seen == usual(range(12))
@@ -247,9 +252,11 @@ async def test_sites_of_a_course_begin_each_round_at_one_rate(train: Train, rows
         tmp_path / "out", rows=rows, epochs=3, every_steps=2, net=nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
     )
     site.net.register_forward_pre_hook(lambda _, inputs: inputs[0].expand(-1, 64))
+    site.net.register_forward_hook(lambda _, __, output: output * 0 + 100)  # nothing logs this loss of 1
     async with hub(tmp_path) as (address, run):
         await asyncio.to_thread(train, site, address, **mine(tmp_path))
-        await run
+        told = await run
+    assert json.loads((told.path / "report.json").read_bytes())["metrics"]["train_loss"] == pytest.approx(1)
     firsts = site.seen[:: len(site.seen) // 3]
     assert [rate for _, _, rate in firsts] == [1, 2 / 3, 1 / 3]
 

@@ -71,8 +71,6 @@ def frozen_digest(tensors: Collection[ModelTensor], whole: Callable[[str, Tensor
     """`frozen_hash` of these tensors. Only one of them at a time is whole; see `first_of`."""
     constants = (each for each in tensors if each.kind == "constant")
     frozen = [each for each in constants if each.is_parameter or each.tensor.is_floating_point()]
-    if not frozen:
-        return ""
     return hash_of_named((each.name, whole(each.name, each.tensor)) for each in frozen)
 
 

@@ -244,10 +244,11 @@ def named_constants(module: nn.Module, course: Collection[str] | None = None) ->
 
 
 def hash_of_named(tensors: Iterable[tuple[str, Tensor]]) -> str:
-    """A digest of tensors and their names; empty if there are none."""
-    frozen = list(tensors)
+    """A digest of tensors and their names; empty if there are none. It keeps no tensor, so they may be lazy."""
     found = blake3(derive_key_context="p2pfl frozen parameters")
-    for name, tensor in frozen:
+    is_empty = True
+    for name, tensor in tensors:
+        is_empty = False
         found.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
         found.update(tensor.cpu().reshape(-1).view(torch.uint8).numpy().data)
-    return found.hexdigest(16) if frozen else ""
+    return "" if is_empty else found.hexdigest(16)

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import copy
+import weakref
 from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.own_module import OwnModule
 from p2pfl.learn.own_weights import OwnArrays
-from p2pfl.learn.params import Layout, flatten, frozen_hash
+from p2pfl.learn.params import Layout, flatten, frozen_hash, hash_of_named
 
 
 def network() -> nn.Sequential:
@@ -66,6 +71,136 @@ def test_a_model_may_lie_in_another_one() -> None:
             own.last.bias.add_(1)
         weights.load(layout.views(vector))
         assert torch.equal(own.last.bias, sent.last.bias)
+
+
+def wrapped(module: nn.Module, wrap: Callable[[nn.Module], Any], names: tuple[str, ...]) -> nn.Module:
+    """A copy with wrappers around these layers, and around the whole for an empty name."""
+    module = copy.deepcopy(module)
+    for name in filter(None, names):
+        setattr(module, name, wrap(module.get_submodule(name)))
+    return wrap(module) if "" in names else module
+
+
+WRAPPERS = [
+    nn.DataParallel,
+    checkpoint_wrapper,
+    pytest.param(lambda module: torch.compile(module, backend="eager"), marks=pytest.mark.slow, id="compile"),
+]
+DEPTHS = [("",), ("conv",), ("conv", "norm", "last", "")]
+
+
+@pytest.mark.parametrize("names", DEPTHS)
+@pytest.mark.parametrize("wrap", WRAPPERS)
+def test_a_wrapped_module_is_the_bare_one(wrap: Any, names: tuple[str, ...]) -> None:
+    sent = network()
+    sent.conv.requires_grad_(False)
+    own = wrapped(sent, wrap, names)
+    first, bare = OwnModule(own).first(), OwnModule(sent).first()
+    assert (first.layout, first.frozen, first.state) == (bare.layout, bare.frozen, bare.state)
+    sent(torch.randn(5, 3, 2, 2))  # changes the statistics
+    vector, layout = arrays_of(sent)
+    for mine in (own, Within(own)):
+        weights = OwnModule(mine)
+        weights.check(layout.shapes, frozen_hash(sent))
+        weights.load(layout.views(vector))
+    assert np.array_equal(flatten(own).numpy(), vector)
+
+
+@pytest.mark.parametrize("names", DEPTHS)
+@pytest.mark.parametrize("wrap", WRAPPERS)
+def test_a_course_of_a_release_has_the_levels_of_wrappers(wrap: Any, names: tuple[str, ...]) -> None:
+    sent = network()
+    sent.conv.requires_grad_(False)
+    own = wrapped(sent, wrap, names)
+    listed = {name: tensor for name, tensor in own.named_parameters() if tensor.requires_grad}
+    listed |= {name: tensor for name, tensor in own.named_buffers() if "running" in name and name in own.state_dict()}
+    frozen = hash_of_named([(name, each) for name, each in own.named_parameters() if not each.requires_grad])
+    weights = OwnModule(own)
+    weights.check({name: tuple(tensor.shape) for name, tensor in listed.items()}, frozen)
+    weights.load({name: np.full(tensor.shape, 7, np.float32) for name, tensor in listed.items()})
+    assert all((tensor == 7).all() for tensor in listed.values())
+
+
+def test_gathered_tensors_are_dropped_one_by_one() -> None:
+    own, alive, most = network().requires_grad_(False), weakref.WeakValueDictionary(), []
+    own.last.requires_grad_()
+
+    def whole(name: str, tensor: torch.Tensor) -> torch.Tensor:
+        most.append(len(alive))
+        alive[name] = gathered = tensor.detach().clone()
+        return gathered
+
+    weights = OwnModule(own)
+    with weights.gathering(whole):
+        assert weights.first().frozen == frozen_hash(own)
+    assert max(most) <= 1
+
+
+def test_the_module_is_read_as_it_is_now() -> None:
+    sent, own = network(), network()
+    vector, layout = arrays_of(sent)
+    weights = OwnModule(own)
+    weights.check(layout.shapes, "")
+    own.last = nn.DataParallel(nn.Linear(4, 2))
+    own.conv.bias = nn.Parameter(torch.zeros(4))
+    weights.load(layout.views(vector))
+    assert np.array_equal(flatten(own).numpy(), vector)
+    own.last = nn.Linear(4, 3)
+    with pytest.raises(ConfigError, match=r"last\.weight"):
+        weights.load(layout.views(vector))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_untouched_weights_keep_their_bits_and_are_no_training(dtype: torch.dtype) -> None:
+    vector, layout = arrays_of(network())
+    vector[0] = -0.0
+    own, before = network().to(dtype), vector.tobytes()
+    weights = OwnModule(own)
+    weights.load(layout.views(vector))
+    assert not weights.save(layout.views(vector))
+    own.float()
+    assert not weights.save(layout.views(vector))
+    assert vector.tobytes() == before
+    own.norm.running_mean += 1
+    assert not weights.save(layout.views(vector))
+    own.last.bias.data += 1
+    assert weights.save(layout.views(vector))
+
+
+def test_a_variance_in_bfloat16_stays_positive() -> None:
+    own = network().bfloat16()
+    vector, layout = arrays_of(network())
+    arrays, weights = layout.views(vector), OwnModule(own)
+    arrays["norm.running_var"][...] = 1.005  # is rounded up
+    weights.load(arrays)
+    own.norm.running_var.fill_(0.001)
+    weights.save(arrays)
+    assert arrays["norm.running_var"] == pytest.approx(0.001, rel=0.01)
+
+
+@pytest.mark.parametrize("kind", ["bfloat16", "float16", "arrays"])
+def test_half_weights_keep_their_progress(kind: str) -> None:
+    """One of eight sites has a gradient, so the mean of a round is less than the half type can hold."""
+    step = 2**-7 if kind == "bfloat16" else 2**-10
+
+    def fedavg(model: Any) -> float:
+        is_dict = isinstance(model, dict)
+        weights = OwnArrays(model) if is_dict else OwnModule(model)
+        common = np.ones((1, 1), np.float32)
+        for _ in range(20):
+            updates = [{"weight": common.copy()} for _ in range(8)]
+            for site, update in enumerate(updates):
+                weights.load(update)
+                weight = model["weight"] if is_dict else model.weight.data
+                weight += step * (site == 0)
+                weights.save(update)
+            common = np.mean([update["weight"] for update in updates], 0)
+        return common.item()
+
+    half = {"weight": np.ones((1, 1), np.float16)}
+    if kind != "arrays":
+        half = nn.Linear(1, 1, bias=False, dtype=getattr(torch, kind))
+    assert fedavg(half) == fedavg(nn.Linear(1, 1, bias=False)) == 1 + 20 * step / 8
 
 
 def wider() -> nn.Module:

@@ -229,7 +229,8 @@ class _SpeakingRank(_Rank):
             with self._model.gathering(whole):
                 yield
         except Exception as error:
-            self._ranks.outcome(call, _failed(error))
+            if self._ranks.is_open:
+                self._ranks.outcome(call, _failed(error))
             raise
         self._ranks.outcome(call, _finished(None))
 

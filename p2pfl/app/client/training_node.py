@@ -14,12 +14,15 @@ from typing import Generic, Self, TypeVar, Unpack
 
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
-from torch import nn
+from torch import Tensor, nn
 
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate, Round, Rounds, join
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, require
+from p2pfl.modules.meeting import has_other_ranks
+from p2pfl.modules.names import plain_name, plain_state
+from p2pfl.modules.shards import is_sharded
 
 __all__ = ["TrainingNode"]
 
@@ -51,8 +54,13 @@ class TrainingNode(Generic[ModuleT]):
         """`train`: trains the model for one round, and returns the number of examples and the metrics by name.
         `folder`: keeps the key, the runs and the newest model. For the others, see `p2pfl.join`.
 
-        Raises ConfigError for invalid options.
+        Raises ConfigError for invalid options, and for a sharded model.
         """
+        require(
+            not any(is_sharded(weight) for weight in model.parameters()),
+            "model is sharded, but a TrainingNode hands whole copies of it to the application; give it whole, or use "
+            "p2pfl.join",
+        )
         self.model = copy.deepcopy(model).eval()
         """The newest model of the course, in evaluation mode. Each round puts a new object here, and changes none."""
         self.round = 0
@@ -133,12 +141,12 @@ class TrainingNode(Generic[ModuleT]):
     def _publish(self, rounds: int, *, is_over: bool) -> None:
         """Store the weights that the course has loaded, and then hand them to the application."""
         state = {
-            name: tensor.detach().cpu().clone().contiguous() for name, tensor in self._trained.state_dict().items()
+            name: tensor.detach().cpu().clone().contiguous() for name, tensor in plain_state(self._trained).items()
         }
-        with whole_file(self._file) as part:
+        with whole_file(self._file, shared=has_other_ranks()) as part:
             save_file(state, part, {"round": str(rounds), "over": "yes" * is_over})
         newest = copy.deepcopy(self.model)
-        newest.load_state_dict(state)
+        _load(newest, state)
         self.model, self.round, self.is_over = newest, rounds, is_over
 
     def _restore(self) -> None:
@@ -147,10 +155,16 @@ class TrainingNode(Generic[ModuleT]):
             if self._fresh or not self._file.exists():
                 return
             with safe_open(self._file, "pt") as file:
-                self.model.load_state_dict({name: file.get_tensor(name) for name in file.keys()})  # noqa: SIM118 - `file` cannot be iterated
+                _load(self.model, {name: file.get_tensor(name) for name in file.keys()})  # noqa: SIM118 - `file` cannot be iterated
                 self.round, self.is_over = int(file.metadata()["round"]), bool(file.metadata()["over"])
         except (OSError, SafetensorError, RuntimeError, KeyError, TypeError, ValueError) as error:
             reason = " ".join(str(error).split())[:200]
             raise ConfigError(
                 f"folder: {self._file} cannot be loaded into your model ({reason}); give another folder, or fresh=True"
             ) from error
+
+
+def _load(module: nn.Module, state: Mapping[str, Tensor]) -> None:
+    """Load a state with plain names, or with those of the module's wrappers, which earlier releases stored."""
+    wrapped = {plain_name(module, name): name for name in module.state_dict()}
+    module.load_state_dict({wrapped.get(name, name): tensor for name, tensor in state.items()})

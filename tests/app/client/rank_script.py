@@ -142,6 +142,19 @@ def misfit(options: dict[str, Any]) -> dict[str, Any]:
         return {}
 
 
+def in_background(options: dict[str, Any]) -> dict[str, Any]:
+    def train_round(model: nn.Module, round: Round) -> tuple[int, dict[str, float]]:
+        return ROWS, {"loss": train(model, round, 0, dist.get_rank(), 2)}
+
+    async def play() -> dict[str, Any]:
+        module = nn.parallel.DistributedDataParallel(network())
+        async with p2pfl.TrainingNode(model=module, train=train_round, folder=options["runs"], **options) as node:
+            await node.finished()
+        return {"values": values(node.model)}
+
+    return asyncio.run(play())
+
+
 def killed(options: dict[str, Any]) -> dict[str, Any]:
     module = network()
     for round in p2pfl.join(model=module, **options):
@@ -156,6 +169,7 @@ PLAYS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
     "half": lambda options: sharded(options, torch.bfloat16),
     "sharded_late": sharded_late,
     "replicated": replicated,
+    "in_background": in_background,
     "leaving": leaving,
     "diverging": diverging,
     "misfit": misfit,

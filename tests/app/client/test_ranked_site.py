@@ -113,7 +113,12 @@ async def test_a_sharded_site_starts_a_course_and_all_ranks_follow_it(job: Job, 
 
 @pytest.mark.parametrize(
     ("play", "algorithm", "more"),
-    [("sharded", "scaffold", ""), ("sharded_late", "fedprox", "mu = 2.0"), ("replicated", "fedavg", "")],
+    [
+        ("sharded", "scaffold", ""),
+        ("sharded_late", "fedprox", "mu = 2.0"),
+        ("replicated", "fedavg", ""),
+        ("in_background", "fedavg", ""),
+    ],
 )
 async def test_ranks_train_like_one_process(job: Job, tmp_path: Path, play: str, algorithm: str, more: str) -> None:
     hub, client = places(tmp_path, algorithm, more)

@@ -99,6 +99,20 @@ async def test_a_loop_with_async_trains_evaluates_and_ends_with_the_final_model(
     assert json.loads((rounds.folder / "run.json").read_bytes())["ended"]
 
 
+@pytest.mark.parametrize(("step", "examples", "warnings"), [(0, 5, 1), (0, 0, 0), (1, 5, 0)])
+async def test_an_update_of_zero_is_warned_of_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, step: int, examples: int, warnings: int
+) -> None:
+    model = arrays()
+    async with hub(tmp_path) as (address, _), p2pfl.join(address, model, **mine(tmp_path)) as rounds:
+        async for round in rounds:
+            model["1.bias"] += step
+            round.done(examples)
+            if not examples:  # the server would wait for a client that has some
+                break
+    assert caplog.text.count("exactly zero") == warnings
+
+
 @pytest.mark.slow
 async def test_a_plain_loop_resumes_after_an_error(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The run stays unfinished, whatever ends the loop. The server goes on without a client that says goodbye."""

@@ -58,6 +58,9 @@ async def test_a_restarted_application_has_its_model_and_its_run(tmp_path: Path)
     async with node("b") as last:
         await last.finished()
         assert (last.is_over, last.round, last.model.bias.item()) == (True, 4, again.model.bias.item())
+    wrapped = nn.DataParallel(nn.Linear(1, 1))
+    async with p2pfl.TrainingNode(hub, wrapped, lambda *_: (1, {}), folder=tmp_path / "b") as other:
+        assert other.model.module.bias.item() == last.model.bias.item()
     with pytest.raises(p2pfl.ConfigError, match="folder"):
         async with p2pfl.TrainingNode(hub, nn.Linear(2, 2), lambda *_: (1, {}), folder=tmp_path / "b"):
             pass

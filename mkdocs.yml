@@ -29,6 +29,7 @@ nav:
       - A node in your own program: how-to/embedding.md
       - Your own training loop: how-to/training-loop.md
       - Hugging Face and Lightning: how-to/trainers.md
+      - Several GPUs at a site: how-to/several-gpus.md
       - Workers that fork: how-to/forking.md
       - On Windows: how-to/windows.md
       - Gossip and topologies: how-to/gossip.md

@@ -11,6 +11,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, check_config, with_declared_settings
 from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.app.course.shape import OWN_MODEL
+from p2pfl.compute.modes import default_modes
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import require
 from p2pfl.topology.schedule import Schedule
@@ -18,6 +19,7 @@ from p2pfl.topology.schedule import Schedule
 __all__ = ["Setup", "prepare"]
 
 
+@default_modes()
 def prepare(
     config: Config[Any],
     seat: int | None = None,

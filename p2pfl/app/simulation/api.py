@@ -32,6 +32,7 @@ from p2pfl.app.simulation.notebook import plot_rounds, progress_line, round_rows
 from p2pfl.app.simulation.notes import NoteLog, failure_lines, round_lines, start_lines
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.simulation.run import simulate as simulate_setup
+from p2pfl.compute.modes import default_modes
 from p2pfl.errors import CourseError, require
 from p2pfl.node.events import Event
 from p2pfl.sim.report import Round
@@ -57,6 +58,7 @@ class Diverged(CourseError):
     outcome: Outcome
 
 
+@default_modes()
 def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     course: Course = None,
     compute: Compute | None = None,
@@ -99,6 +101,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     return _run(work, ended, config.course.rounds)
 
 
+@default_modes()
 def sweep(
     course: Course = None,
     *,

@@ -13,6 +13,7 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.model_inputs import WHOLE
 from p2pfl.app.inference.tokenizer_batches import with_tokenizer_padding
 from p2pfl.app.inference.trained_model import inputs_of, trains_in_part, with_scaling
+from p2pfl.compute.modes import default_modes
 from p2pfl.errors import require
 from p2pfl.learn.params import attach
 
@@ -28,6 +29,7 @@ class ModuleMaker:
         self._models = {name: (each.model, each.config.data) for name, each in views.items()}
         self._in_part = trains_in_part(setup.config) or (setup.variants is not None and not setup.has_server)
 
+    @default_modes()
     def module(self, params: Tensor, own: Mapping[int, Tensor], seat: int | None) -> nn.Module:
         """A new module with the weights that a seat has in `own`, or else with `params`. Raises ConfigError."""
         require(seat is None or seat in own or seat in self._seats, f"seat is {seat!r}; give 0 to {self._seats[-1]}")

@@ -14,6 +14,7 @@ from p2pfl.app.course.config import check_end, seat_tables
 from p2pfl.app.simulation.checkpoint import Checkpoint
 from p2pfl.app.simulation.notebook import plot_rounds, round_rows, rounds_table
 from p2pfl.compute.inline import Inline
+from p2pfl.compute.modes import default_modes
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import Event
 from p2pfl.rounds.algorithm import HoldsModel, Resumes
@@ -125,6 +126,7 @@ class _TableOutcome(Outcome):
         return torch.empty(0)
 
 
+@default_modes()
 def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     setup: Setup,
     compute: Compute | None = None,

@@ -5,6 +5,7 @@ Nothing here needs torch.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -30,7 +31,7 @@ class ModelInputs:
     kind: DataSchema
     standardised: Scaling | None = None
     """The scaling of `data.standardise = true`. None: not scaled so, or hidden; see `hidden`."""
-    means: dict[str, float] = field(default_factory=dict)
+    means: Mapping[str, float] = field(default_factory=dict)
     """With `data.missing = "fill"`, the number that replaces an empty cell of each column."""
     hidden: bool = False
     """Whether statistics of the data are left out, because the course hides them."""

@@ -275,18 +275,22 @@ def _pairs(path: Path, trained: TrainedModel) -> tuple[Tensor, dict[str, Column]
     """The numbers of user and item in each row, and the columns by role."""
     columns = columns_by_role(find_ratings(path, trained.config.data) or path, trained.config.data)
     codes = []
-    for role, names in _raters(trained).items():
+    for role, names in _raters(trained, columns).items():
         columns[role].require()
         codes.append(columns[role].codes(names, "the data of the run"))
     return torch.from_numpy(np.stack(codes, 1)), columns
 
 
-def _raters(trained: TrainedModel) -> Mapping[str, Sequence[str]]:
+def _raters(trained: TrainedModel, new: Mapping[str, Column]) -> Mapping[str, Sequence[str]]:
     """The names of users and items, in the order of their numbers in the model.
 
-    The run folder does not have them, because names of users are not for everybody who gets a model.
+    The run folder has them only if `data.categories` lists them, because names of users are not for everybody who gets
+    a model. `new`: the columns of the new rows, by role.
     """
     spec = trained.config.data
+    declared = {role: spec.categories.get(new[role].name, ()) for role in ("user", "item")}
+    if tuple(map(len, declared.values())) == trained.kind.sizes:
+        return declared
     source = Path(spec.source).expanduser()
     file = find_ratings(source, spec) if source.exists() else None
     if file is None:

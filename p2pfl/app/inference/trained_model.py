@@ -282,7 +282,8 @@ def _read_again(folder: Path, config: Config[Any], why: str, mend: str) -> dict[
     try:
         setup = prepared_again(folder, config)
     except UserError as error:
-        raise ConfigError(f"{folder} {why}, so the data of the course have to be read again: {error}; {mend}") from error
+        again = f"so the data of the course have to be read again: {error}"
+        raise ConfigError(f"{folder} {why}, {again}; {mend}") from error
     return inputs_of(setup, whole=True)
 
 

@@ -253,7 +253,8 @@ def _encoded(
     Adds a note if values count as other.
     """
     gaps = column.cells.is_null().to_numpy()
-    fills = missing == "fill" and (bool(values) or column.name in means)
+    # Only an empty cell asks for a mean: one that the course hides has to be read from the training data.
+    fills = bool(gaps.any()) and missing == "fill" and (bool(values) or column.name in means)
     if gaps.any() and missing != "drop" and not fills:
         raise column.error(int(gaps.argmax()), "is empty", "fill the cell, or remove the line")
     whole &= ~gaps | fills
@@ -262,8 +263,9 @@ def _encoded(
         notes += column.other_notes(codes)
         return np.equal.outer(codes, np.arange(len(values))).astype(np.float32)
     numbers = np.full(len(gaps), np.nan) if gaps.all() else numbers_of(column)
-    filled = np.where(np.isnan(numbers), means.get(column.name, 0.0), numbers)
-    return filled.astype(np.float32)[:, None]
+    if np.isnan(numbers).any():
+        numbers = np.where(np.isnan(numbers), means.get(column.name, 0.0), numbers)
+    return numbers.astype(np.float32)[:, None]
 
 
 def numbers_of(column: Column) -> npt.NDArray[np.float64]:

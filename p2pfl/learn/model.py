@@ -204,24 +204,25 @@ class Model:
         Copies on one device share the initial weights and all constant parameters, which may be large.
         """
         with self.lock:
+            initial = self.initial if device is None else self.initial.to(device)
             if device is None:
                 constant = (each for each in tensors_of(self.module) if each.is_parameter and each.kind == "constant")
                 given: dict[int, Any] = {id(each.tensor): each.tensor for each in constant}
                 given |= computed(self.module)
             else:
-                given = _moved(self.module, device)
+                views = zip(self._tensors, self.layout.views(initial), strict=True)
+                given = _moved(self.module, device, {id(own): view for own, view in views if own.is_floating_point()})
             module = copy.deepcopy(self.module, given)
             carry_hooks(self.module, module, given)
             carry_kinds(self.module, module)
             task, loss = self.task, self.loss
             if device is not None and isinstance(loss, nn.Module):
-                task = task.with_criterion(copy.deepcopy(loss, _moved(loss, device)))
+                task = task.with_criterion(copy.deepcopy(loss, _moved(loss, device, {})))
         if device is not None:
             for layer in module.modules():
                 if isinstance(layer, nn.RNNBase):
                     _suit_cudnn(layer, device)
         firsts = [first if device is None else first.to(device) for _, first in self._unshared]
-        initial = self.initial if device is None else self.initial.to(device)
         twin = Model(
             module, self.layout, task, initial, self.draws, self.layout.tensors(module),
             [*zip(own_buffers(module), firsts, strict=True)], self.graph, self.samples, self.least, self.writes,
@@ -341,16 +342,23 @@ def _store(name: str, tensor: Tensor, view: Tensor) -> None:
         ) from error
 
 
-def _moved(module: nn.Module, device: torch.device) -> dict[int, Any]:
-    """A memo for a deep copy of `module`: the tensors of its layers, each on another device and with its own type."""
+def _moved(module: nn.Module, device: torch.device, there: Mapping[int, Tensor]) -> dict[int, Any]:
+    """A memo for a deep copy of `module`: the tensors of its layers, each on another device and with its own type.
+
+    `there`: the copies that the device has already, by the identity of the original.
+    """
+
+    def moved(tensor: Tensor) -> Tensor:
+        return there.get(id(tensor), tensor).detach().to(device)
+
     attributes = (value for layer in module.modules() for value in vars(layer).values() if isinstance(value, Tensor))
-    found = {id(tensor): tensor.detach().to(device) for tensor in (*attributes, *module.buffers())}
+    found = {id(tensor): moved(tensor) for tensor in (*attributes, *module.buffers())}
     for weight in module.parameters():
         if issubclass(type(weight), nn.Parameter) and type(weight).to is not Tensor.to:
             # Quantized weights, as those of bitsandbytes, take their scales along, and may move them in place.
             found[id(weight)] = copy.deepcopy(weight).to(device)
         else:
-            found[id(weight)] = nn.Parameter(weight.detach().to(device), weight.requires_grad)
+            found[id(weight)] = nn.Parameter(moved(weight), weight.requires_grad)
     return found
 
 

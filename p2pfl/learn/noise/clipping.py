@@ -89,12 +89,18 @@ def gaussian(source: Source, numel: int, sigma: float) -> Tensor:
 
 
 def add_noise(source: Source, vector: Tensor, sigma: float) -> None:
-    """Add normal numbers to a vector in place. It is three times as fast as `gaussian`, but has other last bits."""
-    for part in torch.split(vector, _CACHED):
+    """Add normal numbers to a vector in place. It is three times as fast as `gaussian`, but has other last bits.
+
+    The noise is drawn and added in host memory. A vector on a device goes there and back as a whole.
+    """
+    on_host = vector.cpu()
+    for part in torch.split(on_host, _CACHED):
         chances = torch.from_numpy(uniform(source, len(part) + len(part) % 2))
         radius, angle = chances.view(2, -1)
         radius.neg_().add_(1).log_().mul_(-2 * sigma**2).sqrt_()
         cosine = angle.mul_(2 * np.pi).cos()
         angle.sin_().mul_(radius)
         radius.mul_(cosine)
-        part.copy_(chances[: len(part)].add_(part.cpu()))
+        part.copy_(chances[: len(part)].add_(part))
+    if on_host is not vector:
+        vector.copy_(on_host)

@@ -174,7 +174,10 @@ class Accelerator:
         return kept[1]
 
     def model(self, model: Model) -> Model:
-        """The copy of a model on this device."""
+        """The copy of a model on this device.
+
+        Its `initial` has arbitrary content: jobs compute in that vector, so the device holds the weights only once.
+        """
         with self._lock:
             kept = self._models.get(model.module)
             if kept is None or kept[1].layout is not model.layout or kept[0] is not model.task:

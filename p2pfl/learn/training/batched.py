@@ -97,12 +97,14 @@ def _train(chain: LinearChain, fits: Sequence[Fit], width: int) -> Fetch:
     layout, loss, spec = fits[0].model.layout, fits[0].model.loss, fits[0].spec
     plan, store = _Plan.of(fits, width), _MemoryLayout.of(chain, layout)
     origins: Sequence[Tensor] = ()
-    if _clients_at_once(chain, fits[0], width) == len(fits) == 1 and not store.apart:
+    device = fits[0].device
+    is_alone = _clients_at_once(chain, fits[0], width) == len(fits) == 1
+    if is_alone and not store.apart and fits[0].params.device == device:
         weights = fits[0].room().unsqueeze(0)
         origins = store.read(fits[0].params.unsqueeze(0))
     else:
-        weights = stacked([fit.params for fit in fits]) if len(fits) > 1 else fits[0].begin().unsqueeze(0)
-    starts = stacked([fit.start for fit in fits]) if spec.proximal else None
+        weights = stacked([fit.params for fit in fits], device) if len(fits) > 1 else fits[0].begin().unsqueeze(0)
+    starts = stacked([fit.start for fit in fits], device) if spec.proximal else None
     parts = cohort_parts(store.read, fits, weights, starts)
     losses = weights.new_zeros(len(fits), width)
     done = _progress(fits, parts, losses)
@@ -156,13 +158,13 @@ def _progress(fits: Sequence[Fit], parts: Sequence[Part], losses: Tensor) -> Tra
     return TrainingProgress(fits[0] if len(fits) == 1 else replace(fits[0], checkpoints=None), tensors)
 
 
-def stacked(vectors: Sequence[Tensor]) -> Tensor:
-    """Vectors as the rows of a new matrix. Rows may be longer than the vectors."""
+def stacked(vectors: Sequence[Tensor], device: torch.device) -> Tensor:
+    """Vectors as the rows of a new matrix on a device. Rows may be longer than the vectors."""
     length = len(vectors[0])
     shape = len(vectors), -(-length // _ALIGNED) * _ALIGNED
-    matrix = empty(*shape) if vectors[0].device.type == "cpu" else vectors[0].new_empty(shape)
+    matrix = empty(*shape) if device.type == "cpu" else torch.empty(shape, device=device)
     if all(vector is vectors[0] for vector in vectors):
-        matrix[:, :length] = vectors[0]
+        matrix[:, :length].copy_(vectors[0])
     else:
         torch._foreach_copy_(list(matrix[:, :length].unbind(0)), list(vectors))
     return matrix
@@ -208,7 +210,9 @@ def cohort_parts(split: Split, fits: Sequence[Fit], weights: Tensor, starts: Ten
     """One part for each parameter of the clients whose vectors are the rows of `weights`."""
     velocities = torch.zeros_like(weights) if fits[0].spec.momentum else None
     drifts = [fit.drift for fit in fits if fit.drift is not None]
-    return parts_of(split, weights, velocities, starts, stacked(drifts) if drifts else None)
+    if len(drifts) == 1 and not weights.is_cpu:  # a device has little memory, and no step writes to a drift
+        return parts_of(split, weights, velocities, starts, drifts[0].contiguous().unsqueeze(0))
+    return parts_of(split, weights, velocities, starts, stacked(drifts, weights.device) if drifts else None)
 
 
 @cache

@@ -19,6 +19,7 @@ from p2pfl.learn.training.batches import batches, repeated
 from p2pfl.learn.training.placement import fit_cohort_there
 from p2pfl.learn.training.sgd_step import StepCoefficients
 from p2pfl.learn.training.train import Fetch, Fit, FitResult, mean_loss, training_task
+from p2pfl.learn.training.transfers import upload
 
 __all__ = ["fit_functional"]
 
@@ -41,7 +42,9 @@ def _train(fits: Sequence[Fit]) -> Fetch:
 
     model, spec = fits[0].model, fits[0].spec  # the other specs ask for the same steps, perhaps in other words
     layout, objective = model.layout, training_task(model.task, spec).compared
-    weights, starts = stacked([fit.params for fit in fits]), stacked([fit.start for fit in fits])
+    device = fits[0].device
+    weights = stacked([fit.params for fit in fits], device)
+    starts = stacked([fit.start for fit in fits], device)
     parts = cohort_parts(layout.rows, fits, weights, starts if spec.proximal else None)
     names = [entry.name for entry in layout.entries]
 
@@ -57,7 +60,7 @@ def _train(fits: Sequence[Fit]) -> Fetch:
     descent = StepCoefficients.of(fits[0])
     losses: list[Tensor] = []
     sizes: list[int] = []
-    with model.using(fits[0].params, training=True):  # sets the training mode; the parameters are passed separately
+    with model.using(upload(fits[0].params, device), training=True):  # for the mode; the weights are passed separately
         drawn = (batches(fit.shard, fit.spec, fit.seed, model.least) for fit in fits)
         for step in repeated(zip(*drawn, strict=True), spec.repeat):
             x, y = (torch.stack(column) for column in zip(*step, strict=True))

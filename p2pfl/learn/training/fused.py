@@ -24,7 +24,6 @@ from torch.autograd import forward_ad
 
 from p2pfl.data.dataset import Batch
 from p2pfl.learn.gradients import gradients_of, uses_of
-from p2pfl.learn.memory import duplicate
 from p2pfl.learn.training.batches import batches, repeated
 from p2pfl.learn.training.progress import TrainingProgress
 from p2pfl.learn.training.sgd_step import Part, StepCoefficients, parts_of
@@ -65,7 +64,7 @@ def fit_fused(work: Fit) -> FitResult:
     require_company(work)
     spec, flat = work.spec, work.begin()
     large = [*map(work.model.module.get_submodule, large_layers(work.model.module, work.model.lock))]
-    start = duplicate(work.start) if spec.follow else work.start
+    start = work.anchor()
     descent, task = StepCoefficients.of(work), training_task(work.task or work.model.task, work.spec)
 
     def trainable(vector: Tensor) -> list[Tensor]:
@@ -89,6 +88,7 @@ def fit_fused(work: Fit) -> FitResult:
                 for part, gradient in zip(parts, gradients, strict=True):
                     if gradient is not None:
                         descent.by_gradient(part, gradient.unsqueeze(0))
+                del gradients  # or they would take memory during the next backward pass
                 for layer in layers:
                     layer.update()
                 if spec.follow and (done.steps + 1) % spec.repeat == 0:

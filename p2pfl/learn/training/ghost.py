@@ -27,7 +27,7 @@ from torch.nn.modules import module as global_hooks
 from p2pfl.learn.gradients import uses_of
 from p2pfl.learn.models.resnet import ResidualBlock, ResNet
 
-__all__ = ["Formed", "Shares", "is_row_by_row", "known_layers", "only", "shares_of", "unit_by_unit"]
+__all__ = ["Formed", "Shares", "is_row_by_row", "known_layers", "only", "shares_of", "unit_by_unit", "zeroed"]
 
 _ROW_BY_ROW = frozenset({
     nn.Sequential, nn.Linear, nn.Conv1d, nn.Conv2d, nn.Embedding, nn.GroupNorm, nn.LayerNorm, nn.Identity, nn.Dropout,
@@ -113,6 +113,16 @@ def only(shares: Shares, units: Tensor) -> Shares:
         parts = {name: getattr(share, name) for name in share.__match_args__}
         kept[at] = replace(share, **{name: part[units] for name, part in parts.items() if part is not None})
     return kept
+
+
+def zeroed(share: Formed | _Product | _Lookup, kept: Tensor) -> Formed | _Product | _Lookup:
+    """The same gradients, with zeros for the units that a mask does not select. Unlike `only`, it reads no value."""
+    parts = {name: getattr(share, name) for name in share.__match_args__}
+    changed = {}
+    for name, part in parts.items():
+        if part is not None and part.is_floating_point():
+            changed[name] = part.where(kept.view(-1, *[1] * (part.dim() - 1)), 0.0)
+    return replace(share, **changed)
 
 
 def _summed(products: Tensor) -> Tensor:

@@ -8,16 +8,17 @@ parameter has -0.0 in all its places, and starts afresh when it gets one.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from p2pfl.errors import ConfigError, unknown
-from p2pfl.learn.memory import duplicate, empty
+from p2pfl.learn.memory import empty
 from p2pfl.learn.params import Layout
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.training.transfers import copy_on
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -130,7 +131,7 @@ class Slots(NamedTuple):
         """Load the state from `memory` into the optimizer. An empty vector loads nothing."""
         if not memory.numel():
             return
-        states = self._views(duplicate(memory), layout)
+        states = self._views(copy_on(memory, weights[0].device), layout)
         marks = [state[(*self.single, *self.whole)[0]] for state in states]
         absent = torch.stack([((mark == 0) & mark.signbit()).all() for mark in marks]).cpu().tolist()
         for weight, state, fresh in zip(weights, states, absent, strict=True):
@@ -196,16 +197,19 @@ def climb(weights: Sequence[Tensor], gradients: Sequence[Tensor], rho: float, *,
     J. Kim, H. Park, I. K. Choi: "ASAM: Adaptive Sharpness-Aware Minimization for Scale-Invariant Learning of Deep
     Neural Networks", ICML 2021, https://arxiv.org/abs/2102.11600. Deviation: biases are scaled like all other weights.
     """
+
+    def scaled(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
+        """T times each tensor. They are made one by one, since all would take the memory of a model."""
+        for weight, tensor in zip(weights, tensors, strict=True):
+            yield tensor * weight.abs().add_(_ETA) if adaptive else tensor
+
     with torch.no_grad():
-        scaled = way = tuple(gradients)
-        if adaptive:
-            scales = [weight.abs().add_(_ETA) for weight in weights]
-            scaled = torch._foreach_mul(scaled, scales)
-            way = torch._foreach_mul(scaled, scales)
-        torch._foreach_add_(list(weights), torch._foreach_mul(way, rho / (norm(scaled) + _TINY)))
+        length = rho / (norm(scaled(gradients)) + _TINY)
+        for weight, way in zip(weights, scaled(scaled(gradients)), strict=True):
+            weight.add_(way * length)
 
 
-def norm(tensors: Sequence[Tensor]) -> Tensor:
+def norm(tensors: Iterable[Tensor]) -> Tensor:
     """The L2 norm of all tensors together, a scalar."""
     dense = (tensor.coalesce().values() if tensor.is_sparse else tensor for tensor in tensors)
     length: Tensor = torch.linalg.vector_norm(torch.stack([torch.linalg.vector_norm(tensor) for tensor in dense]))

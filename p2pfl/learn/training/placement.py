@@ -27,7 +27,7 @@ _GROUP_SHARE = 0.25  # of the free memory: two groups are on the device at once,
 
 
 def _placed(fits: Sequence[Fit], accelerator: Accelerator) -> list[Fit]:
-    """Trainings of one model, with their tensors on the accelerator."""
+    """Trainings of a cohort, with their tensors on the accelerator."""
     model, device = accelerator.model(fits[0].model), accelerator.device
     return [
         replace(
@@ -41,6 +41,19 @@ def _placed(fits: Sequence[Fit], accelerator: Accelerator) -> list[Fit]:
         )
         for work in fits
     ]
+
+
+def _placed_alone(work: Fit, accelerator: Accelerator) -> Fit:
+    """The training of one client, in the vector of the model on the accelerator.
+
+    The first weights and the optimizer's state stay in host memory. The training copies them to where it needs them.
+    """
+    work.model.layout.views(work.params)  # refuses the vector of another model
+    model = accelerator.model(work.model)
+    drift = None if work.drift is None else upload(work.drift, accelerator.device)
+    if work.spec.function:  # it may read `model.initial`, and so gets another vector to train
+        model.initial.copy_(work.model.initial)
+    return replace(work, model=model, shard=accelerator.shard(work.shard), drift=drift, place=model.initial)
 
 
 def fit_cohort_there(
@@ -69,6 +82,8 @@ def _in_groups(
     begin: Callable[[Sequence[Fit]], Fetch], fits: Sequence[Fit], accelerator: Accelerator, most: int
 ) -> list[FitResult]:
     """Train groups of equal size. The results of each come back while the next one trains."""
+    if len(fits) == 1:
+        return begin([_placed_alone(fits[0], accelerator)])()
     size = math.ceil(len(fits) / math.ceil(len(fits) / most))
     results: list[FitResult] = []
     previous: Fetch = list
@@ -103,8 +118,8 @@ def fit_there(train: Callable[[Fit], FitResult], work: Fit) -> FitResult:
 
 
 def _attempt(train: Callable[[Fit], FitResult], work: Fit, accelerator: Accelerator, pieces: int) -> FitResult:
-    """One try at a training. Its vectors on the device end with it: those of the result are in host memory."""
-    (there,) = _placed((work,), accelerator)
+    """One try at a training. The vectors of the result are in host memory."""
+    there = _placed_alone(work, accelerator)
     found = train(there) if pieces == 1 else fit_plainly(replace(there, pieces=pieces))
     params = found.params if found.params.device.type == "cpu" else work.room().copy_(found.params)
     return replace(found, params=params, memory=None if found.memory is None else found.memory.cpu())
@@ -114,12 +129,13 @@ def evaluate_there(
     params: Tensor, model: Model, shard: Shard, own: Sequence[str], accelerator: Accelerator
 ) -> Evaluation:
     """Evaluate on an accelerator, in smaller batches if its memory is short."""
+    model.layout.views(params)  # refuses the vector of another model
     batch_size = min(len(shard), accelerator.evaluated.get(model.module, _EVALUATED))
     while True:
         try:
             with accelerator.busy():
-                there = accelerator.model(model), accelerator.shard(shard)
-                return evaluate(upload(params, accelerator.device), *there, batch_size, own)
+                there = accelerator.model(model)
+                return evaluate(there.initial.copy_(params), there, accelerator.shard(shard), batch_size, own)
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise

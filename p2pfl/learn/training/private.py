@@ -22,7 +22,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -41,7 +41,17 @@ from p2pfl.learn.params import own_buffers
 from p2pfl.learn.tasks.task import LOSSES, Task, WrappedTask
 from p2pfl.learn.tensor_kinds import is_same
 from p2pfl.learn.training.accelerator import Cause
-from p2pfl.learn.training.ghost import Formed, Shares, is_row_by_row, known_layers, only, shares_of, unit_by_unit
+from p2pfl.learn.training.ghost import (
+    Formed,
+    Shares,
+    is_row_by_row,
+    known_layers,
+    only,
+    shares_of,
+    unit_by_unit,
+    zeroed,
+)
+from p2pfl.learn.training.transfers import upload
 from p2pfl.privacy.noise import Keyed, Secret, Source, uniform
 
 __all__ = ["Clipper", "PrivateSteps", "check_private", "clipped_sum", "private_notes", "secret_number"]
@@ -143,6 +153,7 @@ class Clipper:
         self._model, self._weights, self._task, self._steps = model, weights, task, steps
         self._shard = shard.shifted()
         self._guarded = [flat, *own_buffers(model.module)]
+        self._changes: list[Tensor] = []  # whether a pass has changed one of these on a device; not read yet
         persons = torch.arange(len(shard)) if steps.persons is None else torch.tensor(steps.persons, dtype=torch.int64)
         assert len(persons) == len(shard), "each example has a person"
         ordered, order = persons.sort(stable=True)
@@ -184,12 +195,20 @@ class Clipper:
         for rows in self._blocks(drawn):
             for shares, bounds in self._shares(rows, source):
                 self._add(views, shares, bounds)
+        changes, self._changes = self._changes, []
+        if changes and torch.stack(changes).any():
+            raise _writes()
         return total
 
     def _add(self, views: Sequence[Tensor], shares: Shares, bounds: Tensor) -> None:
         """Add the clipped gradients of those units whose norm is finite."""
         clip, norms = self._steps.clip, torch.stack([share.squares() for share in shares.values()]).sum(0).sqrt()
         factors, sound = (clip / (norms + 1e-6 * clip) * bounds).clamp(max=1.0), norms.isfinite()
+        if not sound.is_cpu:  # asking whether all are sound would wait for the device
+            factors = factors.where(sound, 0.0)
+            for at, share in shares.items():
+                zeroed(share, sound).add_to(views[at], factors)
+            return
         if not sound.all():
             shares, factors = only(shares, sound) if sound.any() else {}, factors[sound]
         for at, share in shares.items():
@@ -197,7 +216,10 @@ class Clipper:
 
     @contextmanager
     def _forgotten(self) -> Iterator[None]:
-        """Let no later pass see what this one has left. Raises ConfigError if it changes weights or buffers."""
+        """Let no later pass see what this one has left.
+
+        Raises ConfigError if it changes weights or buffers. On a device, `sum` raises it after the last pass.
+        """
         if self._state is None:
             yield
             return
@@ -209,13 +231,36 @@ class Clipper:
             yield
         self._model.gather()
         now = self._guarded[:1] + (own_buffers(module) if len(before) > 1 else [])
-        if len(now) != len(before) or not all(map(is_same, now, before)):
+        if len(now) != len(before):
             raise _writes()
+        for tensor, was in zip(now, before, strict=True):
+            self._compare(tensor, was)
         self._state.restore()
-        for weight, was in zip(self._weights, free, strict=True):
-            weight.requires_grad = was
+        for weight, was_free in zip(self._weights, free, strict=True):
+            weight.requires_grad = was_free
         for layer, training in modes:
             vars(layer)["training"] = training
+
+    def _compare(self, tensor: Tensor, was: Tensor) -> None:
+        """Raise ConfigError if a tensor has changed. The elements on a device are compared without waiting for it."""
+        is_alike = (tensor.shape, tensor.dtype, tensor.device) == (was.shape, was.dtype, was.device)
+        if is_alike and not tensor.is_cpu:
+            self._changes.append(((tensor != was) & ~(tensor.isnan() & was.isnan())).any())
+        elif not is_alike or not is_same(tensor, was):
+            raise _writes()
+
+    @cached_property
+    def _padded(self) -> Tensor:
+        """The rows with a target that counts as padding, in host memory."""
+        y = self._shard.dataset.y
+        targets = y.index_select(0, upload(self._rows, y.device)).reshape(len(self._rows), -1)
+        return self._rows[(targets < 0).any(1).cpu()]
+
+    def _is_padded(self, rows: Tensor, y: Tensor) -> bool:
+        """Whether one of the targets `y` of these rows is padding. No batch waits for a device to tell."""
+        if y.is_floating_point():
+            return False
+        return bool((y < 0).any() if y.is_cpu else torch.isin(rows, self._padded).any())
 
     def _blocks(self, drawn: Tensor) -> Iterator[Tensor]:
         """The rows of the units, as matrices with one line for each. All units of a matrix have equally many."""
@@ -249,7 +294,7 @@ class Clipper:
             nonlocal bounds
             outputs = apart(module(x)) if self._known else unit_by_unit(module, self._layers, apart(x))
             usual = self._task.criterion in LOSSES.values() and outputs.shape[:2] == rows.shape
-            if usual and (y.is_floating_point() or bool((y >= 0).all())):
+            if usual and not self._is_padded(rows, y):
                 return criterion(outputs.flatten(0, 1), y) * units
             losses, bounds = torch.vmap(partial(weighted_loss, criterion), randomness="different")(outputs, apart(y))
             return losses.sum()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -15,7 +16,7 @@ from torch import Tensor
 from p2pfl.data.dataset import Batch, Shard
 from p2pfl.errors import ComputeError, ConfigError, require
 from p2pfl.learn.gradients import accumulates, gradients_of
-from p2pfl.learn.memory import duplicate, empty
+from p2pfl.learn.memory import empty
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.task import Task
@@ -24,6 +25,7 @@ from p2pfl.learn.training.batches import Work, batches, repeated, step_rows
 from p2pfl.learn.training.optimizers import climb, norm, optimizer_of, slots_of, take_step
 from p2pfl.learn.training.private import Clipper, PrivateSteps, secret_number
 from p2pfl.learn.training.progress import Checkpoints, TrainingProgress
+from p2pfl.learn.training.transfers import copy_on, upload
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -37,7 +39,11 @@ _INSEPARABLE = "the loss of this task is not a mean over single examples"
 NOT_PRIVATE = {"function": "", "sam_rho": 0, "repeat": 1, "accumulate": 1, "within_seconds": 0, "precision": "float32"}
 """The settings of [train] that DP-SGD does not have, with their defaults."""
 
-Gradients = tuple[Tensor, ...]  # not written to: two may be the same tensor, as those of biases that are added up
+Gradients = list[Tensor]
+"""One for each weight. They are not written to: two may be the same tensor, as those of biases that are added up.
+
+A step replaces them in the list one by one, and empties the list at its end. So it never holds them twice.
+"""
 Step = Callable[[Gradients, Collection[int]], None]  # updates the weights from a batch's gradients, except for some
 
 
@@ -90,11 +96,16 @@ class Fit:
     private: PrivateSteps | None = None  # trains by DP-SGD. Batches and noise then do not follow from `seed`
     by_step_length: bool = False  # whether the algorithm calculates with the learning rate and the number of steps
 
+    @property
+    def device(self) -> torch.device:
+        """The device of the model. `params` and `memory` may be in host memory all the same."""
+        return self.model.initial.device
+
     def room(self) -> Tensor:
         """Memory for the result, with arbitrary content."""
-        if self.params.device.type != "cpu":
-            return torch.empty_like(self.params)
-        return empty(len(self.params)) if self.place is None else self.place
+        if self.place is not None:
+            return self.place
+        return empty(len(self.params)) if self.params.is_cpu else torch.empty_like(self.params)
 
     def begin(self) -> Tensor:
         """A copy of `params` in the result's memory, to be trained."""
@@ -107,6 +118,12 @@ class Fit:
         With `spec.follow`, it is part of the optimizer's state.
         """
         return self.memory if self.spec.follow and self.memory is not None and len(self.memory) else self.params
+
+    def anchor(self) -> Tensor:
+        """`start` for a training: a copy if `spec.follow` moves it, and on the model's device if a step reads it."""
+        if self.spec.follow:
+            return copy_on(self.start, self.device)
+        return upload(self.start, self.device) if self.spec.proximal else self.start
 
     @property
     def lr(self) -> float:
@@ -143,7 +160,7 @@ def fit_plainly(work: Fit) -> FitResult:
     require_company(work)
     model, spec = work.model, work.spec
     task = training_task(work.task or model.task, spec)
-    flat, start = work.begin(), duplicate(work.start) if spec.follow else work.start
+    flat, start = work.begin(), work.anchor()
     with model.using(flat, training=True, seed=work.seed) as weights:
         slope = _Slope(
             model, weights, task, flat.device.type if spec.precision != "float32" else "",
@@ -156,11 +173,11 @@ def fit_plainly(work: Fit) -> FitResult:
             if spec.sam_rho > 0:
                 kept = flat.clone()
                 climb(weights, gradients, spec.sam_rho, adaptive=spec.sam_adaptive)
+                gradients.clear()
                 gradients, _ = slope.at(group)
                 flat.copy_(kept)  # including the running statistics from before the climb
-            if spec.clip > 0:
-                gradients = _clipped(gradients, spec.clip)
-            stepper.step(gradients, slope.idle)
+                del kept
+            _descend(stepper, gradients, slope.idle, spec.clip)
             if spec.follow and (done.steps + 1) % spec.repeat == 0:
                 start.lerp_(flat, spec.follow)
             done.add(found, [batch.weight for batch in group])
@@ -173,7 +190,7 @@ def _fit_privately(work: Fit, private: PrivateSteps) -> FitResult:
     model, spec = work.model, work.spec
     for name, usual in NOT_PRIVATE.items():
         require(getattr(spec, name) == usual, f"train.{name} does not work with privacy.unit = 'example'; leave it out")
-    flat, start = work.begin(), duplicate(work.start) if spec.follow else work.start
+    flat, start = work.begin(), work.anchor()
     with model.using(flat, training=True, seed=secret_number(private.source(work.seed))) as weights:
         clipper = Clipper(model, weights, flat, training_task(work.task or model.task, spec), work.shard, private)
         clipper.at_once = math.ceil(min(clipper.at_once, 2 * spec.batch_size) / work.pieces)
@@ -181,8 +198,8 @@ def _fit_privately(work: Fit, private: PrivateSteps) -> FitResult:
         stepper = _stepper(work, flat, start, weights)
         done = TrainingProgress(work, {"private weights": flat, **stepper.tensors}, stepper.optimizer)
         for step in range(done.steps, plan.steps):
-            gradients = clipper.noisy_mean(plan.size, private.source(work.seed, step))
-            stepper.step(_clipped(gradients, spec.clip) if spec.clip > 0 else gradients, ())
+            gradients = list(clipper.noisy_mean(plan.size, private.source(work.seed, step)))
+            _descend(stepper, gradients, (), spec.clip)
             if spec.follow:
                 start.lerp_(flat, spec.follow)
             done.add((), ())
@@ -278,21 +295,50 @@ class _Slope:
         if len(group) == 1:
             return gradients, [loss]
         total = sum(batch.weight for batch in group)
-        mean, losses = torch._foreach_mul(gradients, group[0].weight / total), [loss]
-        for batch in group[1:]:
-            gradients, loss = self._of(batch)
-            torch._foreach_add_(mean, gradients, alpha=batch.weight / total)
-            losses.append(loss)
-        return mean, losses
+        _scale(gradients, group[0].weight / total)  # now each has memory of its own
+        later = [self._add(gradients, batch, batch.weight / total) for batch in group[1:]]
+        return gradients, [loss, *later]
+
+    def _add(self, mean: Gradients, batch: Batch, share: float) -> Tensor:
+        """Add a share of a batch's gradient to `mean`, and return its loss.
+
+        On a device, a hook adds each dense gradient as soon as it is complete, so that they never all take memory. On
+        the CPU, other threads would see the hooks, and choose their tier by them.
+        """
+        added: set[int] = set()
+
+        def add_early(at: int, gradient: Tensor | None) -> Tensor | None:
+            if gradient is None or gradient.is_sparse:
+                return None
+            mean[at].add_(gradient, alpha=share)
+            added.add(at)
+            return gradient.new_zeros(()).expand_as(gradient)
+
+        loss = self._loss(batch)
+        with ExitStack() as hooks:
+            for at, weight in enumerate(self.weights):
+                if weight.requires_grad and not weight.is_cpu and not self.accumulates:
+                    hooks.enter_context(weight.register_hook(partial(add_early, at)))  # type: ignore[no-untyped-call]  # torch's
+            gradients = self._gradients(loss)
+        for at, gradient in enumerate(gradients):
+            if at not in added:
+                mean[at].add_(gradient, alpha=share)
+        return loss.detach()
 
     def _of(self, batch: Batch) -> tuple[Gradients, Tensor]:
+        loss = self._loss(batch)
+        return self._gradients(loss), loss.detach()
+
+    def _loss(self, batch: Batch) -> Tensor:
         with torch.autocast(self.mixed, torch.bfloat16) if self.mixed else nullcontext():
-            loss = self.task.loss(self.task.outputs(self.model.module, batch), batch)
+            return self.task.loss(self.task.outputs(self.model.module, batch), batch)
+
+    def _gradients(self, loss: Tensor) -> Gradients:
         gradients = self._accumulated(loss) if self.accumulates else gradients_of(loss, self.weights)
         self.model.gather()
         self.idle.intersection_update(at for at, gradient in enumerate(gradients) if gradient is None)
         complete = (torch.zeros_like(w) if g is None else g for w, g in zip(self.weights, gradients, strict=True))
-        return tuple(complete if self.sparse else (each.to_dense() for each in complete)), loss.detach()
+        return list(complete if self.sparse else (each.to_dense() for each in complete))
 
     def _accumulated(self, loss: Tensor) -> tuple[Tensor | None, ...]:
         """The gradients from `loss.backward()`: some hooks and custom functions work only with it."""
@@ -305,8 +351,17 @@ class _Slope:
         return gradients
 
 
-def _clipped(gradients: Gradients, bound: float) -> Gradients:
-    return torch._foreach_mul(gradients, (bound / (norm(gradients) + 1e-6)).clamp(max=1.0))
+def _descend(stepper: Stepper, gradients: Gradients, idle: Collection[int], clip: float) -> None:
+    """Take a step, and free the gradients. `clip`: the bound of their norm; 0 for none."""
+    if clip > 0:
+        _scale(gradients, (clip / (norm(gradients) + 1e-6)).clamp(max=1.0))
+    stepper.step(gradients, idle)
+    gradients.clear()
+
+
+def _scale(gradients: Gradients, factor: Tensor | float) -> None:
+    for at, gradient in enumerate(gradients):
+        gradients[at] = gradient * factor
 
 
 def _stepper(work: Fit, flat: Tensor, start: Tensor, weights: list[Tensor]) -> Stepper:
@@ -323,7 +378,7 @@ def _sgd(work: Fit, flat: Tensor, start: Tensor, weights: list[Tensor]) -> Stepp
     # The terms go into the velocity as they are. Without momentum, they go into the weights, times -lr.
     target, keep, scale = flat, 1.0 - lr * pull, -lr
     if spec.momentum:
-        target = torch.zeros_like(flat) if memory is None or not len(memory) else duplicate(memory)
+        target = torch.zeros_like(flat) if memory is None or not len(memory) else copy_on(memory, flat.device)
         keep, scale = spec.momentum, 1.0
     total, targets = target[:size], layout.views(target)[: len(weights)] if spec.momentum else weights
 
@@ -369,10 +424,11 @@ def _torch_optim(work: Fit, start: Tensor, weights: list[Tensor]) -> Stepper:
 
     def step(gradients: Gradients, idle: Collection[int]) -> None:
         with torch.no_grad():
-            if spec.proximal:
-                gradients = torch._foreach_add(gradients, torch._foreach_sub(weights, starts), alpha=spec.proximal)
-            if drifts is not None:
-                gradients = torch._foreach_add(gradients, drifts)
+            for at, weight in enumerate(weights):
+                if spec.proximal:
+                    gradients[at] = gradients[at].add(weight - starts[at], alpha=spec.proximal)
+                if drifts is not None:
+                    gradients[at] = gradients[at] + drifts[at]
         take_step(optimizer, [None if at in idle else gradient for at, gradient in enumerate(gradients)])
 
     return Stepper(step, lambda: None if slots is None else slots.noted(optimizer, weights, layout), {}, optimizer)

@@ -13,7 +13,9 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-__all__ = ["deferred", "upload"]
+from p2pfl.learn.memory import duplicate
+
+__all__ = ["copy_on", "deferred", "upload"]
 
 ResultT = TypeVar("ResultT")
 
@@ -27,6 +29,11 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
         there = tensor.to(device)
     there.record_stream(backend.current_stream(device))  # or the next copy might reuse memory that is yet to be read
     return there
+
+
+def copy_on(vector: Tensor, device: torch.device) -> Tensor:
+    """A copy of a float32 vector on a device, to be written to."""
+    return duplicate(vector) if vector.device == device else upload(vector, device)
 
 
 def deferred(fetch: Callable[[], ResultT], device: torch.device) -> Callable[[], ResultT]:

@@ -51,13 +51,13 @@ from torch import Tensor
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.import_path import load_callable, taken
-from p2pfl.learn.memory import duplicate
 from p2pfl.learn.seeded import restart_loaders, seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.flat_losses import flat_losses
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.checked_steps import CheckedSteps
 from p2pfl.learn.training.train import Fit, FitResult
+from p2pfl.learn.training.transfers import copy_on
 
 __all__ = ["fit_by_own", "own_function", "takes_arrays"]
 
@@ -112,7 +112,7 @@ def fit_by_own(work: Fit) -> FitResult:
             f"train.function {path!r} cannot keep an optimizer's state between rounds, as course.carry asks for; set "
             "course.carry to false"
         )
-    vector = duplicate(work.params)
+    vector = copy_on(work.params, work.device)
     offered = {name: value for name, value in _offered(work, vector, names).items() if name in names}
     if work.spec.proximal and "spec" in names:
         offered["spec"] = _WatchedSpec.of(offered["spec"])

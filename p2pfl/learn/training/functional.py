@@ -20,6 +20,8 @@ from p2pfl.learn.training.placement import fit_cohort_there
 from p2pfl.learn.training.sgd_step import StepCoefficients
 from p2pfl.learn.training.train import Fetch, Fit, FitResult, mean_loss, training_task
 from p2pfl.learn.training.transfers import upload
+from p2pfl.modules.names import bare
+from p2pfl.modules.paths import tensor_paths
 
 __all__ = ["fit_functional"]
 
@@ -46,11 +48,13 @@ def _train(fits: Sequence[Fit]) -> Fetch:
     weights = stacked([fit.params for fit in fits], device)
     starts = stacked([fit.start for fit in fits], device)
     parts = cohort_parts(layout.rows, fits, weights, starts if spec.proximal else None)
-    names = [entry.name for entry in layout.entries]
+    module = bare(model.module)  # torch.func refuses DataParallel
+    paths = tensor_paths(module)
+    names = [paths[entry.name] for entry in layout.entries]
 
     def loss_of(parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
         with nullcontext() if spec.precision == "float32" else torch.autocast(weights.device.type, torch.bfloat16):
-            loss = objective(functional_call(model.module, parameters, (x,)), y)
+            loss = objective(functional_call(module, parameters, (x,)), y)
         uses = uses_of(loss)
         reached[:] = [name for name, weight in parameters.items() if uses[id(weight)]]
         return loss

@@ -52,6 +52,8 @@ from p2pfl.learn.training.ghost import (
     zeroed,
 )
 from p2pfl.learn.training.transfers import upload
+from p2pfl.modules.names import bare
+from p2pfl.modules.paths import tensor_paths
 from p2pfl.privacy.noise import Keyed, Secret, Source, uniform
 
 __all__ = ["Clipper", "PrivateSteps", "check_private", "clipped_sum", "private_notes", "secret_number"]
@@ -310,10 +312,13 @@ class Clipper:
     def _by_func(self, rows: Tensor) -> _Found | None:
         from torch.func import functional_call, grad  # noqa: PLC0415 - its first use takes a second
 
-        def loss_of(weights: dict[str, Tensor], x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-            return weighted_loss(self._task.compared, functional_call(self._model.module, weights, (x,)), y)
+        module = bare(self._model.module)  # torch.func refuses DataParallel
 
-        names = [entry.name for entry in self._model.layout.entries]
+        def loss_of(weights: dict[str, Tensor], x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+            return weighted_loss(self._task.compared, functional_call(module, weights, (x,)), y)
+
+        paths = tensor_paths(module)
+        names = [paths[entry.name] for entry in self._model.layout.entries]
         weights = {name: weight.detach() for name, weight in zip(names, self._weights, strict=True)}
         x, y = (torch.unflatten(each, 0, rows.shape) for each in self._shard.dataset.batch(rows.flatten()))
         with self._forgotten(), self._unless_unable("by torch.func"):

@@ -1,0 +1,110 @@
+"""One of two ranks of a site, which runs each trainer with each strategy. Its arguments: a folder, and ports.
+
+The test is the group's other member. It adds 8 to every weight in each round, with the site's total of examples.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from lightning.pytorch import LightningModule
+from lightning.pytorch import Trainer as LightningTrainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.strategies import ModelParallelStrategy
+from peft import LoraConfig, get_peft_model
+from safetensors.torch import save_file
+from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+from torch.utils.data import DataLoader
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
+from transformers.distributed import DistributedConfig
+
+from p2pfl import Group
+from p2pfl.integrations import lightning, transformers
+
+ROUNDS = 3
+EXAMPLES = 8
+WAYS = ("transformers-ddp", "transformers-fsdp2", "lightning-ddp", "lightning-fsdp2")
+
+
+def save_base(folder: Path) -> None:
+    config = LlamaConfig(vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2)
+    LlamaForCausalLM(config).bfloat16().save_pretrained(folder / "base")
+
+
+def language_model(folder: Path, **options: Any) -> Any:
+    torch.manual_seed(0)
+    model = LlamaForCausalLM.from_pretrained(folder / "base", **options)
+    return get_peft_model(model, LoraConfig(r=2, task_type="CAUSAL_LM"), autocast_adapter_dtype=False)
+
+
+def texts() -> Any:
+    return [{"input_ids": row, "labels": row} for row in torch.randint(16, (EXAMPLES, 4))]
+
+
+def train_transformers(model: nn.Module, group: Group, folder: Path, strategy: str) -> None:
+    arguments = TrainingArguments(
+        str(folder), num_train_epochs=ROUNDS, per_device_train_batch_size=2, learning_rate=0.1, use_cpu=True,
+        disable_tqdm=True, eval_strategy="epoch", ddp_backend="gloo", ddp_find_unused_parameters=False,
+        save_only_model=True, gradient_checkpointing=True,
+    )  # fmt: skip
+    callback = transformers.FederatedCallback(group)
+    Trainer(model, arguments, train_dataset=texts(), eval_dataset=texts(), callbacks=[callback]).train()
+
+
+def train_lightning(model: Any, group: Group, folder: Path, strategy: str) -> None:
+    class Module(LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.model = model
+
+        def configure_model(self) -> None:
+            if strategy == "fsdp2":
+                fully_shard(self.model, mesh=self.device_mesh["data_parallel"])
+
+        def training_step(self, batch: dict[str, Tensor], at: int) -> Tensor:
+            return self.model(**batch).loss
+
+        def validation_step(self, batch: dict[str, Tensor], at: int) -> None:
+            self.model(**batch)
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.AdamW([each for each in self.parameters() if each.requires_grad], lr=0.1)
+
+    sharded = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1, save_distributed_checkpoint=False)
+    trainer = LightningTrainer(
+        accelerator="cpu", devices=2, strategy={"ddp": "ddp", "fsdp2": sharded}[strategy], max_epochs=ROUNDS,
+        logger=False, enable_progress_bar=False, enable_model_summary=False,
+        callbacks=[lightning.FederatedCallback(group, model=model), ModelCheckpoint(folder, save_last=True)],
+    )  # fmt: skip
+    trainer.fit(Module(), DataLoader(texts(), batch_size=2), DataLoader(texts(), batch_size=2))
+
+
+def hosts_of(ports: list[Any], way: str) -> list[str]:
+    at = 2 * WAYS.index(way)
+    return [f"127.0.0.1:{port}" for port in ports[at : at + 2]]
+
+
+def main(folder: Path, ports: list[str]) -> None:
+    for way in WAYS:
+        library, strategy = way.split("-")
+        hosts = hosts_of(ports, way)
+        sharding = {"distributed_config": DistributedConfig(fsdp_size=2)} if way == "transformers-fsdp2" else {}
+        model = language_model(folder, **sharding)
+        train = {"transformers": train_transformers, "lightning": train_lightning}[library]
+        train(model, Group(peers=hosts, listen=hosts[0], masked=False), folder / way, strategy)
+        final = {}
+        for name, weight in model.named_parameters():
+            final[name] = weight.full_tensor() if isinstance(weight, DTensor) else weight
+        save_file(final, folder / f"{way}-{dist.get_rank()}.safetensors")
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), sys.argv[2:])

@@ -1,0 +1,249 @@
+"""A course trains a module in torch's wrappers as it trains the bare one."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
+from torch import Tensor, nn
+
+import p2pfl
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.host.course_text import check_model, named_as_in, text_of
+from p2pfl.app.host.options import host_command
+from p2pfl.app.host.run_opening import named_as_begun
+from p2pfl.app.host.trainer_node import TrainerNode
+from p2pfl.app.simulation.api import simulate
+from p2pfl.compute.remote import DeviceShare, RemoteWorker, packed_model
+from p2pfl.data.dataset import Batch
+from p2pfl.data.expected_schema import kind_of
+from p2pfl.errors import ConfigError
+from p2pfl.learn.model import build_module
+from p2pfl.learn.params import Layout, flatten, hash_of_named
+from p2pfl.learn.specs import ModelSpec
+from p2pfl.learn.start import load_start
+from p2pfl.learn.subset import matching
+from p2pfl.learn.tasks.calling import call
+from p2pfl.learn.training.private import PrivateSteps, clipped_sum, private_notes
+from p2pfl.modules.paths import plain_keys
+from tests.end_to_end.process import places
+from tests.learn.wrapped_models import WRAPPERS, net
+from tests.releases.kit import p2pfl as command
+
+pytestmark = pytest.mark.slow
+
+NET = "tests.learn.wrapped_models:net"
+KINDS = ("compile", "parallel", "checkpoint")
+COURSES: dict[str, dict[str, Any]] = {
+    "fedavg": {},
+    "fedbn": {"course": {"name": "fedbn"}},
+    "fedrep": {"course": {"name": "fedrep"}},
+    "fedproto": {"course": {"name": "fedproto"}},
+    "flit": {"course": {"name": "flit"}},
+    "projected": {"attack": {"name": "backdoor", "seats": [1], "radius": 0.01}},
+    "functional": {"train": {"tier": "functional"}},
+}
+
+
+def tables(course: str = "fedavg", **parameters: Any) -> dict[str, Any]:
+    given = COURSES[course]
+    if course == "functional":
+        parameters["norm"] = "LayerNorm"
+    return given | {
+        "course": {"name": "fedavg", "rounds": 2} | given.get("course", {}),
+        "topology": {"n": 3},
+        "data": {"source": "digits", "subsample": 0.1},
+        "model": {"name": NET, "parameters": {"frozen": True, **parameters}},
+    }
+
+
+@cache
+def trained(course: str, **parameters: Any) -> dict[str, Tensor]:
+    setup = prepare(from_mapping(tables(course, **parameters)))
+    outcome, layout = simulate(setup), setup.model.layout
+    views = layout.views(outcome.own.get(1, outcome.params))
+    return {entry.name: view for entry, view in zip(layout.entries, views, strict=True)}
+
+
+CASES = [
+    *(("fedavg", kind, "none") for kind in KINDS),
+    *(("fedavg", "none", kind) for kind in KINDS),
+    *((course, "parallel", "parallel") for course in COURSES),
+    ("fedrep", "compile", "checkpoint"),
+]
+
+
+@pytest.mark.parametrize(("course", "outer", "inner"), CASES)
+def test_a_wrapper_changes_no_weight(course: str, outer: str, inner: str, caplog: pytest.LogCaptureFixture) -> None:
+    found, expected = trained(course, outer=outer, inner=inner), trained(course)
+    assert "failed" not in caplog.text  # as a tier that gives way to a slower one says
+    assert [*found] == [*expected]
+    for name, tensor in found.items():
+        if "running" in name and "checkpoint" in (outer, inner):  # torch updates them again when it recomputes
+            assert not tensor.equal(net().state_dict()[name])
+        else:
+            torch.testing.assert_close(tensor, expected[name], msg=name)
+
+
+@pytest.mark.parametrize("kind", ["compile", "parallel"])
+def test_dp_sgd_keeps_its_way_in_a_wrapper(kind: str) -> None:
+    def summed(wrapper: str) -> tuple[Tensor, list[str]]:
+        setup = prepare(from_mapping(tables(outer=wrapper, norm="PReLU")))  # a layer that needs torch.func
+        model, shard = setup.model, setup.dataset.train
+        return clipped_sum(model.initial, model, shard, PrivateSteps(0.1, 0.0)), private_notes(model, shard)
+
+    (found, notes), (expected, usual) = summed(kind), summed("none")
+    torch.testing.assert_close(found, expected)
+    assert notes == usual
+
+
+def test_hosts_may_differ_in_their_wrappers() -> None:
+    hub = prepare(from_mapping(tables()))
+    course = text_of(hub, "hub", "run", kind_of(hub.dataset))
+    assert course.frozen
+    for kind in KINDS:
+        site = prepare(from_mapping(tables(outer=kind, inner=kind)))
+        assert named_as_in(course, site) is site
+        check_model(site, course)
+
+
+def test_a_site_follows_a_course_of_an_earlier_release() -> None:
+    site = prepare(from_mapping(tables(outer="parallel", inner="checkpoint")))
+    weights = dict(site.model.module.named_parameters())  # the buffers were in no vector
+    schema = tuple((name, tuple(each.shape), each.stride()) for name, each in weights.items() if each.requires_grad)
+    frozen = hash_of_named([(name, each.detach()) for name, each in weights.items() if not each.requires_grad])
+    course = text_of(site, "hub", "run", kind_of(site.dataset))
+    course = replace(course, shape=Layout.packed(schema, len(schema)).digest, frozen=frozen)
+    with pytest.raises(ConfigError):
+        check_model(site, course)
+    check_model(named_as_in(course, site), course)
+
+
+def test_a_worker_finds_the_tensors_of_a_wrapped_module() -> None:
+    setup = prepare(from_mapping(tables(outer="parallel", inner="checkpoint")))
+    RemoteWorker(DeviceShare()).know_model(0, packed_model(setup.model, setup.dataset))
+
+
+def course_file(folder: Path, outer: str, inner: str) -> str:
+    (path := folder / "course.toml").write_text(
+        f"""
+        course = {{ name = "fedavg", rounds = 1 }}
+        topology = {{ n = 2 }}
+        data = {{ source = "digits", subsample = 0.1 }}
+        model = {{ name = "{NET}", parameters = {{ outer = "{outer}", inner = "{inner}" }} }}
+        """
+    )
+    return str(path)
+
+
+def test_the_saved_model_loads_into_the_bare_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert command("simulate", course_file(tmp_path, "compile", "checkpoint"), "--run", "run") == 0
+    module, x = net().eval(), torch.rand(3, 1, 8, 8)
+    module.load_state_dict(load_file("runs/run/model.safetensors"), strict=True)
+    torch.testing.assert_close(p2pfl.load_run("runs/run", [NET])(x), module(x))
+
+
+def test_a_run_of_an_earlier_release_opens_and_resumes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    course, run = course_file(tmp_path, "parallel", "checkpoint"), Path("runs/run")
+    with monkeypatch.context() as then:
+        then.setattr("p2pfl.app.commands.simulate.prepare", lambda config: prepare(config).with_former_names())
+        assert command("simulate", course, "--run", "run", "--checkpoint-every", "1") == 0
+    with safe_open(path := run / "checkpoint.safetensors", "pt") as file:
+        text = file.metadata()
+    standing = json.loads(text["standing"])
+    del standing["former_names"]
+    tensors = {name: tensor.clone() for name, tensor in load_file(path).items()}
+    save_file(tensors, path, text | {"standing": json.dumps(standing)})
+    plain = {name: tensor.clone() for name, tensor in load_file(run / "model.safetensors").items()}
+    former = [name for name, _ in net("parallel", "checkpoint").named_parameters()]
+    renamed = {name: plain.pop(own) for name, (own, _) in zip(former, net().named_parameters(), strict=True)}
+    assert not plain
+    save_file(renamed, run / "model.safetensors")
+
+    caplog.clear()
+    loaded = dict(p2pfl.load_run(run, [NET]).named_parameters())
+    assert all(loaded[name].equal(tensor) for name, tensor in renamed.items())
+    assert "block.1.running_mean" in caplog.text
+    for rounds in ("2", "3"):  # the second time from a checkpoint of this release
+        assert command("simulate", str(run), "--resume", "--course.rounds", rounds) == 0
+
+
+@pytest.mark.sockets(patient=True)
+async def test_a_hub_and_a_site_continue_a_run_of_an_earlier_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    then = SimpleNamespace(journal=SimpleNamespace(kept=lambda name: None), mark=SimpleNamespace(former_names=True))
+    monkeypatch.setattr("p2pfl.app.host.founding.named_as_begun", lambda setup, _: named_as_begun(setup, then))
+    founding = ["--course", course_file(tmp_path, "parallel", "checkpoint"), "--listen", ":0"]
+    hub = TrainerNode(*host_command([*founding, "--code", NET, *places(tmp_path / "hub")]))
+    async with asyncio.TaskGroup() as group:
+        run = group.create_task(hub.run())
+        while not hub.node.addresses:
+            await hub.node.change()
+        joining = ["--peers", hub.node.addresses[0], "--code", NET, *places(tmp_path / "a")]
+        await TrainerNode(*host_command(joining)).run()
+    assert load_file(run.result().path / "model.safetensors").keys() == dict(net().named_parameters()).keys()
+
+
+@pytest.mark.parametrize("kind", ["compile", "parallel"])
+def test_a_course_starts_from_the_state_dict_of_a_wrapped_module(kind: str, tmp_path: Path) -> None:
+    wrapped, module = net(kind, kind), net()
+    save_file(wrapped.state_dict(), tmp_path / "start.safetensors")
+    load_start(module, str(tmp_path / "start.safetensors"))
+    assert flatten(module).equal(flatten(wrapped))
+
+
+def test_a_layer_of_the_user_may_be_named_module() -> None:
+    names = {"bias", "module.bias"}
+    assert plain_keys(names, names) == {name: name for name in names}
+    assert plain_keys(["module.bias", "module.module.bias"], names) == {name: f"module.{name}" for name in names}
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "pattern", "matches"),
+    [
+        ("parallel", "head.*", True),
+        ("parallel", "*.head.module.*", True),
+        ("none", "_orig_mod.head._checkpoint_wrapped_module.*", True),
+        ("none", "module.head*", True),
+        ("none", "*._orig_mod.*", False),
+    ],
+)
+def test_a_pattern_may_name_the_levels_of_wrappers(wrapper: str, pattern: str, matches: bool) -> None:
+    found = matching(Layout.of(net(wrapper, wrapper)), [pattern])
+    assert found == ({"head.weight", "head.bias"} if matches else set())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_fields_follow_the_forward_of_the_bare_module(kind: str) -> None:
+    class Summed(nn.Module):
+        def forward(self, fields: dict[str, Tensor]) -> Tensor:
+            return fields["a"] + fields["b"]
+
+    batch = Batch({"a": torch.ones(2), "b": torch.ones(2)}, torch.ones(2), 2)
+    assert call(WRAPPERS[kind](Summed()), batch).tolist() == [2, 2]
+
+
+def with_devices() -> nn.Module:
+    """As `DataParallel` is made on a host with two GPUs."""
+    module = nn.DataParallel(nn.Linear(2, 2))
+    module.device_ids = [0, 1]
+    return module
+
+
+def test_data_parallel_leaves_the_device_to_the_course() -> None:
+    assert build_module(ModelSpec(f"{__name__}:with_devices"), {}, 0)(torch.ones(1, 2)).shape == (1, 2)

@@ -51,6 +51,7 @@ class OwnModule:
         self.module = module
         self._whole: Callable[[str, Tensor], Tensor] = whole_of
         self._loaded_as: dict[str, torch.dtype] = {}
+        self._sharded: set[str] = set()
         self._follow(tensors_of(module))
 
     def _follow(self, tensors: list[ModelTensor]) -> None:
@@ -114,6 +115,12 @@ class OwnModule:
     def load(self, weights: Mapping[str, Floats]) -> None:
         """For a sharded tensor, the array may be the whole or this rank's part."""
         tensors = self.tensors()
+        sharded = {name for name, tensor in tensors.items() if is_sharded(tensor)}
+        if copies := (self._sharded & tensors.keys()) - sharded:  # torch would drop what is written to them
+            raise ConfigError(
+                f"model tensor {min(copies)!r} is in an unfinished forward; call reset_iter_state() on the model"
+            )
+        self._sharded = sharded
         for name, array in weights.items():
             tensor = tensors[name]
             write_part(tensor, typed_as(tensor, part_for(name, tensor, torch.from_numpy(array))))

@@ -9,6 +9,7 @@ import random
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -155,6 +156,42 @@ def in_background(options: dict[str, Any]) -> dict[str, Any]:
     return asyncio.run(play())
 
 
+def failing(options: dict[str, Any]) -> dict[str, Any]:
+    """The second rank fails in a round, while the first waits for it in a collective of the program."""
+    module, begun = shard(network()), []
+    with suppress(ZeroDivisionError), p2pfl.join(model=module, **options) as rounds:
+        for round in rounds:
+            begun = values(module)
+            train(module, round, 0, dist.get_rank(), 2)
+            if dist.get_rank() == 1:
+                raise ZeroDivisionError
+            dist.barrier()
+            round.done(ROWS)
+    dist.barrier()
+    return {"went_back": module[2].bias.to_local().item() == begun[42]}
+
+
+def interrupted(options: dict[str, Any]) -> dict[str, Any]:
+    """An error within a forward leaves the outer layers whole."""
+    module = shard(network())
+    with suppress(RuntimeError), p2pfl.join(model=module, **options) as rounds:
+        for _ in rounds:
+            module(torch.zeros(1, 99))
+    return {}
+
+
+def impatient(options: dict[str, Any]) -> dict[str, Any]:
+    """The second rank gives up the wait for a hub."""
+
+    async def play() -> None:
+        async with asyncio.timeout(1 if dist.get_rank() else None), p2pfl.join(model=network(), **options):
+            pass
+
+    with suppress(TimeoutError):
+        asyncio.run(play())
+    return {}
+
+
 def killed(options: dict[str, Any]) -> dict[str, Any]:
     module = network()
     for round in p2pfl.join(model=module, **options):
@@ -170,6 +207,9 @@ PLAYS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
     "sharded_late": sharded_late,
     "replicated": replicated,
     "in_background": in_background,
+    "failing": failing,
+    "impatient": impatient,
+    "interrupted": interrupted,
     "leaving": leaving,
     "diverging": diverging,
     "misfit": misfit,

@@ -7,7 +7,8 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -165,6 +166,33 @@ async def test_all_ranks_get_the_error_of_the_node(job: Job, tmp_path: Path) -> 
     assert first == second
     assert second["error"] == "ConfigError"
     assert "frozen" in second["sentence"]
+
+
+async def test_a_rank_that_fails_or_gives_up_waits_for_no_other(job: Job, tmp_path: Path) -> None:
+    hub, client = places(tmp_path)
+    first, second = await job.play("impatient", client)
+    assert (first["error"], second) == ("RankLost", {})
+    waiting = asyncio.create_task(alone(hub, 1))
+    try:
+        first, second = await job.play("failing", client)
+        await job.play("interrupted", client)
+        assert "may still hold" in job.log.read_text()
+    finally:
+        waiting.cancel()
+        await asyncio.wait([waiting])
+    assert (first["error"], second) == ("RankLost", {"went_back": True})
+
+
+async def test_the_ranks_may_be_a_node_in_gossip(job: Job, tmp_path: Path) -> None:
+    async def final(home: Path, site: Callable[[dict[str, Any]], Awaitable[Any]]) -> Any:
+        hub, client = places(home, "dpsgd")
+        async with asyncio.TaskGroup() as group:
+            group.create_task(alone(hub, 1))
+            return await site(client)
+
+    first, second = await final(tmp_path / "ranks", partial(job.play, "sharded"))
+    plain = await final(tmp_path / "plain", partial(alone, site=0))
+    assert first["values"] == second["values"] == pytest.approx(plain, abs=1e-5)
 
 
 async def test_a_killed_rank_ends_only_its_site_which_then_returns(tmp_path: Path, job: Job) -> None:

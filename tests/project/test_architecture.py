@@ -100,6 +100,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "learning_algorithm", "table_algorithm", "vertical_algorithm",
     "AbsenceWords", "Wanted", "CourseKind",  # frozen declarations
     "_Catalogue",  # of names
+    "default_modes",  # a decorator
     "sys.meta_path.insert",  # the one exception: the finder of moved modules
 }  # fmt: skip
 

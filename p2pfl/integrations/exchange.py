@@ -12,7 +12,7 @@ from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate, join
 from p2pfl.errors import ConfigError, NoUpdates, require
 from p2pfl.group.group import BlockingGroup, Group
-from p2pfl.integrations.pace import Pace, PlannedRound, TrainerLength
+from p2pfl.integrations.pace import PlannedRound, StepPlanner, TrainerLength
 from p2pfl.integrations.runs import TrainerCourse, TrainerGroup, TrainerRun
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class Exchange:
         self._run: TrainerRun | None = None
         self._number: int | None = None  # of the round under way, from 0
         self._length: TrainerLength
-        self._pace: Pace
+        self._pace: StepPlanner
         self._sent = 0
         self._counted = 0
 
@@ -84,7 +84,7 @@ class Exchange:
             if self._number is None:
                 return
             trains_all = isinstance(run, TrainerGroup)
-            self._pace = Pace(length, run.rounds, by_epoch=self.every_steps is None, trains_all=trains_all)
+            self._pace = StepPlanner(length, run.rounds, by_epoch=self.every_steps is None, trains_all=trains_all)
             self.planned = self._pace.plan(self._number, step)
             reach = self._pace.rounds_within_reach(step)
             if reach == 0:

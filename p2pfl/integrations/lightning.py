@@ -151,7 +151,7 @@ class FederatedCallback(Callback):
             metrics["loss"] = float(self._losses) / self._examples
         count = trainer.global_step
         if self._counts_epochs:
-            count = trainer.fit_loop.epoch_progress.current.started
+            count = trainer.fit_loop.epoch_progress.current.ready
         replicas = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1)
         self._exchange.exchange(count, self._examples * replicas, metrics)
         self._follow_round(trainer, count)

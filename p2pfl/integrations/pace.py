@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 
-__all__ = ["Pace", "PlannedRound", "TrainerLength", "step_scheduler"]
+__all__ = ["PlannedRound", "StepPlanner", "TrainerLength", "step_scheduler"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class PlannedRound:
     """The step count at the exchange; None if that comes at the end of the epoch."""
 
 
-class Pace:
+class StepPlanner:
     """Gives each round its steps. The trainer only ever moves forward, since a loop cannot get its epochs back."""
 
     def __init__(self, length: TrainerLength, rounds: int, *, by_epoch: bool, trains_all: bool) -> None:

@@ -12,9 +12,8 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Unpack
 
-from accelerate.utils.memory import should_reduce_batch_size
-from torch.optim.lr_scheduler import ReduceLROnPlateau
-from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments, optimization
+from accelerate.utils.memory import should_reduce_batch_size  # type: ignore[import-untyped]  # it has no types
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import has_length
 
 from p2pfl.app.client.node_keywords import NodeKeywords
@@ -31,7 +30,6 @@ __all__ = ["FederatedCallback"]
 log = logging.getLogger("p2pfl.app")
 
 _PARTS = ("_run_epoch", "_evaluate", "_finalize_training")  # all that a Trainer runs after `on_train_begin`
-_SCHEDULERS_BY_METRIC = (ReduceLROnPlateau, getattr(optimization, "GreedyLR", ReduceLROnPlateau))
 
 
 class FederatedCallback(TrainerCallback):
@@ -155,7 +153,8 @@ class FederatedCallback(TrainerCallback):
         if planned is not None and planned.schedule > state.global_step:
             trainer = self._trainer
             scheduler = trainer.lr_scheduler
-            if not isinstance(scheduler, _SCHEDULERS_BY_METRIC):
+            follows_metric = "metrics" in inspect.signature(scheduler.step).parameters
+            if not follows_metric:
                 step_scheduler(scheduler, state.global_step, planned.schedule, scheduler.step)
             skipped = planned.first - state.global_step
             state.global_step = planned.first

@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.integrations.pace import Pace, PlannedRound, TrainerLength
+from p2pfl.integrations.pace import PlannedRound, StepPlanner, TrainerLength
 
 
 def played(length: TrainerLength, rounds: int, numbers: list[int], *, trains_all: bool = False) -> list[PlannedRound]:
-    pace = Pace(length, rounds, by_epoch=False, trains_all=trains_all)
+    pace = StepPlanner(length, rounds, by_epoch=False, trains_all=trains_all)
     plans = [pace.plan(numbers[0], 0)]
     for number in numbers[1:]:
         plans.append(pace.plan(number, plans[-1].end))
@@ -39,6 +39,6 @@ def test_a_trainer_with_steps_to_spare_repeats_a_round_in_full():
 
 
 def test_a_trainer_keeps_its_count_in_a_round_that_it_could_never_reach():
-    pace = Pace(TrainerLength(30, 10, False, "max_steps"), 10**12, by_epoch=False, trains_all=False)
+    pace = StepPlanner(TrainerLength(30, 10, False, "max_steps"), 10**12, by_epoch=False, trains_all=False)
     assert pace.plan(5000, 0) == PlannedRound(0, 0, 10)
     assert pace.rounds_within_reach(0) == 3

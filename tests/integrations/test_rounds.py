@@ -42,6 +42,8 @@ class Site:
     every_steps: int | None = None
     resumes: bool = False
     fails_at: int | None = None
+    runs_out_of_memory_at: int | None = None
+    has_length: bool = True
     interval: str = "step"
     net: nn.Module = field(default_factory=lambda: nn.Linear(1, 1))
     seen: list[tuple[int, int, float]] = field(default_factory=list)
@@ -51,6 +53,9 @@ class Site:
     def loss(self, x: Tensor, step: int, epoch: float, optimizer: Any) -> Tensor:
         if step == self.fails_at:
             raise OSError("the data are gone")
+        if step == self.runs_out_of_memory_at:
+            self.runs_out_of_memory_at = None
+            raise RuntimeError("CUDA out of memory.")
         self.seen.append((step, int(epoch + 1e-9), pytest.approx(optimizer.param_groups[0]["lr"])))
         return self.net(x).mean() * 0.01
 
@@ -58,6 +63,14 @@ class Site:
         if files := sorted(self.folder.glob("checkpoint-*/model.safetensors"), key=lambda file: file.stat().st_mtime):
             return load_file(files[-1])["net.bias"]
         return torch.load(self.folder / "last.ckpt")["state_dict"]["net.bias"]  # noqa: TID251 - our own file
+
+
+@dataclass
+class Stream:
+    batches: Any
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.batches)
 
 
 def transformers(site: Site, peers: Any, **options: Any) -> None:
@@ -77,6 +90,7 @@ def transformers(site: Site, peers: Any, **options: Any) -> None:
     arguments = TrainingArguments(
         str(site.folder), num_train_epochs=site.epochs, max_steps=site.max_steps, per_device_train_batch_size=2,
         learning_rate=1, use_cpu=True, disable_tqdm=True, save_strategy="epoch",
+        auto_find_batch_size=site.runs_out_of_memory_at is not None,
     )  # fmt: skip
     callback = FederatedCallback(peers, every_steps=site.every_steps, model=site.net, **options)
     site.trainer = Trainer(Model(), arguments, train_dataset=[{"x": torch.ones(1)}] * site.rows, callbacks=[callback])
@@ -110,7 +124,9 @@ def lightning(site: Site, peers: Any, **options: Any) -> None:
         enable_progress_bar=False, enable_model_summary=False,
         callbacks=[callback, ModelCheckpoint(site.folder, save_last=True, enable_version_counter=False)],
     )  # fmt: skip
-    batches = DataLoader([(torch.ones(1), "a text of another length")] * site.rows, batch_size=2)
+    batches: Any = DataLoader([(torch.ones(1), "a text of another length")] * site.rows, batch_size=2)
+    if not site.has_length:
+        batches = Stream(batches)
     site.trainer.fit(Module(), batches, ckpt_path=site.folder / "last.ckpt" if site.resumes else None)
 
 
@@ -168,6 +184,16 @@ def test_rounds_of_steps_are_missed_within_an_epoch(train: Train, tmp_path: Path
 def test_a_schedule_by_epochs_follows_too(every_steps: int | None, tmp_path: Path) -> None:
     lightning(site := Site(tmp_path, interval="epoch", every_steps=every_steps), ScriptedGroup(1, 3))
     assert [rate for _, _, rate in site.seen] == [0.75] * 3 + [0.25] * 3
+
+
+def test_epochs_of_unknown_length_follow_too(tmp_path: Path) -> None:
+    lightning(site := Site(tmp_path, interval="epoch", has_length=False), ScriptedGroup(1, 3))
+    assert [(epoch, rate) for _, epoch, rate in site.seen] == [(1, 0.75)] * 3 + [(3, 0.25)] * 3
+
+
+def test_a_trainer_that_starts_over_with_smaller_batches_stays_in_its_round(tmp_path: Path) -> None:
+    transformers(site := Site(tmp_path, runs_out_of_memory_at=3), alone(tmp_path)())
+    assert site.seen[3:] == usual(range(6, 24), total=24, epoch_steps=6)
 
 
 def test_the_logged_loss_leaves_out_missed_steps(tmp_path: Path) -> None:

@@ -17,13 +17,13 @@ from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.flat import FlatTree
 
-__all__ = ["Entry", "GroupEntry"]
+__all__ = ["GroupEntry", "GroupStay"]
 
 log = logging.getLogger("p2pfl.events")
 TreeT = TypeVar("TreeT")
 
 
-class Entry(Protocol):
+class GroupStay(Protocol):
     """The work behind `Group`, which describes each part: of a single process, or of one rank among several."""
 
     @property
@@ -69,7 +69,7 @@ class Entry(Protocol):
 
 
 class GroupEntry:
-    """See `Entry`. The site opens at once. The admission takes as long as the others need, so it has its own task."""
+    """See `GroupStay`. The admission takes as long as the other members need, so it has a task of its own."""
 
     def __init__(self, options: GroupOptions) -> None:
         self.site: GroupSite

@@ -12,7 +12,7 @@ from p2pfl.errors import UserError
 from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread, calling_line
 from p2pfl.group.calls.identity import Operation
-from p2pfl.group.entry import Entry, GroupEntry
+from p2pfl.group.entry import GroupEntry, GroupStay
 from p2pfl.group.program import TreeCall, checked_name, checked_weight
 from p2pfl.group.rounds import GroupRounds
 from p2pfl.group.site import GroupOptions
@@ -123,7 +123,7 @@ class Group:
             ),
         )
         self._waits = wait
-        self._entry: Entry | None = None
+        self._entry: GroupStay | None = None
         self._is_open = False
 
     # -- calls -------------------------------------------------------------------------------------------------------
@@ -272,12 +272,12 @@ class Group:
         finally:
             self._thread.stop()
 
-    def _entered(self) -> Entry:
+    def _entered(self) -> GroupStay:
         if self._entry is None:
             raise UserError("the group has not been entered; use it within `with Group(...) as group:`")
         return self._entry
 
-    def _open_entry(self) -> Entry:
+    def _open_entry(self) -> GroupStay:
         entry = self._entered()
         if not self._is_open:
             raise UserError("the group has been left; call it within `with Group(...) as group:`")
@@ -289,13 +289,13 @@ class Group:
         )
 
 
-async def _entry_for(options: GroupOptions) -> Entry:
+async def _entry_for(options: GroupOptions) -> GroupStay:
     """A group on a node of the user's own belongs to that process alone."""
     if options.node is None and "torch.distributed" in sys.modules:
         from p2pfl.modules.meeting import has_other_ranks  # noqa: PLC0415 - needs torch
 
         if has_other_ranks():
-            from p2pfl.group.ranks.entry import RankEntry, ranks_of  # noqa: PLC0415 - the same
+            from p2pfl.group.rank_entry import RankEntry, ranks_of  # noqa: PLC0415 - the same
 
             if (ranks := await ranks_of(options)) is not None:
                 return RankEntry(options, ranks)

@@ -21,7 +21,7 @@ log = logging.getLogger("p2pfl.node")
 
 _LONE_SECONDS = 60.0  # ranks that run the same lines come sooner, since wrapping a model makes them wait for each other
 _LOOK_SECONDS = 0.02
-_LATEST = timedelta(days=30)  # a rank may evaluate or save for hours; a dead one closes its connection at once
+_LONGEST_DAYS = 30  # a rank may evaluate or save for hours; a dead one closes its connection at once
 
 
 def meet_ranks(site: str, *, needs_all: bool = False, is_cancelled: Callable[[], bool] = bool) -> Ranks | None:
@@ -41,8 +41,8 @@ def meet_ranks(site: str, *, needs_all: bool = False, is_cancelled: Callable[[],
         numbers = meeting.ranks_of(site, needs_all, is_cancelled)
         if len(numbers) == 1:
             return None
-        own = dist.PrefixStore(f"gloo {numbers[0]}", meeting.store)
-        return Ranks(dist.ProcessGroupGloo(own, numbers.index(rank), len(numbers), _LATEST), numbers)
+        own = _within(f"gloo {numbers[0]}", meeting.store)
+        return Ranks(dist.ProcessGroupGloo(own, numbers.index(rank), len(numbers), timedelta(_LONGEST_DAYS)), numbers)
     except RuntimeError as error:
         raise RankLost(f"the ranks of this site cannot reach each other ({error}); start all of them again") from None
 
@@ -60,7 +60,13 @@ def _job() -> tuple[Any, int, int]:
     """The store, this process's rank, and the number of ranks."""
     if dist.is_initialized():
         return dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size()
-    return next(dist.rendezvous("env://"))
+    store, rank, size = next(dist.rendezvous("env://"))  # type: ignore[attr-defined]  # torch does not list it
+    return store, rank, size
+
+
+def _within(prefix: str, store: Any) -> Any:
+    """A part of a store, with keys of its own."""
+    return dist.PrefixStore(prefix, store)  # type: ignore[attr-defined]  # torch does not list it
 
 
 class _Meeting:
@@ -68,8 +74,8 @@ class _Meeting:
 
     def __init__(self, store: Any, rank: int, size: int) -> None:
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # the store may outlive the processes
-        self._job = dist.PrefixStore(f"p2pfl {attempt}", store)
-        stores = (dist.PrefixStore(str(number), self._job) for number in count())
+        self._job = _within(f"p2pfl {attempt}", store)
+        stores = (_within(str(number), self._job) for number in count())
         self.store = next(each for each in stores if not each.check(["end"]))
         self._rank = rank
         self._names = [str(number) for number in range(size)]
@@ -96,7 +102,8 @@ class _Meeting:
 
     def _end(self, how: str) -> bool:
         """Whether the meeting has ended in this way. The first rank to end it decides."""
-        return self.store.compare_set("end", "", how) == how.encode()
+        decided: bytes = self.store.compare_set("end", "", how)
+        return decided == how.encode()
 
     def _go_alone(self, site: str) -> list[int]:
         self._job.set(f"alone {site}", "")

@@ -10,7 +10,7 @@ import builtins
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
-from typing import Any
+from typing import Any, TypeVar
 
 import orjson
 import torch
@@ -18,10 +18,11 @@ from torch import Tensor
 
 from p2pfl import errors
 from p2pfl.errors import CallCancelled, P2pflError, RankLost, UserError
-from p2pfl.modules.shards import Region, Shard, slices_of
+from p2pfl.modules.shards import Region, TensorPart, slices_of
 
 __all__ = ["Ranks"]
 
+KeyT = TypeVar("KeyT", str, int)
 _TICK_SECONDS = 0.25  # while the site waits for others, its ranks notice a dead rank or Ctrl-C within this time
 
 
@@ -97,7 +98,7 @@ class Ranks:
 
     # -- tensors -----------------------------------------------------------------------------------------------------
 
-    def gathered(self, call: str, tensors: Mapping[str, Tensor | Shard]) -> Iterator[tuple[str, Tensor]]:
+    def gathered(self, call: str, tensors: Mapping[KeyT, Tensor | TensorPart]) -> Iterator[tuple[KeyT, Tensor]]:
         """The whole tensors, one at a time, for the speaker. The other ranks must run the loop too, and get none.
 
         A sharded tensor is put together in host memory. Any other is the speaker's own, and no copy.
@@ -119,10 +120,10 @@ class Ranks:
     def scattered(
         self,
         call: str,
-        tensors: Mapping[str, Tensor | Shard],
-        wholes: Mapping[str, Tensor],
+        tensors: Mapping[KeyT, Tensor | TensorPart],
+        wholes: Mapping[KeyT, Tensor],
         dtype: torch.dtype | None = None,
-    ) -> Iterator[tuple[str, Tensor]]:
+    ) -> Iterator[tuple[KeyT, Tensor]]:
         """For each tensor, this rank's part of the speaker's values for it, in host memory. See `write_part`.
 
         `wholes`: is read only by the speaker, whose parts are views of it. `dtype`: theirs, if not the tensors'.
@@ -139,9 +140,11 @@ class Ranks:
         """Copy the speaker's entries into the others' tensors, which must be contiguous, and in host memory."""
         self._run(lambda gloo: gloo.broadcast(_bytes(values), 0))
 
-    def _shards(self, call: str, tensors: Mapping[str, Tensor | Shard]) -> list[tuple[str, Shard, list[Region]]]:
+    def _shards(
+        self, call: str, tensors: Mapping[KeyT, Tensor | TensorPart]
+    ) -> list[tuple[KeyT, TensorPart, list[Region]]]:
         """This rank's part of each tensor, and the regions of all. Raises UserError if the ranks' tensors differ."""
-        shards = {name: Shard.of(name, tensor) for name, tensor in tensors.items()}
+        shards = {name: TensorPart.of(str(name), tensor) for name, tensor in tensors.items()}
         kinds = [f"{name} {shard.shape} {shard.part.dtype}" for name, shard in shards.items()]
         told = self.exchange(call, [kinds, [shard.region for shard in shards.values()]])
         for number, (other, _) in zip(self._numbers, told, strict=True):

@@ -13,14 +13,15 @@ from p2pfl.errors import ConfigError
 from p2pfl.wire.arrays import is_sharded
 
 __all__ = [
-    "Region", "Shard", "is_sharded", "local_part", "region_of", "sharding_of", "slices_of", "whole_of", "write_part",
+    "Region", "TensorPart", "is_sharded", "local_part", "region_of", "sharding_of", "slices_of", "whole_of",
+    "write_part",
 ]  # fmt: skip
 
 Region = list[list[int]]
 """The start and the stop of a part in each dimension."""
 
 
-class Shard(NamedTuple):
+class TensorPart(NamedTuple):
     """A rank's part of a tensor, and its place in the whole."""
 
     part: Tensor
@@ -29,9 +30,9 @@ class Shard(NamedTuple):
     """That of the whole."""
 
     @classmethod
-    def of(cls, name: str, tensor: Tensor | Shard) -> Shard:
+    def of(cls, name: str, tensor: Tensor | TensorPart) -> TensorPart:
         """Makes no copy. Raises ConfigError."""
-        if isinstance(tensor, Shard):
+        if isinstance(tensor, TensorPart):
             return tensor
         return cls(local_part(tensor), region_of(name, tensor), tuple(tensor.shape))
 
@@ -72,7 +73,7 @@ def slices_of(region: Region) -> tuple[slice, ...]:
 
 def whole_of(name: str, tensor: Tensor) -> Tensor:
     """A tensor for a process that works alone, without a copy. Raises ConfigError if other ranks have parts of it."""
-    shard = Shard.of(name, tensor)
+    shard = TensorPart.of(name, tensor)
     if not shard.is_whole:
         raise ConfigError(shard.refusal(name))
     return shard.part

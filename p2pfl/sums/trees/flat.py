@@ -22,7 +22,7 @@ from p2pfl.wire.memory import LARGE_BYTES, allocate
 from p2pfl.wire.tensor import TensorSpec
 
 if TYPE_CHECKING:
-    from p2pfl.modules.shards import Shard
+    from p2pfl.modules.shards import TensorPart
 
 __all__ = ["FlatTree", "TreeLeaf", "write_leaf"]
 
@@ -39,7 +39,7 @@ class TreeLeaf(NamedTuple):
     """Gives its bytes."""
     like: Callable[[Vector], Any]
     """Makes a leaf of the same kind from bytes, which it may keep. It holds no reference to the first one."""
-    shard: Shard | None = None
+    shard: TensorPart | None = None
 
     @property
     def whole_spec(self) -> TensorSpec:
@@ -188,10 +188,10 @@ def _torch_leaf(tensor: Any, name: str) -> TreeLeaf:
 
 
 def _sharded_leaf(tensor: Any, name: str) -> TreeLeaf:
-    from p2pfl.modules.shards import Shard, sharding_of  # noqa: PLC0415 - as in write_leaf
+    from p2pfl.modules.shards import TensorPart, sharding_of  # noqa: PLC0415 - as in write_leaf
 
     try:
-        shard = Shard.of(name, tensor)
+        shard = TensorPart.of(name, tensor)
     except ConfigError as error:
         raise InvalidTree(str(error)) from None
     spec, raw, like, _ = _torch_leaf(shard.part, name)

@@ -6,11 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-import torch
 
 from p2pfl.errors import InvalidTree, UserError
 from p2pfl.modules.ranks import Ranks
-from p2pfl.modules.shards import Shard
+from p2pfl.modules.shards import TensorPart
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
@@ -30,7 +29,7 @@ class SplitTree:
         self._ranks = ranks
         self._layout: TreeLayout  # of the whole
         self._content: Vector | None = None
-        self._shards: dict[int, Shard] = {}  # by the numbers of their leaves
+        self._shards: dict[int, TensorPart] = {}  # by the numbers of their leaves
         self._problem = ""
         try:
             self._copy(read())
@@ -55,8 +54,8 @@ class SplitTree:
         if self._problem:
             return
         views = [] if self._content is None else list(self._layout.views(self._content))
-        for number, whole in self._ranks.gathered(call, self._named_shards):
-            _, entries = views[int(number)]
+        for number, whole in self._ranks.gathered(call, self._shards):
+            _, entries = views[number]
             entries.view(np.uint8)[:] = bytes_of(whole)
         for number, shard in self._shards.items():  # from here on, only their types and places matter
             self._shards[number] = shard._replace(part=shard.part.new_empty(0))
@@ -74,10 +73,6 @@ class SplitTree:
         if any(form != forms[0] for form in forms):
             return f"a tensor is sharded on some ranks only; give {call} the same tensors on every rank"
         return ""
-
-    @property
-    def _named_shards(self) -> dict[str, Shard]:
-        return {str(number): shard for number, shard in self._shards.items()}
 
     def whole(self) -> FlatTree[None]:
         """The site's tree, for the speaker. Raises InvalidTree."""
@@ -104,14 +99,13 @@ class SplitTree:
                 if wholes:
                     entries[:] = wholes[number][1]
                 self._ranks.broadcast(_as_tensor(entries))
-        tensors = {str(at): to_torch(spec, entries.view(np.uint8).data) for at, (spec, entries) in enumerate(wholes)}
-        for number, part in self._ranks.scattered(call, self._named_shards, tensors):
-            _, entries = places[int(number)]
+        tensors = {at: to_torch(spec, entries.view(np.uint8).data) for at, (spec, entries) in enumerate(wholes)}
+        for number, part in self._ranks.scattered(call, self._shards, tensors):
+            _, entries = places[number]
             entries.view(np.uint8)[:] = bytes_of(part)
         return own
 
 
-def _as_tensor(entries: Vector) -> torch.Tensor:
+def _as_tensor(entries: Vector) -> Any:
     raw = entries.view(np.uint8)
-    tensor: torch.Tensor = to_torch(TensorSpec("", "u8", raw.shape), raw.data)
-    return tensor
+    return to_torch(TensorSpec("", "u8", raw.shape), raw.data)

@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
+
 from p2pfl.errors import UserError
 from p2pfl.group.entry import GroupEntry
 from p2pfl.group.notices import UnequalWeights
@@ -66,7 +68,7 @@ class SiteVoice:
         finally:
             if task is not None and task.cancel():
                 await asyncio.wait([task])
-        self.facts = MemberFacts(*(tuple(each) if isinstance(each, list) else each for each in facts))
+        self.facts = msgspec.convert(facts, MemberFacts)
         return result
 
     async def _work(self, work: Callable[[GroupEntry], Awaitable[Any]], news: Future[Any]) -> None:

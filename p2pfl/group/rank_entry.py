@@ -11,9 +11,9 @@ from typing import Any, NoReturn, TypeVar, cast
 from p2pfl.errors import RankLost, UserError
 from p2pfl.group.entry import GroupEntry
 from p2pfl.group.program import TreeCall
-from p2pfl.group.ranks.rounds import RankRounds
-from p2pfl.group.ranks.trees import SplitTree
-from p2pfl.group.ranks.voice import SiteVoice, seen_through
+from p2pfl.group.rank_rounds import RankRounds
+from p2pfl.group.rank_trees import SplitTree
+from p2pfl.group.rank_voice import SiteVoice, seen_through
 from p2pfl.group.rounds import GroupRounds, LastLoop
 from p2pfl.group.site import GroupOptions
 from p2pfl.modules.meeting import meet_ranks
@@ -45,7 +45,7 @@ class SpeakersNode:
 
 
 class RankEntry:
-    """See `Entry`."""
+    """See `GroupStay`."""
 
     def __init__(self, options: GroupOptions, ranks: Ranks) -> None:
         self._ranks = ranks

@@ -10,8 +10,8 @@ from p2pfl.errors import UserError
 from p2pfl.group.entry import GroupEntry
 from p2pfl.group.models import frozen_digest
 from p2pfl.group.program import Program
-from p2pfl.group.ranks.trees import SplitTree
-from p2pfl.group.ranks.voice import SiteVoice
+from p2pfl.group.rank_trees import SplitTree
+from p2pfl.group.rank_voice import SiteVoice
 from p2pfl.group.rounds import GroupRound, GroupRounds, LastLoop
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector

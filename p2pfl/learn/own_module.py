@@ -19,7 +19,7 @@ from p2pfl.learn.arrays import Floats
 from p2pfl.learn.bare_model import first_of, frozen_digest
 from p2pfl.learn.course_names import Naming, best_namings
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.learn.own_weights import Shapes, check_shapes
+from p2pfl.learn.own_weights import Shapes, add_change, check_shapes
 from p2pfl.learn.params import Layout, typed_as
 from p2pfl.learn.tensor_kinds import HALF_TYPES, Constants, ModelTensor, exchanged, tensors_of
 from p2pfl.modules.names import named_tensors
@@ -29,6 +29,7 @@ __all__ = ["OwnModule", "part_for"]
 
 log = logging.getLogger("p2pfl.app")
 
+_SIGNIFICANT_BITS = {torch.bfloat16: 8, torch.float16: 11}
 _FREEZE_LATER = "leave it trainable in the course's model and until you have joined, and freeze it within the rounds"
 
 
@@ -131,7 +132,7 @@ class OwnModule:
         self.tensors()  # also makes a sharded module show its shards
         self._constants.check()
 
-    def save(self, weights: Mapping[str, Floats]) -> bool:
+    def save(self, weights: Mapping[str, Floats], *, is_masked: bool = False) -> bool:
         """Raises ConfigError if a tensor has changed that the course does not send."""
         tensors = self.tensors()
         self._constants.check()
@@ -140,16 +141,18 @@ class OwnModule:
             is_parameter = self._slots[name].is_parameter
             now = self._whole(name, tensors[name])
             common = torch.from_numpy(array).reshape(now.shape)
+            types = self._loaded_as.get(name, now.dtype), now.dtype  # the program may have cast it since
+            halves = [dtype for dtype in types if dtype in HALF_TYPES]
             loaded = common
-            for dtype in (self._loaded_as.get(name), now.dtype):  # the program may have cast it since
-                if dtype in HALF_TYPES:
-                    loaded = loaded.to(dtype).float()
+            for dtype in halves:
+                loaded = loaded.to(dtype).float()
             if is_parameter and not has_trained:
                 has_trained = not torch.equal(now.cpu().float(), loaded)
-            if loaded is common:
-                common.copy_(now)
-            else:
-                _add_change(common, loaded, now.cpu().float(), is_parameter=is_parameter)
+            if halves:
+                bits = _SIGNIFICANT_BITS[halves[-1]] if is_masked else None
+                arrays = common.numpy(), loaded.numpy(), now.cpu().float().numpy()
+                now = torch.from_numpy(add_change(*arrays, bits, is_trained=is_parameter))
+            common.copy_(now)
         return has_trained
 
     def tensors(self) -> dict[str, Tensor]:
@@ -177,17 +180,6 @@ def part_for(name: str, tensor: Tensor, values: Tensor) -> Tensor:
     if values.shape != tensor.shape:
         raise ConfigError(f"model tensor {name!r} has been sharded anew within a round; do that between two rounds")
     return values[slices_of(region_of(name, tensor))]
-
-
-def _add_change(common: Tensor, loaded: Tensor, now: Tensor, *, is_parameter: bool) -> None:
-    """Change the common weights as the site has changed its rounded copy, so that they keep their finer digits.
-
-    A changed entry of a buffer is taken as it is, since those digits could make a variance negative.
-    """
-    changed = now
-    if is_parameter:
-        changed = common + (now - loaded)
-    common.copy_(torch.where(now == loaded, common, changed))
 
 
 def _shapes_of(tensors: list[ModelTensor]) -> dict[str, tuple[int, ...]]:

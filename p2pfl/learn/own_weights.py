@@ -12,11 +12,13 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import Floats
+from p2pfl.sums.last_places import last_places
 
-__all__ = ["OwnArrays", "OwnWeights", "Shapes", "check_shapes"]
+__all__ = ["OwnArrays", "OwnWeights", "Shapes", "add_change", "check_shapes"]
 
 Shapes = Mapping[str, tuple[int, ...]]
 
+_FLOAT16_BITS = 11
 _MAX_NAMED = 3  # names in one error
 
 
@@ -32,10 +34,11 @@ class OwnWeights(Protocol):
     def load(self, weights: Mapping[str, Floats]) -> None:
         """Copy these weights into the model."""
 
-    def save(self, weights: Mapping[str, Floats]) -> bool:
+    def save(self, weights: Mapping[str, Floats], *, is_masked: bool = False) -> bool:
         """Bring these arrays, which were loaded, up to date with the model. Returns whether it has trained since.
 
         Of 16-bit weights, only the change is added, so the arrays keep the digits that the model could not hold.
+        `is_masked`: whether they go into a masked sum; see `add_change`.
         """
 
 
@@ -61,16 +64,32 @@ class OwnArrays:
             self._arrays[name][...] = array
             self._loaded_as[name] = self._arrays[name].dtype
 
-    def save(self, weights: Mapping[str, Floats]) -> bool:
+    def save(self, weights: Mapping[str, Floats], *, is_masked: bool = False) -> bool:
         has_trained = False
         for name, array in weights.items():
             now = np.asarray(self._arrays[name])
             if np.float16 in (self._loaded_as.get(name), now.dtype):
                 loaded = array.astype(np.float16).astype(np.float32)
-                now = np.where(now == loaded, array, array + (now - loaded))
+                now = add_change(array, loaded, now.astype(np.float32), _FLOAT16_BITS if is_masked else None)
             has_trained = has_trained or not np.array_equal(now.astype(np.float32, copy=False), array)
             array[...] = now
         return has_trained
+
+
+def add_change(common: Floats, loaded: Floats, now: Floats, bits: int | None, *, is_trained: bool = True) -> Floats:
+    """The common weights, changed as the site has changed their 16-bit copy from `loaded` to `now`.
+
+    `bits`: the significant bits of that copy, for a masked sum. Its changes are whole multiples of its last place, so
+    a weighted total would show each site's. The sum cannot see that in the result, so the noise is added here; see
+    sums/last_places.py. `is_trained`: False takes a changed entry as it is, since the finer digits of the common one
+    could make a variance negative.
+    """
+    change = np.asarray(now - loaded)
+    changed = common + change if is_trained else now
+    if bits is not None:
+        widths = np.minimum(last_places(now, bits, np.empty_like(now)), np.abs(change))
+        changed = changed + widths * (np.random.default_rng().random(now.shape, np.float32) - np.float32(0.5))
+    return np.where(change == 0, common, changed)
 
 
 def check_shapes(course: Shapes, own: Shapes) -> None:

@@ -19,6 +19,7 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.own_module import OwnModule
 from p2pfl.learn.own_weights import OwnArrays
 from p2pfl.learn.params import Layout, flatten, frozen_hash, hash_of_named
+from tests.sums.test_last_places import ROWS, share_read
 
 
 def network() -> nn.Sequential:
@@ -201,6 +202,32 @@ def test_half_weights_keep_their_progress(kind: str) -> None:
     if kind != "arrays":
         half = nn.Linear(1, 1, bias=False, dtype=getattr(torch, kind))
     assert fedavg(half) == fedavg(nn.Linear(1, 1, bias=False)) == 1 + 20 * step / 8
+
+
+@pytest.mark.parametrize("kind", ["bfloat16", "float16", "arrays"])
+def test_a_masked_total_of_half_weights_does_not_show_each_sites_change(kind: str) -> None:
+    """Without noise, the weighted total of three sites' moves tells them all. With it, the mean stays right."""
+    dtype = torch.bfloat16 if kind == "bfloat16" else torch.float16
+    unit = torch.finfo(dtype).eps
+    rng = np.random.default_rng(0)
+    common = np.float32(rng.uniform(1.2, 1.8, (1, 40_000)))
+    moves = rng.integers(-4, 5, (3, common.size))
+
+    def total(is_masked: bool) -> np.ndarray:
+        found = np.zeros(common.size)
+        for rows, move in zip(ROWS, moves, strict=False):
+            model = nn.Linear(common.size, 1, bias=False, dtype=dtype)
+            weights = OwnArrays({"weight": model.weight.data.numpy()}) if kind == "arrays" else OwnModule(model)
+            weights.load(update := {"weight": common.copy()})
+            model.weight.data += torch.tensor(move * unit).to(dtype)
+            weights.save(update, is_masked=is_masked)
+            assert (update["weight"] == common)[0, move == 0].all()
+            found += rows * (update["weight"] - common)[0] / unit
+        return found
+
+    exact, covered = total(is_masked=False), total(is_masked=True)
+    assert share_read(exact, moves) > 0.9 and share_read(covered, moves) < 0.1
+    assert abs(np.mean(covered - exact)) < 0.01 * sum(ROWS[:3])
 
 
 def wider() -> nn.Module:

@@ -90,6 +90,7 @@ class OwnSite:
         self._model = model
         self._asked: TrainingRequest | EvaluationRequest | None = None
         self._ended: RunFolder | None = None
+        self._is_masked = True  # until the course is known
         self._has_warned_of_zero = False
 
     @property
@@ -115,6 +116,7 @@ class OwnSite:
                 item.run()
                 return None
             case JoinedCourse():
+                self._is_masked = item.shape.settings.privacy != "plain"
                 return SiteSeat.of(item)
             case TrainingRequest() | EvaluationRequest():
                 self._asked = item
@@ -139,7 +141,7 @@ class OwnSite:
         begun = {name: array.copy() for name, array in training.weights.items()}  # only now, to spare the training
         try:
             with self._reading():
-                has_trained = self._model.weights.save(training.weights)
+                has_trained = self._model.weights.save(training.weights, is_masked=self._is_masked)
                 _check_finite(training)
         except BaseException:
             for name, array in training.weights.items():  # the program may mend the model, and try again

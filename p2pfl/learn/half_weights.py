@@ -17,9 +17,10 @@ from torch.utils._pytree import tree_any_only, tree_map_only
 
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.tensor_kinds import HALF_TYPES, exchanged, tensors_of, undone, widen
+from p2pfl.modules.autocast import AutocastForward
 from p2pfl.modules.names import bare
 
-__all__ = ["AutocastForward", "train_in_float32"]
+__all__ = ["train_in_float32"]
 
 
 def train_in_float32(module: nn.Module, forward: Callable[[], object]) -> None:
@@ -44,20 +45,6 @@ def train_in_float32(module: nn.Module, forward: Callable[[], object]) -> None:
         inner.register_forward_hook(_widen_outputs)
     if not _runs(module, forward):
         vars(inner)["forward"] = AutocastForward(inner, dtype)
-
-
-class AutocastForward:
-    """The `forward` of a module, under autocast."""
-
-    def __init__(self, module: nn.Module, dtype: torch.dtype) -> None:
-        self.__wrapped__ = module.forward  # gives this object its signature
-        self._module = module
-        self._dtype = dtype
-
-    def __call__(self, *args: Any, **keywords: Any) -> Any:
-        device = next(chain(self._module.parameters(), self._module.buffers())).device.type
-        with torch.autocast(device, self._dtype, cache_enabled=False):  # a cache would miss the steps of a training
-            return self.__wrapped__(*args, **keywords)
 
 
 def _runs(module: nn.Module, forward: Callable[[], object]) -> bool:

@@ -411,6 +411,8 @@ def build_model(
             refuse_cached(module)
             if has_lazy_layers(module):
                 task.outputs(module.eval(), trial[0])
+        if task_name(dataset) == "contrastive":  # it runs the module to complete it
+            train_in_float32(module, lambda: module(trial[0].inputs))
         module = task.completed(module, trial[0])
     model = Model.for_task(module, task, trial, start=spec.start, noised=noised)
     if isinstance(dataset.store, LiveStore):  # it seeds the generators for each batch, while the model is in use

@@ -25,6 +25,7 @@ class Pieces:
         """Raises KeyError for a name that the layout does not have."""
         if strange := set(names).difference(entry.name for entry in layout.entries):
             raise KeyError(min(strange))
+        self.names = frozenset(names)
         self._runs: list[slice] = []  # adjacent entries are copied together
         for entry in layout.entries:
             if entry.name not in names:

@@ -182,6 +182,18 @@ def test_a_run_of_an_earlier_release_opens_and_resumes(
         assert command("simulate", str(run), "--resume", "--course.rounds", rounds) == 0
 
 
+def test_seats_with_models_of_their_own_continue_a_run_of_an_earlier_release() -> None:
+    course = tables(outer="parallel", inner="checkpoint")
+    course["course"] = {"name": "fedper", "rounds": 1, "private": ["head.*"]}
+    course["nodes"] = {"2": {"model": {"parameters": {"inner": "checkpoint", "frozen": True}}}}
+    former = prepare(from_mapping(course)).with_former_names()
+    for variant in former.variants.different:
+        assert not any("running" in entry.name for entry in variant.model.layout.entries)
+        assert variant.variety.general is former.model
+        assert variant.variety.shared.numel == variant.model.layout.numel - 170  # without the head
+    assert former.variants[2].variety.models[2] is former.variants[2].model
+
+
 @pytest.mark.sockets(patient=True)
 async def test_a_hub_and_a_site_continue_a_run_of_an_earlier_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -20,7 +20,6 @@ from typing import Any, TypeVar
 import msgspec
 import torch
 from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
 
 from p2pfl.app.client.client_thread import ClientThread, Item, ModelToRate, ModelToTrain
 from p2pfl.app.client.own_model import OwnModel
@@ -53,9 +52,7 @@ _OF_ONE_PROCESS = ("peers", "listen", "advertise", "name", "seat", "identity", "
 
 def ranked_site(client: ClientThread, model: OwnModel, is_cancelled: Callable[[], bool] = bool) -> OwnSite:
     """Wait for the job's other ranks. Returns this rank's end of their site. Raises as `meet_ranks` does."""
-    layers = () if model.module is None else model.module.module.modules()
-    needs_all = model.is_sharded or any(isinstance(layer, DistributedDataParallel) for layer in layers)
-    ranks = meet_ranks(_described(client.options), needs_all=needs_all, is_cancelled=is_cancelled)
+    ranks = meet_ranks(_described(client.options), needs_all=model.is_sharded, is_cancelled=is_cancelled)
     if ranks is None:
         return OwnSite(client, model)
     if ranks.speaks:

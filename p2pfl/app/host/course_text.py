@@ -71,7 +71,8 @@ def named_as_in(course: CourseText, setup: Setup) -> Setup:
     if former is setup:
         return setup
     started = bool(course.terms.model_start)
-    is_former = (course.shape, course.frozen) == (former.model.layout.digest, _unsent(former, started=started))
+    general = former.at(None)
+    is_former = (course.shape, course.frozen) == (general.model.layout.digest, _unsent(general, started=started))
     return setup.with_former_names() if is_former else setup
 
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from p2pfl.data.dataset import Batch
 from p2pfl.data.stores.fields import MASK
 from p2pfl.errors import ConfigError, needs_package
-from p2pfl.learn.half_weights import AutocastForward
+from p2pfl.modules.autocast import AutocastForward
 from p2pfl.modules.names import bare
 
 __all__ = ["WatchedFields", "call", "parameters_of", "refuse_unused"]

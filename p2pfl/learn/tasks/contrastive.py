@@ -19,7 +19,6 @@ from p2pfl.data.dataset import Batch, Shard
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, require
-from p2pfl.learn.half_weights import train_in_float32
 from p2pfl.learn.tasks.task import Augment, Loss, Task
 
 __all__ = ["PROJECTED", "ContrastiveTask", "ProjectedEncoder", "inputs_of", "partner_loss"]
@@ -90,7 +89,6 @@ class ContrastiveTask(Task):
         return {**super().arguments(kind), "outputs": FEATURES}
 
     def completed(self, module: nn.Module, batch: Batch) -> nn.Module:
-        train_in_float32(module, lambda: module(batch.inputs))
         with torch.no_grad():
             features = module.eval()(batch.inputs)
         if not isinstance(features, Tensor) or features.dim() < 2:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.building.seats import training_seats
@@ -186,12 +186,16 @@ class Setup:
 
         `warns`: whether to warn of the buffers that it then does not average.
         """
-        if not self.kind.shares_model or self.variants is not None:
+        if not self.kind.shares_model:
             return self
         from p2pfl.learn.former_names import former_model  # noqa: PLC0415 - loads torch
 
-        model = former_model(self.model, warns=warns)
-        return self if model is self.model else replace(self, model=model)
+        former = cache(partial(former_model, warns=warns))
+        others = [] if self.variants is None else [each.model for each in self.variants.different]
+        if all(former(model) is model for model in (self.model, *others)):
+            return self
+        variants = None if self.variants is None else self.variants.with_models(former)
+        return replace(self, model=former(self.model), variants=variants)
 
     @property
     def layout(self) -> ArrayLayout:

@@ -67,6 +67,17 @@ class SeatVariants:
         layouts = [each.model.layout for each in self.different]
         return [pattern for pattern in self.patterns if not any(matching(layout, [pattern]) for layout in layouts)]
 
+    def with_models(self, change: Callable[[Model], Model]) -> SeatVariants:
+        """The variants with other models, whose vectors may lack some tensors. `change` must cache its results."""
+        models = {seat: change(model) for seat, model in self.general.variety.models.items()}
+        changed = {}
+        for old in self.different:
+            model = change(old.model)
+            shared = Pieces(model.layout, old.variety.shared.names & {entry.name for entry in model.layout.entries})
+            variety = replace(old.variety, shared=shared, general=change(self.general.model), models=models)
+            changed[old] = replace(old, model=model, variety=variety)
+        return replace(self, general=changed[self.general], seats={at: changed[old] for at, old in self.seats.items()})
+
     def notes(self) -> list[str]:
         """A note for each pattern of `course.private` that matches nothing on this host."""
         none = "which matches no tensor of the models on this host"

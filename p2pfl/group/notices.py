@@ -106,7 +106,15 @@ class MeanLost(Trouble):
 class WeightsDiscarded(Trouble):
     """This member has begun with other weights than the run."""
 
+    is_resuming: bool = False
+    """Whether it returns to rounds that it has not ended, as a trainer does that loads its checkpoint."""
+
     def __str__(self) -> str:
+        if self.is_resuming:
+            return (
+                "WARNING: the run's latest weights replace those with which this member has restarted; that is right "
+                "if you resume from a checkpoint; to train from other weights, pass another name in run="
+            )
         return (
             "WARNING: this member's first weights differ from the run's, and are replaced; to start from a checkpoint "
             "or a seed, use it on every host, in a new run"

@@ -164,7 +164,8 @@ class GroupRounds(Generic[ModelT]):
         program.history.is_loop_abandoned = False
         is_discarded = own != self._loop.first and not np.array_equal(addend.content, common.content)
         if is_discarded and await program.member.site.run.note_discarded(self._stage):
-            program.member.node.emit(WeightsDiscarded())
+            is_resuming = common.rounds > 0 and not program.member.is_new and self._former_end is None
+            program.member.node.emit(WeightsDiscarded(is_resuming))
 
     async def _next_number(self) -> int | None:
         """A member that has had the last round goes on by itself. Any other asks the leader."""

@@ -384,6 +384,20 @@ async def test_a_restart_with_other_first_weights_of_the_same_shapes_is_warned(t
         assert hosts.troubles == [WeightsDiscarded()] * (count - 1)
 
 
+async def test_a_member_that_resumes_from_a_checkpoint_is_told_that_this_is_right(tmp_path):
+    async def program(group, number):
+        async for each in group.rounds({"w": checkpoint}, 4):
+            each.state["w"] += 1
+            await each.average()
+            if each.number == 1:
+                raise MemoryError
+
+    hosts = Hosts(1, tmp_path, masked=False)
+    for checkpoint in (0.0, 1.0):  # noqa: B007 - the program reads it
+        await hosts.run(program)
+    assert hosts.troubles == [WeightsDiscarded(is_resuming=True)]
+
+
 # -- ends --------------------------------------------------------------------------------------------------------------
 
 

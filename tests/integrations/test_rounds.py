@@ -158,7 +158,7 @@ class ScriptedGroup(BlockingGroup):
 
 
 def usual(steps: Any, total: int = 12, epoch_steps: int = 3) -> list[tuple[int, int, float]]:
-    """What these steps see in a training without p2pfl."""
+    """The counts and rates of these steps in a training without p2pfl."""
     return [(step, step // epoch_steps, 1 - step / total) for step in steps]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Hashable, Sequence
 from pathlib import Path
 from types import TracebackType
@@ -17,6 +16,7 @@ from p2pfl.group.program import TreeCall, checked_name, checked_weight
 from p2pfl.group.rounds import GroupRounds
 from p2pfl.group.site import GroupOptions
 from p2pfl.host.token_file import MonitorOptions
+from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node, address_tuple
 from p2pfl.privacy.policy import Policy
 
@@ -291,14 +291,11 @@ class Group:
 
 async def _entry_for(options: GroupOptions) -> GroupStay:
     """A group on a node of the user's own belongs to that process alone."""
-    if options.node is None and "torch.distributed" in sys.modules:
-        from p2pfl.modules.meeting import has_other_ranks  # noqa: PLC0415 - needs torch
+    if options.node is None and has_other_ranks():
+        from p2pfl.group.rank_entry import RankEntry, ranks_of  # noqa: PLC0415 - needs torch
 
-        if has_other_ranks():
-            from p2pfl.group.rank_entry import RankEntry, ranks_of  # noqa: PLC0415 - the same
-
-            if (ranks := await ranks_of(options)) is not None:
-                return RankEntry(options, ranks)
+        if (ranks := await ranks_of(options)) is not None:
+            return RankEntry(options, ranks)
     return GroupEntry(options)
 
 

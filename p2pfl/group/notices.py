@@ -8,8 +8,8 @@ from p2pfl.group.calls.results import KEPT_RESULTS
 from p2pfl.node.events import Trouble
 
 __all__ = [
-    "MeanLost", "OldResult", "OlderRelease", "ResultsForgotten", "RoundsAbandoned", "RunFinished", "RunJoined",
-    "StartReplaced", "StepsMissed", "UnequalWeights", "WeightsDiscarded", "ZeroUpdate",
+    "MeanLost", "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten", "RoundsAbandoned", "RunFinished",
+    "RunJoined", "StartReplaced", "StepsMissed", "UnequalWeights", "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
 
 
@@ -145,6 +145,16 @@ class UnequalWeights(Trouble):
             f"WARNING: the ranks of this site pass the weights {', '.join(f'{each:g}' for each in self.weights)}, and "
             "only the first one counts; pass the number of examples of the whole site on every rank"
         )
+
+
+@dataclass(frozen=True, slots=True)
+class RanksDiffer(Trouble):
+    """The ranks of this site have different copies of a trained tensor."""
+
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,11 +9,14 @@ from typing import Any, TypeVar
 from p2pfl.errors import UserError
 from p2pfl.group.entry import GroupEntry
 from p2pfl.group.models import frozen_digest
+from p2pfl.group.notices import RanksDiffer
 from p2pfl.group.program import Program
 from p2pfl.group.rank_trees import SplitTree
 from p2pfl.group.rank_voice import SiteVoice
 from p2pfl.group.rounds import GroupRound, GroupRounds, LastLoop
+from p2pfl.modules.ranks import unlike_ranks
 from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
 
 __all__ = ["RankRounds"]
@@ -38,6 +41,7 @@ class RankRounds(GroupRounds[ModelT]):
         self._wanted: Vector | None = None  # the speaker's loop has put it into the model
         self._given_out: Vector | None = None  # the speaker's common state, of which all have their shares
         self._share: tuple[FlatTree[Any], Vector] | None = None
+        self._has_told_of_copies = False
         self._has_left = False  # on this rank
 
     async def _admitted(self, _: GroupRounds[Any]) -> Program:
@@ -74,6 +78,7 @@ class RankRounds(GroupRounds[ModelT]):
             valid = self._tree
             try:
                 await self._gather("round.average")
+                await self._compare_copies("round.average")
                 return bool(await self._spoken("round.average", lambda: work(round, weight), weight))
             except BaseException:
                 self._tree = valid  # the next round needs the places of the shards
@@ -101,6 +106,15 @@ class RankRounds(GroupRounds[ModelT]):
     async def _gather(self, call: str) -> None:
         self._tree = SplitTree(self._voice.ranks, self._model.tree)
         await asyncio.to_thread(self._tree.gather, call)
+
+    async def _compare_copies(self, call: str) -> None:
+        if self._has_told_of_copies or not self._tree.is_valid:
+            return
+        tensors = dict(walk(self._model.tree())[0])
+        if (name := await asyncio.to_thread(self._voice.ranks.first_unlike, call, tensors)) is not None:
+            self._has_told_of_copies = True
+            if self._voice.ranks.speaks:
+                self._speaker.node.emit(RanksDiffer(unlike_ranks(name)))
 
     async def _spoken(self, call: str, work: Callable[[], Awaitable[Any]], weight: float = 1) -> Any:
         """The result of the speaker's work. Each rank loads its share of what that has put into the model."""

@@ -74,6 +74,11 @@ class SplitTree:
             return f"a tensor is sharded on some ranks only; give {call} the same tensors on every rank"
         return ""
 
+    @property
+    def is_valid(self) -> bool:
+        """After `gather`, all ranks have the same answer."""
+        return not self._problem
+
     def whole(self) -> FlatTree[None]:
         """The site's tree, for the speaker. Raises InvalidTree."""
         if self._problem:

@@ -23,6 +23,7 @@ from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.owned import create_owned, make_owned_folder
 from p2pfl.journal.sent import SentLog
 from p2pfl.journal.sent_files import SENT, SENT_EARLIER
+from p2pfl.modules.launch import is_later_rank
 from p2pfl.node.guests import guest_of
 from p2pfl.node.node import Node
 from p2pfl.node.security import FolderIdentity
@@ -213,6 +214,11 @@ def _taken(folder: Path) -> Iterator[None]:
             is_free = try_to_lock(folder / _LOCK, held)
         except OSError as error:
             raise ConfigError(f"folder: {folder} cannot be written ({error.strerror}); name another one") from error
+        require(
+            is_free or not is_later_rank(),
+            f"folder: {folder} is in use by another rank, which this one cannot find yet; enter the group after "
+            "init_process_group, or give Lightning's callback a Group that you have not entered",
+        )
         require(is_free, f"folder: {folder} is in use by a running member; give each member a folder of its own")
         yield
 

@@ -7,15 +7,17 @@ import os
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from functools import cache
 from itertools import count
 from typing import Any
 
 import torch.distributed as dist
 
 from p2pfl.errors import CallCancelled, RankLost, UserError
+from p2pfl.modules.launch import has_other_ranks
 from p2pfl.modules.ranks import Ranks
 
-__all__ = ["has_other_ranks", "meet_ranks"]
+__all__ = ["meet_ranks"]
 
 log = logging.getLogger("p2pfl.node")
 
@@ -47,21 +49,19 @@ def meet_ranks(site: str, *, needs_all: bool = False, is_cancelled: Callable[[],
         raise RankLost(f"the ranks of this site cannot reach each other ({error}); start all of them again") from None
 
 
-def has_other_ranks() -> bool:
-    """Whether this process is one of several in a job. torchrun has a store before the program has a process group."""
-    if not dist.is_available():
-        return False
-    if dist.is_initialized():
-        return dist.get_world_size() > 1
-    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and os.environ.get("WORLD_SIZE", "1") != "1"
-
-
 def _job() -> tuple[Any, int, int]:
     """The store, this process's rank, and the number of ranks."""
     if dist.is_initialized():
         return dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size()
-    store, rank, size = next(dist.rendezvous("env://"))  # type: ignore[attr-defined]  # torch does not list it
-    return store, rank, size
+    return _launchers_store(), int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+
+
+@cache
+def _launchers_store() -> Any:
+    """The store that the program's process group will use later. Either torchrun serves it, or rank 0 from now on."""
+    serves = os.environ["RANK"] == "0" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    place = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    return dist.TCPStore(*place, is_master=serves, wait_for_workers=False, multi_tenant=True)  # type: ignore[attr-defined]  # as below
 
 
 def _within(prefix: str, store: Any) -> Any:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import builtins
 import math
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from typing import Any, TypeVar
@@ -19,10 +20,12 @@ from torch import Tensor
 from p2pfl import errors
 from p2pfl.errors import CallCancelled, P2pflError, RankLost, UserError
 from p2pfl.modules.shards import Region, TensorPart, slices_of
+from p2pfl.wire.arrays import bytes_of, is_sharded
 
-__all__ = ["Ranks"]
+__all__ = ["Ranks", "unlike_ranks"]
 
 KeyT = TypeVar("KeyT", str, int)
+_SAMPLE = 1000  # entries; ranks that train apart differ in nearly all
 _TICK_SECONDS = 0.25  # while the site waits for others, its ranks notice a dead rank or Ctrl-C within this time
 
 
@@ -136,6 +139,15 @@ class Ranks:
             else:
                 yield name, self._received(regions[self._place], dtype or shard.part.dtype, 0)
 
+    def first_unlike(self, call: str, tensors: Mapping[str, Any]) -> str | None:
+        """The name of a trained tensor of which the ranks have different copies, judged by a sample; None if none has.
+
+        Only the speaker's copy counts, so the training of the other ranks would be lost.
+        """
+        trained = {name: each for name, each in tensors.items() if isinstance(each, Tensor) and each.requires_grad}
+        first, *others = self.exchange(call, {name: _sampled(each) for name, each in trained.items()})
+        return next((name for name in first if any(other.get(name) != first[name] for other in others)), None)
+
     def broadcast(self, values: Tensor) -> None:
         """Copy the speaker's entries into the others' tensors, which must be contiguous, and in host memory."""
         self._run(lambda gloo: gloo.broadcast(_bytes(values), 0))
@@ -186,8 +198,25 @@ class Ranks:
         raise RankLost("another rank of this site has ended or failed; see its output, and start all ranks again")
 
 
+def unlike_ranks(name: str) -> str:
+    """The warning for the result of `Ranks.first_unlike`."""
+    return (
+        f"the ranks of this site have trained {name} apart, and only the first one's training counts; wrap the model "
+        "in DistributedDataParallel, or shard it, after you have added all trainable layers"
+    )
+
+
 def _bytes(values: Tensor) -> Tensor:
     return values.view(-1).view(torch.uint8)
+
+
+def _sampled(tensor: Tensor) -> int | None:
+    """A checksum of some entries; None for a shard."""
+    if is_sharded(tensor):
+        return None
+    entries = tensor.detach().reshape(-1)
+    sample = entries[:: 1 + len(entries) // _SAMPLE].cpu()
+    return zlib.crc32(bytes_of(sample).data)
 
 
 def _described(error: BaseException) -> tuple[list[str], str]:

@@ -129,7 +129,7 @@ def main(arguments=None):
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         sites = Sites(Path(folder), texts, ["--model", options.model, "--rounds", str(options.rounds)], stack)
         if options.kill:
-            sites.wait_for(0, "round 0 has 4 sites")
+            sites.wait_for(0, "has 4 sites")
             sites.kill_a_rank(0)
             sites.start(0)
         first, *others = sites.models()
@@ -139,7 +139,7 @@ def main(arguments=None):
     before = loss_of(loaded(options.model), held_out)
     print(f"sites in each round: {counts}; all have one model: {is_one}; loss {before:.4f} before, {found:.4f} after")
     if options.kill:
-        return int(not (is_one and min(counts) == 3 and counts[-1] == 4))
+        return int(not (is_one and 3 in counts[counts.index(4) :] and counts[-1] == 4))
     expected = loss_of(by_hand(options.model, texts, options.rounds), held_out)
     print(f"by hand, in float32: {expected:.4f}; difference {found / expected - 1:+.2%}")
     return int(not is_one or abs(found / expected - 1) > MOST_DIFFERENCE)

@@ -136,6 +136,14 @@ def trees_keep_their_kinds():
     assert ((weight.full_tensor() if SITE == 0 else weight) - 2).abs().max() < 0.1
 
 
+def ranks_that_train_apart_are_warned():
+    model = network()
+    with alone("apart") as group:
+        for each in group.rounds(model, 2):
+            train(model, torch.optim.SGD(model.parameters(), 0.1), SITE, slice(RANK % 2, None, 2))
+            each.average()
+
+
 def waiting_outlasts_the_time_out_of_collectives():
     with group_of("slow") as group:
         dist.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT), OWN)
@@ -215,6 +223,7 @@ if __name__ == "__main__":
         sites_train_as_by_fedavg,
         a_restart_loads_the_finished_model,
         trees_keep_their_kinds,
+        ranks_that_train_apart_are_warned,
         waiting_outlasts_the_time_out_of_collectives,
         all_ranks_get_each_error,
         lambda: asyncio.run(a_deadline_ends_the_call_on_all_ranks()),

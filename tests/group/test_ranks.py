@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from p2pfl import ConfigError, Group
 from tests.end_to_end.process import free_port
 from tests.modules.jobs import run_job
 
@@ -17,3 +18,35 @@ def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_membe
     codes, outputs = run_job("tests.group.ranked_job", 5, tmp_path, *hosts)
     assert codes == [0, 0, 0, -signal.SIGKILL, 0], "\n".join(outputs)
     assert [output.count("pass the weights 1, 2,") for output in outputs] == [0, 0, 1, 0, 0]
+    assert [output.count("have trained 1.bias apart") for output in outputs] == [1, 0, 1, 0, 0]
+    assert sum(output.count("apart, and only") for output in outputs) == 2
+
+
+EARLY = """
+import sys
+import p2pfl
+
+with p2pfl.Group(peers=sys.argv[1], listen=sys.argv[1], folder="state", masked=False) as group:
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo")
+    assert group.sum(5 + dist.get_rank()) == 5
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+def test_ranks_of_torchrun_meet_before_torch_is_loaded(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
+    (tmp_path / "early.py").write_text(EARLY)
+    codes, outputs = run_job("early", 2, tmp_path, f"127.0.0.1:{free_port()}", seconds=100)
+    assert codes == [0, 0], "\n".join(outputs)
+
+
+def test_a_rank_that_cannot_find_the_first_one_is_told_how(tmp_path, monkeypatch):
+    address = f"127.0.0.1:{free_port()}"
+    options = {"peers": address, "listen": address, "folder": tmp_path, "masked": False}
+    with Group(**options):
+        monkeypatch.setenv("LOCAL_RANK", "1")
+        with pytest.raises(ConfigError, match=r"folder: .* after init_process_group"), Group(**options):
+            pass

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import operator
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -27,6 +26,7 @@ from p2pfl.learn.arrays import Floats
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.link.address import parse_address
+from p2pfl.modules.launch import has_other_ranks
 
 if TYPE_CHECKING:
     from torch import nn
@@ -214,7 +214,7 @@ class Rounds:
         return self._entry
 
     def __enter__(self) -> Self:
-        if _has_other_ranks():
+        if has_other_ranks():
             from p2pfl.app.client.ranked_site import ranked_site  # noqa: PLC0415 - needs torch
 
             self._site = ranked_site(self._client, self._model)
@@ -252,7 +252,7 @@ class Rounds:
         raise StopIteration
 
     async def __aenter__(self) -> Self:
-        if _has_other_ranks():
+        if has_other_ranks():
             from p2pfl.app.client.ranked_site import ranked_site_async  # noqa: PLC0415 - needs torch
 
             self._site = await ranked_site_async(self._client, self._model)
@@ -440,15 +440,6 @@ class _Loop:
 
     def __del__(self) -> None:
         self._rounds._end_loop()
-
-
-def _has_other_ranks() -> bool:
-    """Whether this process is one of several in a job of torch. A script without torch does not load it."""
-    if sys.modules.get("torch") is None:
-        return False
-    from p2pfl.modules.meeting import has_other_ranks  # noqa: PLC0415 - needs torch
-
-    return has_other_ranks()
 
 
 def _is_failure(kind: type[BaseException] | None) -> bool:

@@ -20,7 +20,7 @@ from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate, Round, Rounds, join
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, require
-from p2pfl.modules.meeting import has_other_ranks
+from p2pfl.modules.launch import has_other_ranks
 from p2pfl.modules.names import plain_name, plain_state
 from p2pfl.modules.shards import is_sharded
 

@@ -103,6 +103,14 @@ def replicated(options: dict[str, Any]) -> dict[str, Any]:
     return {"values": values(module)}
 
 
+def apart(options: dict[str, Any]) -> dict[str, Any]:
+    """The program has forgotten to wrap its module."""
+    module = network()
+    for round in p2pfl.join(model=module, **options):
+        round.done(ROWS, {"loss": train(module, round, 0, dist.get_rank(), 2)})
+    return {"values": values(module)}
+
+
 def leaving(options: dict[str, Any]) -> dict[str, Any]:
     """The first rank leaves while the second waits for it in a collective of the program."""
     module = shard(network())
@@ -203,6 +211,7 @@ def killed(options: dict[str, Any]) -> dict[str, Any]:
 
 PLAYS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
     "sharded": sharded,
+    "apart": apart,
     "half": lambda options: sharded(options, torch.bfloat16),
     "sharded_late": sharded_late,
     "replicated": replicated,

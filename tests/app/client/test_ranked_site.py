@@ -136,6 +136,13 @@ async def test_shards_may_be_bfloat16(job: Job, tmp_path: Path) -> None:
     assert first["values"] == second["values"] == pytest.approx(plain.expected, abs=0.02)
 
 
+async def test_ranks_that_train_apart_are_warned_once(job: Job, tmp_path: Path) -> None:
+    hub, client = places(tmp_path)
+    first, second = await beside(job, "apart", client, hub)
+    assert first["values"] == second["values"]
+    assert job.log.read_text().count("apart, and only") == 1
+
+
 async def test_a_break_waits_for_no_rank_and_each_goes_back(job: Job, tmp_path: Path) -> None:
     hub, client = places(tmp_path)
     async with asyncio.TaskGroup() as group:

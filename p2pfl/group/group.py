@@ -13,6 +13,7 @@ from p2pfl.group.blocking import BlockingRounds, LoopThread, calling_line
 from p2pfl.group.calls.identity import Operation
 from p2pfl.group.entry import GroupEntry, GroupStay
 from p2pfl.group.program import TreeCall, checked_name, checked_weight
+from p2pfl.group.rank_entry import RankEntry, ranks_of
 from p2pfl.group.rounds import GroupRounds
 from p2pfl.group.site import GroupOptions
 from p2pfl.host.token_file import MonitorOptions
@@ -291,11 +292,8 @@ class Group:
 
 async def _entry_for(options: GroupOptions) -> GroupStay:
     """A group on a node of the user's own belongs to that process alone."""
-    if options.node is None and has_other_ranks():
-        from p2pfl.group.rank_entry import RankEntry, ranks_of  # noqa: PLC0415 - needs torch
-
-        if (ranks := await ranks_of(options)) is not None:
-            return RankEntry(options, ranks)
+    if options.node is None and has_other_ranks() and (ranks := await ranks_of(options)) is not None:
+        return RankEntry(options, ranks)
     return GroupEntry(options)
 
 

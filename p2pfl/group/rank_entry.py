@@ -6,7 +6,7 @@ import asyncio
 import os
 import threading
 from dataclasses import dataclass
-from typing import Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from p2pfl.errors import RankLost, UserError
 from p2pfl.group.entry import GroupEntry
@@ -16,10 +16,11 @@ from p2pfl.group.rank_trees import SplitTree
 from p2pfl.group.rank_voice import SiteVoice, seen_through
 from p2pfl.group.rounds import GroupRounds, LastLoop
 from p2pfl.group.site import GroupOptions
-from p2pfl.modules.meeting import meet_ranks
-from p2pfl.modules.ranks import Ranks
 from p2pfl.node.node import Node
 from p2pfl.sums.vectors import Vector
+
+if TYPE_CHECKING:
+    from p2pfl.modules.ranks import Ranks
 
 __all__ = ["RankEntry", "ranks_of"]
 
@@ -28,6 +29,8 @@ TreeT = TypeVar("TreeT")
 
 async def ranks_of(options: GroupOptions) -> Ranks | None:
     """The ranks that enter a group with the same place as this one; None if it is a member by itself."""
+    from p2pfl.modules.meeting import meet_ranks  # noqa: PLC0415 - needs torch
+
     place = options.peers, options.listen, options.advertise, str(options.folder), options.run
     cancelled = threading.Event()
     return await seen_through(asyncio.to_thread(meet_ranks, repr(place), is_cancelled=cancelled.is_set), cancelled)

@@ -14,7 +14,6 @@ from p2pfl.group.program import Program
 from p2pfl.group.rank_trees import SplitTree
 from p2pfl.group.rank_voice import SiteVoice
 from p2pfl.group.rounds import GroupRound, GroupRounds, LastLoop
-from p2pfl.modules.ranks import unlike_ranks
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
@@ -111,10 +110,10 @@ class RankRounds(GroupRounds[ModelT]):
         if self._has_told_of_copies or not self._tree.is_valid:
             return
         tensors = dict(walk(self._model.tree())[0])
-        if (name := await asyncio.to_thread(self._voice.ranks.first_unlike, call, tensors)) is not None:
+        if warning := await asyncio.to_thread(self._voice.ranks.drift_warning, call, tensors):
             self._has_told_of_copies = True
             if self._voice.ranks.speaks:
-                self._speaker.node.emit(RanksDiffer(unlike_ranks(name)))
+                self._speaker.node.emit(RanksDiffer(warning))
 
     async def _spoken(self, call: str, work: Callable[[], Awaitable[Any]], weight: float = 1) -> Any:
         """The result of the speaker's work. Each rank loads its share of what that has put into the model."""

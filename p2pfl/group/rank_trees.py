@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from p2pfl.errors import InvalidTree, UserError
-from p2pfl.modules.ranks import Ranks
-from p2pfl.modules.shards import TensorPart
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import bytes_of, to_torch
 from p2pfl.wire.tensor import TensorSpec
+
+if TYPE_CHECKING:
+    from p2pfl.modules.ranks import Ranks
+    from p2pfl.modules.shards import TensorPart
 
 __all__ = ["SplitTree"]
 

@@ -6,16 +6,18 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 
 from p2pfl.errors import UserError
 from p2pfl.group.entry import GroupEntry
 from p2pfl.group.notices import UnequalWeights
-from p2pfl.modules.ranks import Ranks
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector
+
+if TYPE_CHECKING:
+    from p2pfl.modules.ranks import Ranks
 
 __all__ = ["MemberFacts", "SiteVoice", "seen_through"]
 

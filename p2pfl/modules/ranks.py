@@ -22,7 +22,7 @@ from p2pfl.errors import CallCancelled, P2pflError, RankLost, UserError
 from p2pfl.modules.shards import Region, TensorPart, slices_of
 from p2pfl.wire.arrays import bytes_of, is_sharded
 
-__all__ = ["Ranks", "unlike_ranks"]
+__all__ = ["Ranks"]
 
 KeyT = TypeVar("KeyT", str, int)
 _SAMPLE = 1000  # entries; ranks that train apart differ in nearly all
@@ -139,14 +139,17 @@ class Ranks:
             else:
                 yield name, self._received(regions[self._place], dtype or shard.part.dtype, 0)
 
-    def first_unlike(self, call: str, tensors: Mapping[str, Any]) -> str | None:
-        """The name of a trained tensor of which the ranks have different copies, judged by a sample; None if none has.
-
-        Only the speaker's copy counts, so the training of the other ranks would be lost.
-        """
+    def drift_warning(self, call: str, tensors: Mapping[str, Any]) -> str:
+        """A warning if the ranks have different copies of a trained tensor, judged by a sample; otherwise empty."""
         trained = {name: each for name, each in tensors.items() if isinstance(each, Tensor) and each.requires_grad}
         first, *others = self.exchange(call, {name: _sampled(each) for name, each in trained.items()})
-        return next((name for name in first if any(other.get(name) != first[name] for other in others)), None)
+        for name in first:
+            if any(other.get(name) != first[name] for other in others):
+                return (
+                    f"the ranks of this site have trained {name} apart, and only the first one's training counts; wrap "
+                    "the model in DistributedDataParallel, or shard it, after you have added all trainable layers"
+                )
+        return ""
 
     def broadcast(self, values: Tensor) -> None:
         """Copy the speaker's entries into the others' tensors, which must be contiguous, and in host memory."""
@@ -196,14 +199,6 @@ class Ranks:
             else:
                 return
         raise RankLost("another rank of this site has ended or failed; see its output, and start all ranks again")
-
-
-def unlike_ranks(name: str) -> str:
-    """The warning for the result of `Ranks.first_unlike`."""
-    return (
-        f"the ranks of this site have trained {name} apart, and only the first one's training counts; wrap the model "
-        "in DistributedDataParallel, or shard it, after you have added all trainable layers"
-    )
 
 
 def _bytes(values: Tensor) -> Tensor:

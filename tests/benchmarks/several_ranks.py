@@ -62,8 +62,8 @@ class Sites:
     def output(self, number):
         return (self.folders[number] / "log").read_text()
 
-    def wait_for(self, number, words):
-        while words not in self.output(number):
+    def wait_for(self, number, words, start=0):
+        while words not in self.output(number)[start:]:
             if self.launchers[number].poll() is not None:
                 raise RuntimeError(f"site {number} has ended before {words!r}:\n{self.output(number)}")
             time.sleep(0.1)
@@ -131,6 +131,7 @@ def main(arguments=None):
         if options.kill:
             sites.wait_for(0, "has 4 sites")
             sites.kill_a_rank(0)
+            sites.wait_for(2, "has 3 sites", start=len(sites.output(2)))
             sites.start(0)
         first, *others = sites.models()
         counts = [int(line.split()[-2]) for line in sites.output(2).splitlines() if line.endswith(" sites")]

@@ -34,7 +34,7 @@ from p2pfl.learn.seeded import SecretSeed
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.modules.meeting import meet_ranks
 from p2pfl.modules.names import named_tensors
-from p2pfl.modules.ranks import Ranks, unlike_ranks
+from p2pfl.modules.ranks import Ranks
 from p2pfl.modules.shards import is_sharded, local_part
 
 __all__ = ["ranked_site", "ranked_site_async"]
@@ -157,10 +157,10 @@ class _Rank(OwnSite):
         return [count for count, _ in told]
 
     def _compare_copies(self) -> None:
-        if not self._has_warned_of_copies and (name := self._ranks.first_unlike(_DONE, self._own_tensors())):
+        if not self._has_warned_of_copies and (warning := self._ranks.drift_warning(_DONE, self._own_tensors())):
             self._has_warned_of_copies = True
             if self.speaks:
-                log.warning("%s", unlike_ranks(name))
+                log.warning("%s", warning)
 
     def _failures(self, rating: Rating | Exception) -> list[str]:
         """The errors of an evaluation on any rank."""

@@ -65,6 +65,7 @@ async def stop(hosts: Hosts) -> None:
 async def three_rounds(group, number):
     async for round in group.rounds({"w": np.zeros(2)}, 3):
         await asyncio.sleep(1)
+        round.state["w"] += 1
         await round.average()
 
 
@@ -77,6 +78,7 @@ def test_all_name_a_member_that_hangs_while_they_wait_and_afterwards(tmp_path, b
         async def program(group, number):
             async for round in group.rounds({"w": np.zeros(2)}, 1000):
                 await asyncio.sleep(5)
+                round.state["w"] += 1
                 while number in hanging:  # noqa: ASYNC110
                     await asyncio.sleep(1)
                 await round.average()

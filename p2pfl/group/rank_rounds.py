@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from p2pfl.errors import UserError
+from p2pfl.group.calls.results import StepResult
 from p2pfl.group.entry import GroupEntry
 from p2pfl.group.models import frozen_digest
 from p2pfl.group.notices import RanksDiffer
@@ -38,6 +39,7 @@ class RankRounds(GroupRounds[ModelT]):
         self._tree: SplitTree  # the model as it was read last
         self._frozen = ""
         self._wanted: Vector | None = None  # the speaker's loop has put it into the model
+        self._wants_common = False  # and not this site's own weights, as after a lost mean
         self._given_out: Vector | None = None  # the speaker's common state, of which all have their shares
         self._share: tuple[FlatTree[Any], Vector] | None = None
         self._has_told_of_copies = False
@@ -121,7 +123,7 @@ class RankRounds(GroupRounds[ModelT]):
         async def speak(speaker: GroupEntry) -> list[Any]:
             self._speaker = speaker
             result = await work()
-            return [result, self._wanted is self._given_out, self._wanted is self._common.content]
+            return [result, self._wanted is self._given_out, self._wants_common]
 
         try:
             result, is_known, is_common = await self._voice.spoken(call, speak, weight)
@@ -150,3 +152,8 @@ class RankRounds(GroupRounds[ModelT]):
 
     def _put(self, content: Vector) -> None:
         self._wanted = content
+        self._wants_common = False
+
+    def _load(self, common: StepResult) -> None:
+        super()._load(common)
+        self._wants_common = True

@@ -27,9 +27,10 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
-from p2pfl import Group, InvalidTree, RankLost, UserError
+from p2pfl import Group, InvalidTree, RankLost, SumLost, UserError
+from p2pfl.group.program import Program
 from p2pfl.modules import meeting
-from tests.group.members import until
+from tests.group.members import once, until
 
 RANK = int(os.environ["RANK"])
 SITE = RANK // 2
@@ -136,6 +137,25 @@ def trees_keep_their_kinds():
     assert ((weight.full_tensor() if SITE == 0 else weight) - 2).abs().max() < 0.1
 
 
+def a_lost_mean_gives_each_rank_its_own_weights_back():
+    async def lose(go_on):
+        raise SumLost("too many members have died")
+
+    model = parallel(network())
+    bias = list(model.parameters())[3].detach()
+    seen = []
+    with alone("lost") as group, pytest.MonkeyPatch.context() as patch:
+        for each in group.rounds(model, 1):
+            seen.append(whole(model)["1.bias"].clone())
+            if len(seen) == 2:
+                break
+            bias += 1
+            once(patch, Program, "ask", lose)
+            each.average()
+            assert not each.counted and whole(model)["1.bias"].equal(seen[0])
+    assert each.number == 0 and seen[1].equal(seen[0] + 1) and whole(model)["1.bias"].equal(seen[0])
+
+
 def ranks_that_train_apart_are_warned():
     model = network()
     with alone("apart") as group:
@@ -223,6 +243,7 @@ if __name__ == "__main__":
         sites_train_as_by_fedavg,
         a_restart_loads_the_finished_model,
         trees_keep_their_kinds,
+        a_lost_mean_gives_each_rank_its_own_weights_back,
         ranks_that_train_apart_are_warned,
         waiting_outlasts_the_time_out_of_collectives,
         all_ranks_get_each_error,

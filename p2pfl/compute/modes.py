@@ -12,7 +12,7 @@ __all__ = ["default_modes"]
 @contextmanager
 def default_modes() -> Iterator[None]:
     """Compute as on a new thread: with gradients, without autocast, and with new tensors in host memory."""
-    if "torch" not in sys.modules:  # then nobody has set a mode
+    if sys.modules.get("torch") is None:  # then nobody has set a mode
         yield
         return
     import torch  # noqa: PLC0415 - it is loaded already

@@ -61,7 +61,7 @@ def _launchers_store() -> Any:
     """The store that the program's process group will use later. Either torchrun serves it, or rank 0 from now on."""
     serves = os.environ["RANK"] == "0" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
     place = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-    return dist.TCPStore(*place, is_master=serves, wait_for_workers=False, multi_tenant=True)  # type: ignore[attr-defined]  # as below
+    return dist.TCPStore(*place, is_master=serves, wait_for_workers=False, multi_tenant=True)  # type: ignore[attr-defined]  # torch does not list it
 
 
 def _within(prefix: str, store: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager
@@ -97,7 +98,7 @@ class _Heading:
     drifts: tuple[str, ...] = ()
 
 
-class _Rank(OwnSite):
+class _Rank(OwnSite, ABC):
     """The parts that the speaker and the other ranks have in common."""
 
     def __init__(self, client: ClientThread, model: OwnModel, ranks: Ranks) -> None:
@@ -119,12 +120,13 @@ class _Rank(OwnSite):
         self._waiting = _in_background(self._wait)
         return self._passed_on(await asyncio.wrap_future(self._waiting))
 
+    @abstractmethod
     def _wait(self) -> Item | None:
         """Wait until the speaker has an item, which only it gets. It does not touch the model."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _passed_on(self, item: Item | None) -> News:
-        raise NotImplementedError
+        """Share the speaker's item with all ranks, each of which gets its own part of the tensors."""
 
     def _outcome(self, work: Future[None] | None) -> None:
         try:

@@ -53,7 +53,12 @@ class ListedClient(ABC):
         return self._roster
 
     def measure(
-        self, members: Sequence[int], extents: Doubles, factors: Doubles | float = 1.0, digests: Sequence[bytes] = ()
+        self,
+        members: Sequence[int],
+        extents: Doubles,
+        factors: Doubles | float = 1.0,
+        digests: Sequence[bytes] = (),
+        norms: Sequence[int] = (),
     ) -> bytes:
         """A `Measurement`, under masks that cancel among exactly these members of the list.
 
@@ -69,7 +74,7 @@ class ListedClient(ABC):
         secrets = {peer: self._agreed(peer) for peer in partners}
         scope = roster.sid + digest_of(chosen)
         factors = self._factors.setdefault(scope, factors)  # two blurs under the same masks would show the extents
-        return masked_extents(extents, self.me, secrets, scope, factors, digests)
+        return masked_extents(extents, self.me, secrets, scope, factors, digests, norms)
 
     @abstractmethod
     def wipe(self) -> None:

@@ -7,6 +7,8 @@ member rounds its extents up to powers of two first, and that is the most that a
 A total of such powers would show each of them, and two totals the member that is in only one. So a member also *blurs*
 each extent with a secret factor, which is new for each total. The members get the totals as bfloat16.
 
+The grid of narrow words has no bits to spare, so their *norms* are blurred less, and not rounded; see `norm_blur`.
+
 The same sum can *compare* values. Each pair derives a mask from its secret and the digest of the value, so the masks
 cancel only if all members have the same one.
 """
@@ -26,10 +28,12 @@ from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.sums.encoding import Doubles, packed_ranges
 from p2pfl.sums.protocols.exact import Summand, SumWords
 
-__all__ = ["Measurement", "blur", "masked_extents", "total_ranges"]
+__all__ = ["Measurement", "blur", "masked_extents", "norm_blur", "total_ranges"]
 
 _NAME = "extents"
 _SMALLEST = -64  # the exponent of the smallest number in an exact sum
+_SMALLEST_NORM = 2.0 ** (_SMALLEST + 4)  # so that the sum, which has no smaller steps, does not fall short
+_NORM_BLUR = 0.25
 _REAL_BYTES = 24  # of a number in an exact sum
 _BLURRED_BITS = 20  # the leading bits of an extent, which `blur` is sure to cover
 _LARGEST_EXTENT = 2.0**100
@@ -46,12 +50,23 @@ class Measurement(NamedTuple):
     """They blur the extents."""
     digests: Sequence[bytes] = ()
     """Of the values that are compared."""
+    norms: Sequence[int] = ()
+    """The places of the extents that are norms."""
 
 
 def blur(seed: bytes, count: int, bits: int = 1) -> Doubles:
     """Factors from 1 to 2^bits, from a secret seed. Each power of two is as likely as the others."""
     pairs = struct.iter_unpack("<II", hashlib.shake_256(seed).digest(8 * count))
     return np.array([math.ldexp(1 + fraction / 2**32, power % bits) for fraction, power in pairs])
+
+
+def norm_blur(seed: bytes) -> float:
+    """A factor from 1 to 1.25 for one norm, from a secret seed.
+
+    Each norm must get the blur of its member's weight as well, which is from 1 to 2. Else the mean of many norms would
+    have no blur, and two totals would show the weight and the norms of a member that is in only one of them.
+    """
+    return 1 + _NORM_BLUR * (float(blur(seed, 1)[0]) - 1)
 
 
 def masked_extents(
@@ -61,6 +76,7 @@ def masked_extents(
     scope: bytes,
     factors: Doubles | float = 1.0,
     digests: Sequence[bytes] = (),
+    norms: Sequence[int] = (),
 ) -> bytes:
     """A member's summand. `secrets`: those that it shares with other members, by id. `scope` names sum and members.
 
@@ -71,6 +87,8 @@ def masked_extents(
     _, exponents = np.frexp(extents)
     rounded = np.where(extents > 0, np.ldexp(1.0, np.maximum(exponents, _SMALLEST)), 0.0)
     rounded[0] = extents[0]  # the weight
+    unrounded = [place for place in norms if extents[place]]
+    rounded[unrounded] = np.maximum(extents[unrounded], _SMALLEST_NORM)
     words = _words(rounded * factors)
     if isinstance(factors, np.ndarray):
         words.add(_low_bits(rounded, factors))

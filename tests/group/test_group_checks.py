@@ -320,10 +320,10 @@ async def test_a_result_that_only_its_leader_has_endorsed_outlives_a_restart_of_
 
 
 async def test_members_get_the_slice_of_a_dead_owner_from_the_leader(monkeypatch):
-    async def only_to_the_leader(slicer, node, wanted):
+    async def only_to_the_leader(slicer, node, wanted, cuts):
         if wanted.addends and wanted.seat == 3 and node.seat != 0:
             return None
-        return await fetch(slicer, node, wanted)
+        return await fetch(slicer, node, wanted, cuts)
 
     fetch = Slicer._fetch
     monkeypatch.setattr(Slicer, "_fetch", only_to_the_leader)

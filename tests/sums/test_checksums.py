@@ -1,10 +1,12 @@
 """The checksum of a slice finds a wrong word, and never objects to rounding."""
 
+from itertools import pairwise
+
 import numpy as np
 import pytest
 
 from p2pfl.rounds.election.sliced import mean_of_slices
-from p2pfl.sums.sliced.checksums import KeptUpdate, adds_up, checksum
+from p2pfl.sums.sliced.checksums import KeptUpdate, SignedChecksums, adds_up, checksum, packed_cuts
 from p2pfl.sums.sliced.recipe import Addend
 
 
@@ -50,8 +52,16 @@ def test_checksums_of_another_length_fit_nothing():
     assert not adds_up(np.zeros(64, np.uint32), [b"\0"], [1])
 
 
-def test_a_kept_update_gives_no_checksum_of_entries_that_have_changed():
+def test_a_kept_update_notices_entries_that_have_changed():
     kept = KeptUpdate(np.ones(5000, np.float32), "")
     kept.vector.view(np.uint32)[4999] ^= 1
-    assert kept.checksum(64, 3000) == checksum(kept.vector[64:3000])
-    assert kept.checksum(3000, 5000) is None
+    assert kept.is_unchanged(64, 3000) and not kept.is_unchanged(3000, 5000)
+
+
+@pytest.mark.parametrize("dtype", [np.uint32, np.uint64, np.float32])
+def test_the_checksum_of_each_slice_is_found_among_those_of_its_update(dtype):
+    vector, cuts = np.arange(200_000).astype(dtype), (0, 64, 150_016, 200_000)
+    signed = SignedChecksums(packed_cuts(cuts), KeptUpdate(vector, "").checksums(cuts))
+    for start, stop in pairwise(cuts):
+        assert signed.of(start, vector[start:stop]) == checksum(vector[start:stop])
+    assert signed.of(0, vector[:128]) == SignedChecksums(b"odd", signed.sums).of(0, vector[:64]) == b""

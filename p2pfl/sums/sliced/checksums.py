@@ -9,8 +9,12 @@ The factors are public. So this finds a broken adder, and not one that makes its
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import accumulate, pairwise
 
 import msgspec
 import numpy as np
@@ -18,23 +22,59 @@ import numpy as np
 from p2pfl.sums.sliced.recipe import Addend
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["KeptUpdate", "SignedChecksum", "addends_hash", "adds_up", "checksum", "checksum_statement"]
+__all__ = ["MOST_SLICES", "KeptUpdate", "SignedChecksums", "addends_hash", "adds_up", "checksum", "packed_cuts"]
 
+MOST_SLICES = 1024
+"""Of one sum. The checksums of all slices of an update travel in one message."""
 _COLUMNS = 1021  # a prime, so that errors at the strides of memory fall into different columns
 _ROWS_AT_ONCE = 128  # they fit into a cache
 _FEWEST_LANES = 4
-_MOST_LANES = 32  # the checksums of all senders travel in one message
+_MOST_LANES = 32  # every adder gets the checksums of all slices
+_FLOAT_LANE_BYTES = 16  # a sum, and the sum of the absolute values
+_CUT_BYTES = 8
 _ENTRIES_IN_A_LANE = 1 << 14  # the fewer, the smaller the tolerance for floats
 _BLOCK = 1024  # entries of a kept update with one control sum
 _FURTHER_ROUNDINGS = 4  # besides one for each addend: of a weight, a product, the total weight and the quotient
 
-SignedChecksum = tuple[bytes, str]
-"""The `checksum` of a slice of an update, and its sender's signature of `checksum_statement`."""
+
+@dataclass(frozen=True, slots=True)
+class SignedChecksums:
+    """The `checksum` of each slice of an update, with one signature of its sender for all of them."""
+
+    cuts: bytes
+    """The bounds of the slices; see `packed_cuts`."""
+    sums: bytes
+    """The checksums, one after the other."""
+    signature: str = ""
+
+    def statement(self, update: str) -> bytes:
+        """The bytes that the sender of the update with this hash signs."""
+        return b"p2pfl slices v2\0" + msgspec.json.encode((update, self.cuts, self.sums))
+
+    def of(self, start: int, entries: Vector) -> bytes:
+        """The checksum of the slice that begins here and is as long as `entries`; empty if there is no such slice."""
+        if len(self.cuts) % _CUT_BYTES or len(self.cuts) > _CUT_BYTES * (MOST_SLICES + 1):
+            return b""
+        lane_bytes = entries.itemsize if entries.dtype.kind == "u" else _FLOAT_LANE_BYTES
+        first, end = _lanes_by_slice(self.cuts).get((start, start + len(entries)), (0, 0))
+        return self.sums[first * lane_bytes : end * lane_bytes]
 
 
-def checksum_statement(update: str, start: int, stop: int, sums: bytes) -> bytes:
-    """The bytes that the sender of the update with this hash signs."""
-    return b"p2pfl slice v1\0" + msgspec.json.encode((update, start, stop, sums))
+def packed_cuts(cuts: Sequence[int]) -> bytes:
+    """The bounds of slices, each in eight bytes."""
+    return np.array(cuts, "<u8").tobytes()
+
+
+@lru_cache(maxsize=8)  # the senders of a sum have the same cuts
+def _lanes_by_slice(cuts: bytes) -> dict[tuple[int, int], tuple[int, int]]:
+    """For the bounds of each slice, the bounds of its lanes among those of all slices."""
+    slices = list(pairwise(np.frombuffer(cuts, "<u8").tolist()))
+    ends = accumulate((_lanes(stop - start) for start, stop in slices), initial=0)
+    return dict(zip(slices, pairwise(ends), strict=True))
+
+
+def _lanes(entries: int) -> int:
+    return min(_MOST_LANES, max(_FEWEST_LANES, entries // _ENTRIES_IN_A_LANE))
 
 
 def addends_hash(addends: Sequence[Addend]) -> str:
@@ -45,7 +85,7 @@ def addends_hash(addends: Sequence[Addend]) -> str:
 
 def checksum(entries: Vector) -> bytes:
     """A few sums, each over some columns of the entries. For floats, the sums of the absolute values follow."""
-    lanes = min(_MOST_LANES, max(_FEWEST_LANES, len(entries) // _ENTRIES_IN_A_LANE))
+    lanes = _lanes(len(entries))
     starts = np.arange(lanes) * min(_COLUMNS, max(lanes, len(entries))) // lanes
     if entries.dtype.kind == "u":
         factors = np.arange(1, 2 * _COLUMNS, 2, dtype=entries.dtype)
@@ -93,15 +133,21 @@ class KeptUpdate:
     def __init__(self, vector: Vector, digest: str) -> None:
         self.vector = vector
         self.hash = digest
+        self.signed: SignedChecksums | None = None
+        """The checksums for the cuts that were last asked for."""
+        self.signing = asyncio.Lock()
         self._controls = _control_sums(vector)
 
-    def checksum(self, start: int, stop: int) -> bytes | None:
-        """The checksum of these entries; None if they are no longer those of the update."""
-        sums = checksum(self.vector[start:stop])  # first, so that the control covers what it has read
+    def checksums(self, cuts: Sequence[int]) -> bytes:
+        """The checksum of each slice between these cuts, one after the other."""
+        return b"".join(checksum(self.vector[start:stop]) for start, stop in pairwise(cuts))
+
+    def is_unchanged(self, start: int, stop: int) -> bool:
+        """Whether these entries are still those of the update."""
         first = start // _BLOCK
         end = -(-stop // _BLOCK)
         controls = _control_sums(self.vector[first * _BLOCK : end * _BLOCK])
-        return sums if np.array_equal(controls, self._controls[first:end]) else None
+        return np.array_equal(controls, self._controls[first:end])
 
 
 def _control_sums(entries: Vector) -> Vector:

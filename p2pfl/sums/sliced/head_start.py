@@ -15,10 +15,9 @@ from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
 
 from p2pfl.node.node import Node
-from p2pfl.sums.sliced.checksums import addends_hash
 from p2pfl.sums.sliced.messages import AddSlice, SliceAdded
 from p2pfl.sums.sliced.parts import SlicePart, id_at
-from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan
+from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan, cuts_of
 
 __all__ = ["HeadStart", "SliceMover"]
 
@@ -40,6 +39,7 @@ class HeadStart:
 
     def __init__(self, node: Node, plan: SlicePlan, mover: SliceMover) -> None:
         self.session = plan.session
+        self.cuts = cuts_of(plan.sums)
         self.names: dict[SlicePlace, Slice] = {}
         """The slices that have come, as their senders name them."""
         self._node = node
@@ -104,7 +104,7 @@ class HeadStart:
         if place == self._own:
             self._may_collect.set()
         if part is not None:
-            addends = addends_hash(part.addends) if place.is_sum else ""
+            addends = part.addends if place.is_sum else ""
             self.names[place] = Slice(place.seat, part.hash, place.start, place.stop, addends)
             self._parts[place] = part
 
@@ -120,7 +120,7 @@ class HeadStart:
         if (slices := await self._named(places)) is None:
             return None
         addends = [Addend(each.seat, each.hash, sender=id_at(self._node, each.seat)) for each in slices]
-        self._request = AddSlice(addends, places[0].start, places[0].stop)
+        self._request = AddSlice(addends, places[0].start, places[0].stop, self.cuts)
         return await self._mover.add(self._node, self._request)
 
     async def _collect(self, places: tuple[SlicePlace, ...]) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from p2pfl.errors import ImpossibleValue
-from p2pfl.sums.sliced.checksums import SignedChecksum
+from p2pfl.sums.sliced.checksums import MOST_SLICES, SignedChecksums
 from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -12,14 +14,23 @@ from p2pfl.wire.tensor import Tensors
 __all__ = ["AddSlice", "AwaitSlice", "FetchSlice", "MaskedSlice", "PlainSlice", "SliceAdded", "SlicesAdded"]
 
 
+def _check_cuts(cuts: tuple[int, ...], start: int, stop: int) -> None:
+    if not cuts:
+        return
+    slices = list(pairwise(cuts[: MOST_SLICES + 2]))
+    if len(slices) > MOST_SLICES or (start, stop) not in slices or not all(0 <= low < high for low, high in slices):
+        raise ImpossibleValue(f"the cuts of a sum must rise, give at most {MOST_SLICES} slices, and have this slice")
+
+
 class PlainSlice(Message, reveals=Reveals.UPDATE):
     """The answer to FetchSlice, in a course without masks.
 
-    A slice of an update has its own checksum. A slice of a sum has its addends, and the checksum of each.
+    A slice of an update has the checksums of that update. A slice of a sum has none. A page of a sum's proof has no
+    entries, but all addends, and the checksums of some of them.
     """
 
     entries: Tensors
-    checksums: list[SignedChecksum]
+    checksums: list[SignedChecksums]
     addends: list[Addend]
 
 
@@ -27,18 +38,29 @@ class MaskedSlice(Message, reveals=Reveals.MASKED_UPDATE):
     """The answer to FetchSlice, in a course with masks; see PlainSlice."""
 
     entries: Tensors
-    checksums: list[SignedChecksum]
+    checksums: list[SignedChecksums]
     addends: list[Addend]
     hash: str = ""
     """That of the update, or of this slice of the sum."""
     waited: float = 0.0
     """The seconds for which an AwaitSlice has waited for the slice to be made."""
+    addends_hash: str = ""
+    """For a slice of a sum that was awaited."""
 
 
 class FetchSlice(Request[PlainSlice | MaskedSlice], reveals=Reveals.NOTHING, task="send a slice"):
     """Asks for a slice of the receiver's update, or for a slice of the sum that it has added or gathered."""
 
     slice: Slice
+    cuts: tuple[int, ...] = ()
+    """For a slice of an update, the bounds of all its slices. The receiver signs their checksums at once."""
+    proof_from: int | None = None
+    """For a slice of a sum: asks for its proof instead, from the addend with this number on."""
+
+    def __post_init__(self) -> None:
+        _check_cuts(self.cuts, self.slice.start, self.slice.stop)
+        if self.proof_from is not None and self.proof_from < 0:
+            raise ImpossibleValue("the number of an addend must not be negative")
 
 
 class AwaitSlice(Request[MaskedSlice], reveals=Reveals.NOTHING, task="send a slice"):
@@ -66,8 +88,11 @@ class AddSlice(Request[SliceAdded], reveals=Reveals.DIGESTS, task="add up a slic
     addends: list[Addend]
     start: int
     stop: int
+    cuts: tuple[int, ...] = ()
+    """The bounds of all slices of the sum."""
 
     def __post_init__(self) -> None:
+        _check_cuts(self.cuts, self.start, self.stop)
         if not self.addends or len({each.seat for each in self.addends if each.weight > 0}) < len(self.addends):
             raise ImpossibleValue("the updates of a sum must be of different seats, and have positive weights")
 

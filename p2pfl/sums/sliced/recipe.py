@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pfl.crypto.masks import Binding, MaskCipher
 from p2pfl.sums.encoding import Words
 from p2pfl.sums.protocols.secagg_masks import SeededMask, UnmaskedSum
 
-__all__ = ["Addend", "Recipe", "Slice", "SlicePlace", "SlicePlan"]
+__all__ = ["Addend", "Recipe", "Slice", "SlicePlace", "SlicePlan", "cuts_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +47,11 @@ class SlicePlace:
     start: int
     stop: int
     is_sum: bool
+
+
+def cuts_of(places: Sequence[SlicePlace]) -> tuple[int, ...]:
+    """The bounds of slices that follow each other."""
+    return (0, *(place.stop for place in places))
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,10 @@ all-gather: R. Thakur, R. Rabenseifner, W. Gropp: "Optimization of Collective Co
 https://doi.org/10.1177/1094342005051521. The leader only assigns the slices; see slicing.py. Masked slices
 move before it asks; see head_start.py.
 
-A sender signs a checksum of each slice that it gives out, and the adder passes these on with its sum. So every peer
-notices a wrong sum, and knows who has added it; see checksums.py. A peer that gives different slices of the sum to
+A sender signs the checksums of all its slices at once, and gives them to each adder. So an adder can check every slice
+of the sum, with one signature for each sender; see checksums.py. A peer that lacks the checksums, or finds that a slice
+does not match them, asks the adder for its own. So every peer notices a wrong sum, and knows who has added it, even if
+a sender has signed different checksums for different peers. A peer that gives different slices of the sum to
 different peers is noticed by their hashes. A peer that sends a wrong update is not noticed.
 """
 
@@ -17,6 +19,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
@@ -29,7 +32,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import Change, waiting_for_others
 from p2pfl.offload import offload
-from p2pfl.sums.sliced.checksums import KeptUpdate, addends_hash
+from p2pfl.sums.sliced.checksums import MOST_SLICES, KeptUpdate, SignedChecksums, addends_hash
 from p2pfl.sums.sliced.events import SliceWrong, UpdateDamaged
 from p2pfl.sums.sliced.head_start import HeadStart
 from p2pfl.sums.sliced.messages import (
@@ -42,7 +45,7 @@ from p2pfl.sums.sliced.messages import (
     SlicesAdded,
 )
 from p2pfl.sums.sliced.packing import empty_vector, packed, schemas_of, unpacked
-from p2pfl.sums.sliced.parts import CheckedSum, SlicePart, is_intact, is_right, signed_part
+from p2pfl.sums.sliced.parts import CheckedSum, SlicePart, SumProof, is_intact, signed_part
 from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan
 from p2pfl.sums.vectors import Vector, by_hash, hash_of
 from p2pfl.wire.message import Message, Request
@@ -81,6 +84,10 @@ def _wrapping_sum(parts: list[Vector], addends: list[Addend]) -> Vector:
     for part in parts[2:]:
         total += part
     return total
+
+
+def _checksums_of(part: SlicePart) -> list[SignedChecksums]:
+    return [] if part.checksums is None else [part.checksums]
 
 
 class Slicer:
@@ -194,11 +201,12 @@ class Slicer:
             async with asyncio.timeout(_PLAN_SECONDS):
                 while not self._is_in(session):
                     await self._change.wait()
-        while self._is_in(session):
+        while self._head_start is not None and self._is_in(session):
             if place in self._made:
                 return self._made_part(place)
             if not place.is_sum and self._update is not None:
-                return await self._kept(node, Slice(place.seat, self._update.hash, place.start, place.stop))
+                wanted = Slice(place.seat, self._update.hash, place.start, place.stop)
+                return await self._kept(node, wanted, self._head_start.cuts)
             await self._change.wait()
         raise RequestOutdated("this node is not in that session")
 
@@ -222,7 +230,7 @@ class Slicer:
     async def add(self, node: Node, request: AddSlice) -> SliceAdded:
         """Add one slice of the updates, and keep the sum."""
         wanted = [Slice(each.seat, each.hash, request.start, request.stop) for each in request.addends]
-        came = await self._fetch_all(node, wanted)
+        came = await self._fetch_all(node, wanted, request.cuts)
         seconds = [None if each is None else each.seconds for each in came]
         if None in seconds:
             return SliceAdded(seconds, "")
@@ -232,9 +240,9 @@ class Slicer:
             return SliceAdded(seconds, "", tuple(garbled))
         entries = [part.entries for part in parts]
         total = await offload(len(entries) * len(entries[0]), self._sum, entries, request.addends)
-        added = Slice(seat_of(node), await hash_of(total), request.start, request.stop, addends_hash(request.addends))
-        checksums = [part.checksums[0] for part in parts]
-        self._sums.append((added, SlicePart(total, checksums, request.addends, added.hash)))
+        proof = SumProof(request.addends, [part.checksums for part in parts if part.checksums is not None])
+        added = Slice(seat_of(node), await hash_of(total), request.start, request.stop, proof.name)
+        self._sums.append((added, SlicePart(total, added.hash, addends=proof.name, proof=proof)))
         self._made.add(added.place)
         self._change.notify()
         return SliceAdded(seconds, added.hash)
@@ -280,13 +288,16 @@ class Slicer:
         return task
 
     def _fit(self, slices: tuple[Slice, ...] | tuple[SlicePlace, ...]) -> bool:
+        if len(slices) > MOST_SLICES or any(each.start >= each.stop for each in slices):
+            return False
         return [0, *(each.stop for each in slices)] == [*(each.start for each in slices), self.size]
 
     async def _gather(self, node: Node, slices: tuple[Slice, ...]) -> CheckedSum | list[int]:
-        parts, failed = [], []
+        parts: list[SlicePart] = []
+        failed = []
         for wanted, came in zip(slices, await self._fetch_all(node, list(slices)), strict=True):
-            if came is not None and await self._accepts(node, wanted, came):
-                parts.append(came)
+            if came is not None and (part := await self._accepted(node, wanted, came, parts)) is not None:
+                parts.append(part)
             else:
                 failed.append(wanted.seat)
         if failed:
@@ -299,49 +310,84 @@ class Slicer:
 
     async def _gather_from(self, source: Peer, slices: tuple[Slice, ...]) -> CheckedSum | list[int]:
         """The same checks as in `_gather`, but no adder is blamed for a slice that another peer passes on."""
-        parts = []
+        parts: list[SlicePart] = []
         for wanted in slices:
-            part = None
+            proof = None
             with suppress(P2pflError), waiting_for_others():
                 part = await self._received(source, FetchSlice(wanted), wanted.place)
-            is_named = part is not None and await hash_of(part.entries) == wanted.hash
-            if part is None or not is_named or not await is_right(source.node, wanted, part):
+                if part is not None and await hash_of(part.entries) == wanted.hash:
+                    proof = await self._confirming(source.node, wanted, part, parts, source)
+            if proof is None or part is None:
                 return [wanted.seat]
-            parts.append(part)
+            parts.append(part._replace(proof=proof))
         return CheckedSum(parts)
 
-    async def _accepts(self, node: Node, wanted: Slice, part: SlicePart) -> bool:
-        """Check a slice of the sum, and name its adder if it is wrong."""
+    async def _accepted(self, node: Node, wanted: Slice, part: SlicePart, earlier: list[SlicePart]) -> SlicePart | None:
+        """A slice of the sum with its proof. None if it has none, and its adder is named if it is wrong."""
         adder = node.at(wanted.seat)
         if await hash_of(part.entries) != wanted.hash:
             if adder is not None:
                 adder.strike("its slice of the sum differs from the one that the leader names")
-            return False
-        if await is_right(node, wanted, part):
-            return True
+            return None
+        try:
+            async with asyncio.timeout(self.deadline_seconds or None):
+                proof = await self._confirming(node, wanted, part, earlier)
+        except (P2pflError, TimeoutError):
+            return None
+        if proof is not None:
+            return part._replace(proof=proof)
         self._faults[wanted.seat] = self._gathered
         name = node.name if wanted.seat == node.seat else adder and adder.name
         node.emit(SliceWrong(wanted.seat, name or f"seat {wanted.seat}"))
-        return False
+        return None
+
+    async def _confirming(
+        self, node: Node, wanted: Slice, part: SlicePart, earlier: list[SlicePart], source: Peer | None = None
+    ) -> SumProof | None:
+        """A proof that confirms a slice of the sum; None if even that of its adder, or of `source`, does not.
+
+        `earlier`: the slices of this sum that are checked. Raises a P2pflError if a proof is needed and does not come.
+        """
+        held = [part, *earlier[-1:], *(own for _, own in reversed(self._sums))]
+        known = next((each.proof for each in held if each.proof and each.proof.name == wanted.addends), None)
+        if known is not None and await known.confirms(wanted, part.entries):
+            return known
+        if source is None and wanted.seat == node.seat:
+            return None
+        with waiting_for_others():
+            proof = await self._proof_from(source or await self._linked(node, wanted.place), wanted)
+        is_right = proof.name == wanted.addends and proof.is_signed(node, known)
+        return proof if is_right and await proof.confirms(wanted, part.entries) else None
+
+    async def _proof_from(self, peer: Peer, wanted: Slice) -> SumProof:
+        """The proof that a peer has for a slice of the sum, unchecked."""
+        page = await self.ask(peer, FetchSlice(wanted, proof_from=0))
+        addends = page.addends
+        checksums: list[SignedChecksums] = list(page.checksums)
+        is_wanted = addends_hash(addends) == wanted.addends
+        while is_wanted and page.checksums and len(checksums) < len(addends):
+            page = await self.ask(peer, FetchSlice(wanted, proof_from=len(checksums)))
+            checksums += page.checksums
+        return SumProof(addends, checksums)
 
     # -- fetching ----------------------------------------------------------------------------------------------------
 
-    async def _fetch_all(self, node: Node, wanted: list[Slice]) -> list[SlicePart | None]:
+    async def _fetch_all(self, node: Node, wanted: list[Slice], cuts: tuple[int, ...] = ()) -> list[SlicePart | None]:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(self._fetch(node, each)) for each in wanted]
+            tasks = [group.create_task(self._fetch(node, each, cuts)) for each in wanted]
         return [task.result() for task in tasks]
 
-    async def _fetch(self, node: Node, wanted: Slice) -> SlicePart | None:
+    async def _fetch(self, node: Node, wanted: Slice, cuts: tuple[int, ...]) -> SlicePart | None:
         """A slice; None if it does not come, or is unusable."""
         with suppress(P2pflError, TimeoutError):
             if wanted.seat == node.seat:
-                return await self._early_part(wanted) or await self._kept(node, wanted)
+                return await self._early_part(wanted) or await self._kept(node, wanted, cuts)
             async with asyncio.timeout(self.deadline_seconds or None):
                 with waiting_for_others():
                     if (part := await self._early_part(wanted)) is not None:
                         return part
                     peer = await self._linked(node, wanted.place)
-                    return await self._received(peer, FetchSlice(wanted), wanted.place)
+                    return await self._received(peer, FetchSlice(wanted, cuts), wanted.place)
         return None
 
     async def _early_part(self, wanted: Slice) -> SlicePart | None:
@@ -375,8 +421,10 @@ class Slicer:
         if isinstance(reply, MaskedSlice):
             seconds -= min(seconds, max(0.0, reply.waited))
         entries = await offload(size if self._dtype == "f32" else 0, self._usable, reply.entries, place)
-        digest = reply.hash if isinstance(reply, MaskedSlice) else ""
-        return None if entries is None else SlicePart(entries, reply.checksums, reply.addends, digest, seconds)
+        if entries is None:
+            return None
+        part = SlicePart(entries, "", next(iter(reply.checksums), None), seconds=seconds)
+        return part._replace(hash=reply.hash, addends=reply.addends_hash) if isinstance(reply, MaskedSlice) else part
 
     def _usable(self, tensors: Tensors, place: SlicePlace) -> Vector | None:
         entries = unpacked(tensors, self._dtype, place.stop - place.start)
@@ -390,15 +438,18 @@ class Slicer:
 
     # -- giving ------------------------------------------------------------------------------------------------------
 
-    async def _kept(self, node: Node, wanted: Slice) -> SlicePart:
+    async def _kept(self, node: Node, wanted: Slice, cuts: tuple[int, ...]) -> SlicePart:
         """A slice of a sum, or one of the update. That is signed only now, since the leader has chosen its bounds."""
         for added, kept in self._sums:
             if added == wanted:
                 return kept
         update = self._update
-        if update is None or update.hash != wanted.hash or not 0 <= wanted.start < wanted.stop <= len(update.vector):
+        cuts = cuts or (wanted.start, wanted.stop)
+        if update is None or update.hash != wanted.hash or not 0 <= cuts[0] < cuts[-1] <= len(update.vector):
             raise RequestOutdated("this node does not have that slice")
-        if (part := await signed_part(node, update, wanted.start, wanted.stop)) is not None:
+        if (wanted.start, wanted.stop) not in pairwise(cuts):
+            raise RequestOutdated("this node's plan does not have that slice")
+        if (part := await signed_part(node, update, wanted, cuts)) is not None:
             return part
         if self._update is update:
             self.close_sum()
@@ -433,12 +484,17 @@ class Slicer:
     async def fetch_slice(self, request: FetchSlice, peer: Peer) -> PlainSlice | MaskedSlice:
         await self.peers.asker(peer)
         part = None if request.slice.seat == peer.node.seat else await self._gathered_part(request.slice)
-        part = part or await self._kept(peer.node, request.slice)  # it may be of an earlier sum, which had another size
+        # It may be of an earlier sum, which had another size.
+        part = part or await self._kept(peer.node, request.slice, request.cuts)
+        kind = PlainSlice if self._dtype == "f32" else MaskedSlice
+        if request.proof_from is not None:
+            if part.proof is None:
+                raise RequestOutdated("this node has no proof of that slice")
+            return kind(Tensors((), ()), part.proof.page(request.proof_from), part.proof.addends)
         entries = await offload(len(part.entries) if self._dtype == "f32" else 0, packed, part.entries, self._dtype)
         await self._await_followers(peer)
         await self._await_turn(peer)
-        kind = PlainSlice if self._dtype == "f32" else MaskedSlice
-        return kind(entries, part.checksums, part.addends)
+        return kind(entries, _checksums_of(part), [])
 
     @AwaitSlice.handler
     async def await_slice(self, request: AwaitSlice, peer: Peer) -> MaskedSlice:
@@ -449,7 +505,7 @@ class Slicer:
         part = await patiently(self._once_made(peer.node, request.session, request.place))
         waited = clock() - began
         await self._await_turn(peer)
-        return MaskedSlice(packed(part.entries, self._dtype), part.checksums, part.addends, part.hash, waited)
+        return MaskedSlice(packed(part.entries, self._dtype), _checksums_of(part), [], part.hash, waited, part.addends)
 
     @AddSlice.handler
     async def add_slice(self, request: AddSlice, peer: Peer) -> SliceAdded:

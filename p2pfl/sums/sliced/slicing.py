@@ -15,10 +15,10 @@ from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import waiting_for_others
-from p2pfl.sums.sliced.checksums import addends_hash
+from p2pfl.sums.sliced.checksums import MOST_SLICES, addends_hash
 from p2pfl.sums.sliced.messages import AddSlice, SliceAdded, SlicesAdded
 from p2pfl.sums.sliced.parts import id_at
-from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan
+from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan, cuts_of
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.vectors import Vector
 
@@ -63,7 +63,9 @@ class Slicing:
         garbled: set[tuple[int, int]] = set()  # owners and senders
         while addends:
             owners = sorted(self._owners(node, [each.seat for each in addends]) - unfit - self._slicer.broken)
-            asks = {each.seat: AddSlice(list(addends), each.start, each.stop) for each in self._cut(owners or [own])}
+            places = self._cut(owners or [own])
+            cuts = cuts_of(places)
+            asks = {each.seat: AddSlice(list(addends), each.start, each.stop, cuts) for each in places}
             answers = await self._ask(node, asks)
             missed = {
                 (owner, addend.seat)
@@ -116,6 +118,7 @@ class Slicing:
 
     def _cut(self, owners: Sequence[int]) -> tuple[SlicePlace, ...]:
         """The slices of the owners, without the empty ones."""
+        owners = owners[:MOST_SLICES]
         size, (*before, whole) = self._slicer.size, accumulate(self._shares.get(seat, 1.0) for seat in owners)
         cuts = pairwise((0, *(int(size * share / whole) // _ALIGNED * _ALIGNED for share in before), size))
         places = (SlicePlace(seat, *cut, is_sum=True) for seat, cut in zip(owners, cuts, strict=True))

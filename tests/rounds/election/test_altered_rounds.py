@@ -182,8 +182,9 @@ def test_the_masks_of_a_lost_member_follow_from_the_key_that_it_has_signed(monke
 
 @pytest.mark.parametrize("way", ["sliced"])
 def test_peers_get_the_slice_of_a_lost_owner_from_the_leader(monkeypatch, course):
-    async def only_to_the_leader(slicer, node, wanted):
-        return None if wanted.addends and wanted.seat == 3 and node.seat else await fetch(slicer, node, wanted)
+    async def only_to_the_leader(slicer, node, wanted, cuts):
+        is_withheld = wanted.addends and wanted.seat == 3 and node.seat
+        return None if is_withheld else await fetch(slicer, node, wanted, cuts)
 
     fetch = Slicer._fetch
     honest = course(4).run()

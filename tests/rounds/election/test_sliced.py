@@ -10,8 +10,10 @@ from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.group.agreement.replica import Replica, StateDiffers
 from p2pfl.node.events import AggregationFailed, PeerMisbehaved, RoundEnded, UpdateMissing
 from p2pfl.rounds.election import sliced
-from p2pfl.sums.sliced.checksums import addends_hash, checksum
+from p2pfl.sums.sliced import parts, slicer
+from p2pfl.sums.sliced.checksums import KeptUpdate, SignedChecksums, addends_hash, checksum, packed_cuts
 from p2pfl.sums.sliced.events import SliceWrong, UpdateDamaged
+from p2pfl.sums.sliced.parts import SumProof, signed_part
 from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import peers
 from tests.rounds.election.test_elected import EACH
@@ -162,8 +164,9 @@ def test_an_adder_cannot_make_the_checksums_fit_its_sum(monkeypatch, trick):
         answer = await add(self, node, replace(request, addends=request.addends[1:]))
         added, part = self._sums.pop()
         if trick == "changes a checksum":
-            zero = checksum(np.zeros_like(part.entries)), part.checksums[0][1]
-            part = part._replace(addends=request.addends, checksums=[zero, *part.checksums])
+            zero = SignedChecksums(packed_cuts((request.start, request.stop)), checksum(np.zeros_like(part.entries)))
+            zero = replace(zero, signature=part.proof.checksums[0].signature)
+            part = part._replace(proof=SumProof(request.addends, [zero, *part.proof.checksums]))
         self._sums.append((replace(added, addends=addends_hash(request.addends)), part))
         return replace(answer, seconds=[0.0, *answer.seconds])
 
@@ -171,6 +174,26 @@ def test_an_adder_cannot_make_the_checksums_fit_its_sum(monkeypatch, trick):
     run = peers(n=4, privacy="secagg", rounds=1).run()
     assert {event.seat for event in run.told(SliceWrong)} == {2}
     assert [event.participants for event in run.told(RoundEnded)] == [4]
+
+
+@both
+def test_no_adder_is_named_for_a_sender_that_gives_each_other_checksums(monkeypatch, privacy):
+    async def two_faced(node, update, wanted, cuts):
+        if node.seat == 2:
+            update = KeptUpdate(update.vector + wanted.start % 7, update.hash)
+        return await signed_part(node, update, wanted, cuts)
+
+    monkeypatch.setattr(slicer, "signed_part", two_faced)
+    monkeypatch.setattr(parts, "_CHECKSUMS_IN_A_PAGE", 1)
+    asked = []
+
+    async def note(*_):
+        asked.append(1)
+
+    spy(monkeypatch, Slicer, "_proof_from", note)
+    run = peers(n=4, privacy=privacy, rounds=1).run()
+    assert [event.participants for event in run.told(RoundEnded)] == [4]
+    assert asked and not run.told(SliceWrong)
 
 
 @both
@@ -196,8 +219,8 @@ def test_an_update_that_changes_in_its_senders_memory_is_left_out_and_no_adder_i
 def test_garbled_slices_cost_an_update_only_if_two_adders_get_them(monkeypatch, end, participants):
     fetch = Slicer._fetch
 
-    async def garble(self, node, wanted):
-        part = await fetch(self, node, wanted)
+    async def garble(self, node, wanted, cuts):
+        part = await fetch(self, node, wanted, cuts)
         is_hit = wanted.seat == 2 if end == "sender" else node.seat == 0
         return part._replace(entries=flipped(part.entries)) if is_hit and not wanted.addends else part
 

@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
 __all__ = [
     "ALL_RUNS", "OWN_RUN", "TRIAL", "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay",
     "Finishing", "Homebound", "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "OverSockets",
-    "Receiver", "Shareable", "Transport", "Tunnelling", "error_of_close",
+    "Receiver", "Shareable", "Simulated", "Transport", "Tunnelling", "error_of_close", "random_name",
 ]  # fmt: skip
 
 TRIAL = "trial"  # in the caps of a link that only tests an address, and carries no messages
@@ -271,6 +273,24 @@ class Shareable(Protocol):
 
     def for_guest(self) -> Transport:
         """A transport with the same identity, trust and limits, and caps of its own."""
+
+
+class Simulated(Protocol):
+    """A transport that has `in_process` set, because its network is simulated."""
+
+    circle: object
+
+    def start_time_ns(self) -> int:
+        """The time that a new node puts into its record."""
+
+    def running(self, name: str, stop: Callable[[], None]) -> AbstractContextManager[None]:
+        """Let the network find a node by its name. If it kills the node during the block, it calls `stop`."""
+
+
+def random_name(transport: Transport, size: int) -> str:
+    """A unique name of `size` bytes, as hexadecimal digits. Only on a simulated network can it follow from a seed."""
+    draw: Callable[[int], bytes] = getattr(transport, "draw", os.urandom)
+    return draw(size).hex()
 
 
 @runtime_checkable

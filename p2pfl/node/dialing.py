@@ -64,7 +64,7 @@ class Dialler:
     def __init__(self, node: Services) -> None:
         self._node = node
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._attempts: set[asyncio.Task[None]] = set()  # see `race`
+        self._attempts: dict[asyncio.Task[None], None] = {}  # see `race`; in order, so that simulations repeat
         self._over = self._paused = False
         self._addresses: dict[str, bool] = {}  # all wanted addresses, and whether each came from a peer
         self._owners: dict[str, str] = {}
@@ -77,7 +77,7 @@ class Dialler:
         self.elsewhere: set[str] = set()
         """The wanted addresses at which the latest dial has found a node of other runs."""
         self._suspended: Collection[str] = ()
-        self._pauses: set[asyncio.Timeout] = set()  # see `hurry`
+        self._pauses: dict[asyncio.Timeout, None] = {}  # see `hurry`
 
     @cached_property
     def _rng(self) -> random.Random:
@@ -125,8 +125,9 @@ class Dialler:
     def hurry(self) -> None:
         """Dial all addresses again at once that have not answered yet, because their nodes may have started."""
         now = asyncio.get_running_loop().time()
-        while self._pauses:
-            if not (pause := self._pauses.pop()).expired():
+        pauses, self._pauses = self._pauses, {}
+        for pause in pauses:
+            if not pause.expired():
                 pause.reschedule(now)
 
     async def dial_once(self, member: Member) -> None:
@@ -169,8 +170,8 @@ class Dialler:
             while (waiting or running) and not links and not self._over:
                 if waiting:
                     running.add(task := asyncio.create_task(attempt(waiting.pop(0))))
-                    self._attempts.add(task)
-                    task.add_done_callback(self._attempts.discard)
+                    self._attempts[task] = None
+                    task.add_done_callback(self._attempts.pop)
                 patience = _HEAD_START_SECONDS if waiting else None
                 _, running = await asyncio.wait(running, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -279,11 +280,11 @@ class Dialler:
         """Sleep, unless `hurry` is called."""
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as pause:
-                self._pauses.add(pause)
+                self._pauses[pause] = None
                 try:
                     await asyncio.sleep(seconds)
                 finally:
-                    self._pauses.discard(pause)
+                    self._pauses.pop(pause, None)
 
     def _failed(self, errors: dict[str, P2pflError], peer_id: str | None, backoff: Backoff, turn: int) -> float:
         """Report one of the errors, each in its turn. Gives the pause; infinite for this node's own address."""

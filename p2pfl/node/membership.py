@@ -264,6 +264,9 @@ class Membership:
         self._changed()
         self._spread((own.id,), None)
 
+    def meet(self, peer: Peer) -> None:
+        """Called by the node for each new link, before the greeting. Only a LazyMembership needs to know."""
+
     def greeting(self) -> Collection[str]:
         """The ids whose records a newly linked peer is sent: all that are signed, if signatures are required."""
         if self.is_open:
@@ -278,9 +281,10 @@ class Membership:
         """
         self._compare_clocks(roster.members, peer)
         news, forged = self._learn(roster.members, peer.id)
-        new = {member.id for member in news} | self._locate(roster, peer)
+        # a list, so that the order of the records does not depend on the hashes of their ids
+        new = [*(member.id for member in news), *sorted(self._locate(roster, peer))]
         if self.is_open:
-            new &= {self._own_id}
+            new = [peer_id for peer_id in new if peer_id == self._own_id]
         if new:
             # a peer with an outdated record of this node gets the current one
             self._spread(new, None if self._own_id in new else peer)
@@ -292,7 +296,7 @@ class Membership:
         if not peer.here:
             self._near.discard(peer.id)  # it runs on another host now
             return set()
-        found = {peer.id, *roster.near} & self._table.keys() - self._near
+        found = {peer_id for peer_id in (peer.id, *roster.near) if peer_id in self._table} - self._near
         self._near |= found
         if found:
             self._changed()  # their addresses can be dialled and stored now

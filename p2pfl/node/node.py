@@ -12,14 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast, runtime_ch
 
 from p2pfl.errors import ConfigError, LinkFault, UserError, require
 from p2pfl.forks import abandon
-from p2pfl.link.base import (
-    TRIAL,
-    DeafReceiver,
-    Link,
-    LinkStatistics,
-    OverSockets,
-    Transport,
-)
+from p2pfl.link.base import TRIAL, DeafReceiver, Link, LinkStatistics, OverSockets, Simulated, Transport
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import (
     Event,
@@ -35,6 +28,7 @@ from p2pfl.node.events import (
 from p2pfl.node.flow.home import Home
 from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.introductions import Introductions
+from p2pfl.node.lazy_membership import simulated_membership
 from p2pfl.node.membership import MAX_CHARACTERS, Member, Membership
 from p2pfl.node.membership_gossip import Gossip
 from p2pfl.node.naming import known_address
@@ -91,7 +85,7 @@ class Node:
     caller: Caller | None = None  # a simulated world enters one here
     is_port_pending = False  # set while the web application on which it is mounted starts, and so accepts no link
     _identity: FolderIdentity | None = None  # unless it was given a transport
-    _held: ExitStack | None = None  # the lock of that identity
+    _held: ExitStack | None = None  # the lock of that identity, or the entry in a simulated network
 
     def __init__(  # noqa: PLR0913 - options, each given by its name
         self,
@@ -135,7 +129,10 @@ class Node:
         self.dispatch = RelayDispatch(self.emit)
         if self._in_process:
             self.dispatch.private = ()
-        self.members = members or Membership(Member(self.id, name, (), seat))
+        self._is_killable = self._in_process and members is None  # a world gives a table, and ends tasks itself
+        if self._is_killable:
+            members = simulated_membership(self.transport, name, seat)
+        self.members = Membership(Member(self.id, name, (), seat)) if members is None else members
         self._roles: list[object] = []
         self._listen = address_tuple("listen", listen)
         self._dial = address_tuple("peers", peers)
@@ -156,8 +153,8 @@ class Node:
         self.watch_waits = self._waits.watch  # call it after a request, so that a long wait is reported
         self.observers = Observers()
         self._change = Change()
-        self._tasks: set[asyncio.Task[Any]] = set()  # tasks of the node itself
-        self._orphans: set[asyncio.Task[None]] = set()  # handlers whose link has ended
+        self._tasks: dict[asyncio.Task[Any], None] = {}  # of the node itself; in order, so that simulations repeat
+        self._orphans: dict[asyncio.Task[None], None] = {}  # handlers whose link has ended
         self._role_tasks, self._open = RoleTasks(), False
         self._stopping = asyncio.Event()
         self._end: asyncio.Task[None] | None = None
@@ -263,6 +260,9 @@ class Node:
         if self._identity is not None:
             self._held = ExitStack()
             self._identity.lock(self._held)
+        elif self._is_killable:
+            self._held = ExitStack()
+            self._held.enter_context(cast("Simulated", self.transport).running(self.members.own.name, self._die))
         self._open = True
         self.home.enter()
         self.transport.refused = lambda address, error: self.emit(PeerRefused(address, str(error)))
@@ -342,6 +342,15 @@ class Node:
             self._open = False
             self._stopping.set()
             self._end = asyncio.create_task(self._shut_down(), name=f"stop {self.name}")
+
+    def _die(self) -> None:
+        """Stop without time for handlers, because the simulated network has killed this node."""
+        for peer in self._peers:
+            for connection in peer.connections:
+                connection.cancel_handlers()
+        for task in self._orphans:
+            task.cancel()
+        self.begin_stop()
 
     async def _shut_down(self) -> None:
         connections = [connection for peer in self._peers for connection in peer.connections]
@@ -435,11 +444,10 @@ class Node:
         Raises LinkClosed if the node stops before that, and UserError if it was not entered.
         """
         self.home.check_entered("linked")
-        with self.waiting("links") as reword:
-            while len(peers := self.peers) < at_least:
-                reword(f"{at_least - len(peers)} more peers")
+        with self.waiting(lambda: f"{at_least - len(self.peers)} more peers"):
+            while len(self._peers) < at_least or len(self.peers) < at_least:  # the first spares a hub much sorting
                 await self.change()
-            return peers
+            return self.peers
 
     async def meet(self, seats: Iterable[int], at_least: int | None = None) -> list[Peer]:
         """Link to the nodes in these seats. Gives the linked ones in the order of the seats, once there are `at_least`.
@@ -589,6 +597,7 @@ class Node:
 
         A peer that returns may have been restarted.
         """
+        self.members.meet(peer)
         if not again:
             self.emit(PeerJoined(peer.id))
             self.notify_change()
@@ -609,15 +618,16 @@ class Node:
     def spawn(self, work: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
         """Run a task in the background. It is cancelled when the node ends."""
         task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
         return task
 
     def adopt(self, handlers: Collection[asyncio.Task[None]]) -> None:
         """Take over handlers whose link has ended. The node waits for them before it ends."""
-        self._orphans.update(handlers)
         for task in handlers:
-            task.add_done_callback(self._orphans.discard)
+            if task not in self._orphans:
+                self._orphans[task] = None
+                task.add_done_callback(self._orphans.pop)
 
     def __repr__(self) -> str:
         seat = "" if self.seat is None else f" seat {self.seat}"

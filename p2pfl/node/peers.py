@@ -55,6 +55,9 @@ class Peers:
     def __iter__(self) -> Iterator[Peer]:
         return iter(self._known.values())
 
+    def __len__(self) -> int:
+        return len(self._known)
+
     @property
     def linked(self) -> list[Peer]:
         """The linked peers, by seat, then by id."""

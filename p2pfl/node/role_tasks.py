@@ -13,7 +13,7 @@ class RoleTasks:
     """The running tasks of roles. `cancel` ends them without an error."""
 
     def __init__(self) -> None:
-        self._running: set[asyncio.Task[Any]] = set()
+        self._running: dict[asyncio.Task[Any], None] = {}  # in order, so that simulations repeat
 
     async def run(self, works: Mapping[str, Coroutine[Any, Any, object]]) -> None:
         """Run these until all have ended. The first error ends the others and is raised as it is."""
@@ -21,8 +21,8 @@ class RoleTasks:
             async with asyncio.TaskGroup() as group:
                 for name, work in works.items():
                     task = group.create_task(work, name=name)
-                    self._running.add(task)
-                    task.add_done_callback(self._running.discard)
+                    self._running[task] = None
+                    task.add_done_callback(self._running.pop)
             return
         except BaseExceptionGroup as errors:
             first, *others = errors.exceptions

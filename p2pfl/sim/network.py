@@ -1,12 +1,6 @@
-"""Models the delay of packets from the latency of each link and the bandwidth of each node, drawn from a seed.
+"""The network of a simulated course: draws each link's latency and each node's bandwidth from a seed.
 
-A packet uses the uplink of its sender and the downlink of its receiver. All links of a node share these two. A large
-packet (more than one record) waits for all packets that were sent earlier. A small packet (up to one record) waits for
-other small packets only, and later large packets wait for it. This matches sockets, where the records of several
-packets take turns. A transfer streams: its last byte arrives one latency after it was sent, or when the downlink has
-finished. While a slow sender leaves a downlink idle, other transfers use it.
-
-If a packet is cancelled before it has left, it still uses the uplink.
+`link/memory_delays.py` says how packets share that bandwidth.
 """
 
 from __future__ import annotations
@@ -15,21 +9,18 @@ import asyncio
 import hashlib
 import math
 from array import array
-from bisect import insort
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 from random import Random
 from weakref import ref
 
 from p2pfl.errors import require
-from p2pfl.link.memory import RECORD_OVERHEAD, MemoryLink
+from p2pfl.link.memory_delays import Pipe, passing_seconds
+from p2pfl.link.memory_link import MemoryLink
 from p2pfl.sim.draws import lognormal, uniform
-from p2pfl.wire.frame import MAX_RECORD
 
 __all__ = ["Losses", "Network", "NetworkSpec"]
 
-_RECORD = MAX_RECORD + RECORD_OVERHEAD  # bytes of the largest record
-_TOUCH = 1e-9  # seconds: busy periods that are this close are merged
 _PENDING = 3 * 4096  # numbers of the trace to hash at once
 
 
@@ -69,7 +60,7 @@ class Network:
         self.seed = seed
         self.pending: list[float] = []  # the part of the trace that is not hashed yet: link, bytes, seconds, link, ...
         self._coordinators = coordinators
-        self._pipes: dict[str, tuple[_Pipe, _Pipe]] = {}  # uplink and downlink of each node
+        self._pipes: dict[str, tuple[Pipe, Pipe]] = {}  # uplink and downlink of each node
         self.steady = not spec.jitter
         self._rng = Random()  # for jitter
         self._seeded = False  # the first call of `line` seeds it
@@ -96,7 +87,7 @@ class Network:
         """The latency of one packet with random jitter."""
         return latency * (1 + self.spec.jitter * self._rng.random())
 
-    def pipes(self, name: str) -> tuple[_Pipe, _Pipe]:
+    def pipes(self, name: str) -> tuple[Pipe, Pipe]:
         """The uplink and the downlink of a node."""
         if name not in self._pipes:
             spec = self.spec
@@ -105,7 +96,7 @@ class Network:
             else:
                 factor = lognormal(spec.bandwidth_spread, self.seed, "bandwidth", name)
                 up, down = spec.uplink_mbps * factor, spec.downlink_mbps * factor
-            self._pipes[name] = _Pipe(up), _Pipe(down)
+            self._pipes[name] = Pipe(up), Pipe(down)
         return self._pipes[name]
 
     def settle(self) -> None:
@@ -133,46 +124,6 @@ class Network:
         return self._trace.hexdigest()
 
 
-class _Pipe:
-    """The uplink or the downlink of one node."""
-
-    __slots__ = ("busy", "free_at", "seconds_per_byte")
-
-    def __init__(self, mbps: float) -> None:
-        self.seconds_per_byte = 8e-6 / mbps if mbps else 0.0
-        self.free_at = 0.0  # when all small packets have passed
-        self.busy: Sequence[tuple[float, float]] = ()  # the busy periods of large packets: disjoint, in order
-
-    def take(self, start: float, seconds: float, now: float) -> float:
-        """Add a large packet, which passes from `start` on while the pipe is idle. Returns the time when it is done."""
-        start = max(start, self.free_at)
-        if not seconds:
-            return start
-        if len(self.busy) == 1 and self.busy[0][0] <= start <= self.busy[0][1]:  # it joins the only queue, as is usual
-            done = self.busy[0][1] + seconds
-            self.busy = ((self.busy[0][0], done),)
-            return done
-        done = start + seconds
-        begin, end, apart = start, start, []
-        for since, until in self.busy:
-            if until < start - _TOUCH or since > done + _TOUCH:
-                if until > now:
-                    apart.append((since, until))
-                continue
-            if since < done:  # earlier packets come first
-                done += max(0.0, until - max(since, start))
-            begin, end = min(begin, since), max(end, until)
-        insort(apart, (begin, max(end, done)))
-        self.busy = apart
-        return done
-
-    def push(self, seconds: float, now: float) -> None:
-        """Add a small packet, which passes before the large ones. This delays large packets that are sent later."""
-        since, until = self.busy[-1]
-        if until > now:
-            self.busy = (*self.busy[:-1], (since, until + seconds))
-
-
 class _LinkDelay:
     """The delay function of one direction of a link."""
 
@@ -192,24 +143,13 @@ class _LinkDelay:
 
         This runs for every simulated message, so it must be fast.
         """
-        wire, up, down = self._wire, self._up, self._down
+        wire = self._wire
         pending = wire.pending
         pending += (self._key, size, now)
         if len(pending) >= _PENDING:
             wire.settle()
         latency = self._latency if wire.steady else wire.late(self._latency)
-        sending, receiving = size * up.seconds_per_byte, size * down.seconds_per_byte
-        if size > _RECORD:
-            left = up.take(now, sending, now)
-            taken = down.take(left - sending + latency, receiving, now)
-            return max(left + latency, taken) - now
-        up.free_at = left = (up.free_at if up.free_at > now else now) + sending
-        down.free_at = taken = (down.free_at if down.free_at > now else now) + receiving
-        if up.busy:
-            up.push(sending, now)
-        if down.busy:
-            down.push(receiving, now)
-        return (left if left > taken else taken) + latency - now
+        return passing_seconds(self._up, self._down, latency, size, now)
 
 
 class Losses:

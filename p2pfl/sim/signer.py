@@ -8,7 +8,7 @@ import re
 from dataclasses import dataclass, field
 from itertools import count
 
-from p2pfl.crypto.drg import random_stream
+from p2pfl.link.memory_secrets import seeded_bytes
 
 __all__ = ["SimulatedSigner"]
 
@@ -43,8 +43,7 @@ class SimulatedSigner:
 
     def draw(self, size: int) -> bytes:
         """Draw random bytes for secrets. They are equal in every run, so they protect nothing."""
-        seed = f"{self.life}/{self.peer_id}/{next(self._drawn)}".encode()
-        return random_stream(hashlib.blake2b(seed, digest_size=32, person=b"p2pfl-simulated").digest(), size)
+        return seeded_bytes(f"{self.life}/{self.peer_id}/{next(self._drawn)}", size)
 
 
 def _signature(peer_id: str, statement: bytes) -> str:

@@ -22,7 +22,7 @@ from p2pfl.errors import (
     PeerUnreachable,
     UntrustedPeer,
 )
-from p2pfl.link import memory
+from p2pfl.link import memory_link
 from p2pfl.link.base import Link
 from p2pfl.link.memory import CONNECT_SECONDS, MemoryLink, MemoryNetwork
 from p2pfl.wire.packet import Packet
@@ -233,7 +233,7 @@ async def test_channel_ids_differ_and_repeat_with_the_network() -> None:
 
 
 async def test_a_silent_end_does_not_hold_up_close(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "GOODBYE_SECONDS", 0.01)
+    monkeypatch.setattr(memory_link, "GOODBYE_SECONDS", 0.01)
     network = MemoryNetwork()
     near, far = await linked(network)
     inbox = Inbox()

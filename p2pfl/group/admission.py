@@ -133,7 +133,7 @@ class Admitter:
             await asyncio.wait((joining, winning))
         errors = [error for task in (joining, winning) if not task.cancelled() and (error := task.exception())]
         if founding.has_won:
-            return GroupSeat(chained_name(), FOUNDER, self._node.id)
+            return GroupSeat(chained_name(self._node.transport), FOUNDER, self._node.id)
         if errors:
             raise errors[0]
         founding.retire()

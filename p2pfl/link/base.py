@@ -287,7 +287,7 @@ class Simulated(Protocol):
         """Let the network find a node by its name. If it kills the node during the block, it calls `stop`."""
 
 
-def random_name(transport: Transport, size: int) -> str:
+def random_name(transport: Transport | None, size: int) -> str:
     """A unique name of `size` bytes, as hexadecimal digits. Only on a simulated network can it follow from a seed."""
     draw: Callable[[int], bytes] = getattr(transport, "draw", os.urandom)
     return draw(size).hex()

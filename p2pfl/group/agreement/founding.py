@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import secrets
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from p2pfl.group.agreement.founder_vote import Bid, FounderVote, VoterStance
 from p2pfl.group.agreement.host_list import HostList
 from p2pfl.group.agreement.settings import disagreement
 from p2pfl.journal.disk import Disk
+from p2pfl.link.base import random_name
 from p2pfl.node.events import Trouble
 from p2pfl.node.peer import Peer
 from p2pfl.text import joined
@@ -93,7 +93,8 @@ class Founding:
         self._is_unanimous = is_unanimous
         self._elsewhere: set[str] = set()  # the ids of the hosts that have last named another run
         self._stored = _stored_promise(disk, self.file_name(hosts), remedy)
-        self._vote = FounderVote(self._node.id, secrets.token_hex(8), self._stored, is_unanimous=is_unanimous)
+        process = random_name(self._node.transport, 8)
+        self._vote = FounderVote(self._node.id, process, self._stored, is_unanimous=is_unanimous)
         self._shown = self._vote.stance  # the last stance whose promise is on the disk
         self._told: dict[str, VoterStance] = {}  # by the id of a linked host
         self._settings_of: dict[str, dict[str, str]] = {}  # the same

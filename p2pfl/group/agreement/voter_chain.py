@@ -8,7 +8,6 @@ leads from every earlier set to the present one, and a peer that comes and goes 
 from __future__ import annotations
 
 import re
-import secrets
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -17,6 +16,7 @@ import msgspec
 from p2pfl.group.agreement.quorums import Verify, is_certified, majority
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
+from p2pfl.link.base import Transport, random_name
 
 __all__ = ["VoterChain", "VoterChange", "chained_name"]
 
@@ -25,9 +25,9 @@ _NAME_BYTES = 9  # releases without a chain drew 8
 _CHAINED = re.compile(r"[0-9a-f]{18}\b")
 
 
-def chained_name() -> str:
+def chained_name(transport: Transport | None = None) -> str:
     """A random name for a run, which says that its chain begins with the founder. No member can then deny that."""
-    return secrets.token_hex(_NAME_BYTES)
+    return random_name(transport, _NAME_BYTES)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,11 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from p2pfl.errors import UserError
+from p2pfl.group.last_loop import LastLoop
+from p2pfl.group.loop_settings import LoopSettings
 from p2pfl.group.member import GroupMember, become_member
 from p2pfl.group.program import LastResult, Program, TreeCall
-from p2pfl.group.rounds import GroupRounds, LastLoop
+from p2pfl.group.rounds import GroupRounds
 from p2pfl.group.site import GroupOptions, GroupSite, open_site
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
@@ -60,7 +62,7 @@ class GroupStay(Protocol):
 
     async def call(self, asked: TreeCall[TreeT]) -> TreeT: ...
 
-    def rounds(self, model: TreeT, count: int, momentum: float) -> GroupRounds[TreeT]: ...
+    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]: ...
 
     async def finish(self) -> None: ...
 
@@ -145,8 +147,8 @@ class GroupEntry:
         program = await self.admitted()
         return await program.call(asked, partial(FlatTree.of, asked.tree))
 
-    def rounds(self, model: TreeT, count: int, momentum: float) -> GroupRounds[TreeT]:
-        return GroupRounds(self._begin_rounds, model, count, momentum)
+    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
+        return GroupRounds(self._begin_rounds, model, settings)
 
     async def _begin_rounds(self, rounds: GroupRounds[Any]) -> Program:
         program = await self.admitted()
@@ -196,6 +198,7 @@ class GroupEntry:
             program = self.program
             if program is None or not self.site.node.is_running:
                 return
+            await program.await_background()  # the end of its loop has cancelled it
             if error is None or issubclass(error, Exception):
                 await program.member.finish_founding()
             if error is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -10,8 +10,8 @@ from typing import Any, Self, TypeVar
 from p2pfl.errors import UserError
 from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread, calling_line
-from p2pfl.group.calls.identity import Operation
 from p2pfl.group.entry import GroupEntry, GroupStay
+from p2pfl.group.loop_settings import LoopSettings, checked_bits
 from p2pfl.group.program import TreeCall, checked_name, checked_weight
 from p2pfl.group.rank_entry import RankEntry, ranks_of
 from p2pfl.group.rounds import GroupRounds
@@ -133,15 +133,21 @@ class Group:
         """Wait until this node is a member, as every call does. Only a group that was entered at once needs that."""
         await self._open_entry().ready()
 
-    def rounds(self, model: TreeT, count: int, *, momentum: float = 0) -> GroupRounds[TreeT]:
+    def rounds(
+        self, model: TreeT, count: int, *, momentum: float = 0, bits: int = 32, overlap: bool = False
+    ) -> GroupRounds[TreeT]:
         """The rounds of a model, until the group has made `count`. Each begins with the common state.
 
         `model`: a torch module, whose frozen parameters stay at home; or a tree, which `round.state` then holds. The
         first weights are one member's, and travel without a mask. `momentum`: Nesterov's, on the mean change.
 
+        `bits`: for each entry of a change; see `average`. `overlap`: each round but the last averages a quarter of the
+        model, while the next round trains. The members then have one model only when the loop has ended.
+
         The loop raises InvalidTree if the run has another model.
         """
-        return self._open_entry().rounds(model, count, momentum)
+        entry = self._open_entry()
+        return entry.rounds(model, LoopSettings.checked(count, momentum, self._checked_bits(bits), overlap=overlap))
 
     async def finish(self) -> None:
         """End the loop of rounds for all members, after this member's present round."""
@@ -152,27 +158,36 @@ class Group:
 
         Raises InvalidTree if the tree differs from the others' in its names, shapes or types.
         """
-        return await self._call("start_from", tree, 1, name, calling_line())
+        return await self._call(TreeCall("start_from", tree, 1, name, calling_line()))
 
-    async def average(self, tree: TreeT, weight: float = 1, *, name: str = "") -> TreeT:
+    async def average(self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
         """The weighted mean over the members that take part in this step. Integers are rounded.
 
         With `weight=0`, this member adds nothing. `name` tells calls with trees of the same shapes apart, outside of
         `rounds`. If this member has missed the step, it gets the latest result of this call; see `counted`.
 
+        `bits`: 16, or 8 down to 4, sends fewer bytes if the call has a last result. The change since that result then
+        gets noise without a bias. Running statistics and small tensors stay precise. All members must pass the same.
+
         Raises InvalidTree if the tree differs from the others', or has a number that is not finite; the others then go
         on. Raises TooFewMembers if the others have left. Raises SumLost if too many members die while the masks come
         off. Do not pass the same values again then: the difference between two sums could show one member's.
         """
-        return await self._call("average", tree, weight, name, calling_line())
+        return await self._call(TreeCall("average", tree, weight, name, calling_line(), bits))
 
     async def sum(self, tree: TreeT, *, name: str = "") -> TreeT:
         """The sum over the members that take part in this step. Integers are exact. See `average`."""
-        return await self._call("sum", tree, 1, name, calling_line())
+        return await self._call(TreeCall("sum", tree, 1, name, calling_line()))
 
-    async def _call(self, operation: Operation, tree: TreeT, weight: float, name: str, line: Hashable) -> TreeT:
+    async def _call(self, asked: TreeCall[TreeT]) -> TreeT:
         entry = self._open_entry()
-        return await entry.call(TreeCall(operation, tree, checked_weight(weight), checked_name("name", name), line))
+        weight = checked_weight(asked.weight)
+        name = checked_name("name", asked.name)
+        return await entry.call(asked._replace(weight=weight, name=name, bits=self._checked_bits(asked.bits)))
+
+    def _checked_bits(self, bits: int) -> int:
+        hosts = len(set(self._options.peers) - set(self._options.gone))
+        return checked_bits(bits, hosts, is_masked=self._options.masked)
 
     # -- what a member knows -----------------------------------------------------------------------------------------
 
@@ -304,8 +319,11 @@ class BlockingGroup:
         self._group = group
         self._thread = thread
 
-    def rounds(self, model: TreeT, count: int, *, momentum: float = 0) -> BlockingRounds[TreeT]:
-        return BlockingRounds(self._group.rounds(model, count, momentum=momentum), self._thread)
+    def rounds(
+        self, model: TreeT, count: int, *, momentum: float = 0, bits: int = 32, overlap: bool = False
+    ) -> BlockingRounds[TreeT]:
+        rounds = self._group.rounds(model, count, momentum=momentum, bits=bits, overlap=overlap)
+        return BlockingRounds(rounds, self._thread)
 
     def ready(self) -> None:
         self._thread.run(self._group.ready())
@@ -314,16 +332,16 @@ class BlockingGroup:
         self._thread.run(self._group.finish())
 
     def start_from(self, tree: TreeT, *, name: str = "") -> TreeT:
-        return self._call("start_from", tree, 1, name, calling_line())
+        return self._call(TreeCall("start_from", tree, 1, name, calling_line()))
 
-    def average(self, tree: TreeT, weight: float = 1, *, name: str = "") -> TreeT:
-        return self._call("average", tree, weight, name, calling_line())
+    def average(self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
+        return self._call(TreeCall("average", tree, weight, name, calling_line(), bits))
 
     def sum(self, tree: TreeT, *, name: str = "") -> TreeT:
-        return self._call("sum", tree, 1, name, calling_line())
+        return self._call(TreeCall("sum", tree, 1, name, calling_line()))
 
-    def _call(self, operation: Operation, tree: TreeT, weight: float, name: str, line: tuple[str, int, int]) -> TreeT:
-        return self._thread.run(self._group._call(operation, tree, weight, name, line))
+    def _call(self, asked: TreeCall[TreeT]) -> TreeT:
+        return self._thread.run(self._group._call(asked))
 
     @property
     def node(self) -> Node:

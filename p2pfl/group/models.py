@@ -6,7 +6,6 @@ Loading this module loads neither torch nor JAX. A model can have their types on
 from __future__ import annotations
 
 import hashlib
-import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any, Protocol
@@ -15,13 +14,11 @@ import numpy as np
 
 from p2pfl.errors import InvalidTree
 from p2pfl.sums.trees.flat import FlatTree, write_leaf
-from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.layout import TreeLayout, named_statistics
 from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.wire.arrays import bytes_of
 
 __all__ = ["SharedModel", "frozen_digest", "shared_model"]
-
-_STATISTIC = re.compile(r"(^|\.)(batch_stats\.|running_mean$|running_var$)")  # as Flax and torch name them
 
 
 class SharedModel(Protocol):
@@ -127,7 +124,7 @@ class _Tree:
         return self.state
 
     def statistics(self, layout: TreeLayout) -> tuple[int, ...]:
-        return tuple(number for number, leaf in enumerate(layout.leaves) if _STATISTIC.search(leaf.name))
+        return named_statistics(layout)
 
     def frozen(self) -> dict[str, Any]:
         return {}

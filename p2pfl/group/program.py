@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -22,6 +22,7 @@ from p2pfl.group.member import GroupMember
 from p2pfl.group.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
 from p2pfl.group.status.absences import Excuse
 from p2pfl.offload import offload
+from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, values_of
 from p2pfl.sums.trees.values import TreeAddend, check_values, has_infinity
@@ -46,6 +47,7 @@ class TreeCall(NamedTuple, Generic[TreeT]):
     name: str
     line: Hashable
     """Stands for the place in the source that makes the call."""
+    bits: int = WIDE_BITS
 
 
 class LastResult(NamedTuple):
@@ -67,6 +69,8 @@ class Program:
         self.last: LastResult | None = None
         self.ended_loops: dict[int, LoopEnd] = {}
         """See `ProgramEnd.loops`."""
+        self.background: asyncio.Task[Any] | None = None
+        """Makes a call beside the training. The next call waits for it."""
         self._node = member.node
         self._caller = member.caller
         self._is_calling = False
@@ -94,11 +98,14 @@ class Program:
 
     async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
         """`read`: copies the call's tree, or raises InvalidTree."""
-        operation, _, weight, name, line = asked
+        operation, _, weight, name, line, bits = asked
+        if self.background is not None and not self.background.done():
+            read = _read_at_once(read)
+            await self.await_background()
         is_in_round = self.position.round != NO_ROUND
         with self.turn(), self._counted(name) if is_in_round else self._counted_start(operation, name) as repeat:
             form, addend = await self.copy(read, weight)
-            identity = CallId(operation, form.layout.digest, name, self.position, repeat)
+            identity = CallId(operation, form.layout.digest, name, self.position, repeat, bits)
             call = GroupCall(identity, form.layout, addend, is_watching=not weight)
             del addend  # the call frees it as soon as it can
             call.is_ambiguous = not name and not is_in_round and self._is_ambiguous(identity, line)
@@ -108,6 +115,10 @@ class Program:
                 await self._compare_with_start(identity, form.layout, result)
                 self._hand_over(call, form, result)  # no wait follows, so a cancelled call has got nothing
         return form.assembled(leaves)
+
+    async def await_background(self) -> None:
+        if self.background is not None and not self.background.done():
+            await asyncio.wait([self.background])
 
     async def ask(self, call: GroupCall, form: FlatTree[Any] | None = None) -> StepResult:
         """Make a call whose result the caller reads by itself. Call it within `turn`."""
@@ -261,6 +272,13 @@ class Program:
             self._missed = 0 if self.last.is_counted else self._missed + 1
             if self._missed in _MISSES_TO_TELL:
                 self._node.emit(StepsMissed(self._missed))
+
+
+def _read_at_once(read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:
+    """Copy a tree before its call waits. An invalid one fails again in the call's turn, so the others hear of it."""
+    with suppress(InvalidTree):
+        return [read()].pop
+    return read
 
 
 def _norm(layout: TreeLayout, content: Vector) -> float:

@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from p2pfl.errors import RankLost, UserError
 from p2pfl.group.entry import GroupEntry
+from p2pfl.group.last_loop import LastLoop
+from p2pfl.group.loop_settings import LoopSettings
 from p2pfl.group.program import TreeCall
 from p2pfl.group.rank_rounds import RankRounds
 from p2pfl.group.rank_trees import SplitTree
 from p2pfl.group.rank_voice import SiteVoice, seen_through
-from p2pfl.group.rounds import GroupRounds, LastLoop
+from p2pfl.group.rounds import GroupRounds
 from p2pfl.group.site import GroupOptions
 from p2pfl.node.node import Node
 from p2pfl.sums.vectors import Vector
@@ -129,8 +131,8 @@ class RankEntry:
         rebuilt: TreeT = tree.form.rebuilt(share)
         return rebuilt
 
-    def rounds(self, model: TreeT, count: int, momentum: float) -> GroupRounds[TreeT]:
-        return RankRounds(self._voice, self._loop, model, count, momentum)
+    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
+        return RankRounds(self._voice, self._loop, model, settings)
 
     async def finish(self) -> None:
         await self._loop.finish()

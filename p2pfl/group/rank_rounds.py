@@ -7,14 +7,15 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from p2pfl.errors import UserError
-from p2pfl.group.calls.results import StepResult
 from p2pfl.group.entry import GroupEntry
+from p2pfl.group.last_loop import LastLoop
+from p2pfl.group.loop_settings import LoopSettings
 from p2pfl.group.models import frozen_digest
 from p2pfl.group.notices import RanksDiffer
 from p2pfl.group.program import Program
 from p2pfl.group.rank_trees import SplitTree
 from p2pfl.group.rank_voice import SiteVoice
-from p2pfl.group.rounds import GroupRound, GroupRounds, LastLoop
+from p2pfl.group.rounds import GroupRound, GroupRounds
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
@@ -31,15 +32,14 @@ class RankRounds(GroupRounds[ModelT]):
     stuck in a collective of the program.
     """
 
-    def __init__(self, voice: SiteVoice, loops: LastLoop, model: ModelT, count: int, momentum: float) -> None:
-        super().__init__(self._admitted, model, count, momentum)
+    def __init__(self, voice: SiteVoice, loops: LastLoop, model: ModelT, settings: LoopSettings) -> None:
+        super().__init__(self._admitted, model, settings)
         self._voice = voice
         self._loops = loops
         self._speaker: GroupEntry
         self._tree: SplitTree  # the model as it was read last
         self._frozen = ""
-        self._wanted: Vector | None = None  # the speaker's loop has put it into the model
-        self._wants_common = False  # and not this site's own weights, as after a lost mean
+        self._wanted: Vector | None = None  # the speaker's loop has put it into the model, during the present call
         self._given_out: Vector | None = None  # the speaker's common state, of which all have their shares
         self._share: tuple[FlatTree[Any], Vector] | None = None
         self._has_told_of_copies = False
@@ -122,21 +122,29 @@ class RankRounds(GroupRounds[ModelT]):
 
         async def speak(speaker: GroupEntry) -> list[Any]:
             self._speaker = speaker
+            self._wanted = None
             result = await work()
-            return [result, self._wanted is self._given_out, self._wants_common]
+            common = self._taken.content
+            return [result, common is not self._given_out, self._wanted is not None, self._wanted is common]
 
         try:
-            result, is_known, is_common = await self._voice.spoken(call, speak, weight)
+            result, is_common_new, is_put, wants_common = await self._voice.spoken(call, speak, weight)
         finally:
             self._tree.release()
-        share = self._share
-        if not is_known or share is None:
-            share = self._tree.form, await asyncio.to_thread(self._tree.scatter, call, self._wanted)
-        if is_common:
-            self._given_out = self._wanted
-            self._voice.last = self._share = share
-        self._model.load(*share)
+        if is_common_new or self._share is None:
+            common = self._taken.content if self._voice.ranks.speaks else None
+            self._voice.last = self._share = await self._scattered(call, common)
+            self._given_out = common
+        if wants_common:
+            self._voice.last = self._share
+            self._model.load(*self._share)
+        elif is_put:  # after a lost mean, or with a fragment of the common state
+            self._model.load(*await self._scattered(call, self._wanted))
+        self._wanted = None
         return result
+
+    async def _scattered(self, call: str, content: Vector | None) -> tuple[FlatTree[Any], Vector]:
+        return self._tree.form, await asyncio.to_thread(self._tree.scatter, call, content)
 
     # -- on the speaker ----------------------------------------------------------------------------------------------
 
@@ -152,8 +160,3 @@ class RankRounds(GroupRounds[ModelT]):
 
     def _put(self, content: Vector) -> None:
         self._wanted = content
-        self._wants_common = False
-
-    def _load(self, common: StepResult) -> None:
-        super()._load(common)
-        self._wants_common = True

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
@@ -13,20 +12,22 @@ from typing import Any, Generic, TypeVar
 import msgspec
 import numpy as np
 
-from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError, require
+from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
+from p2pfl.group.loop_settings import LoopSettings
 from p2pfl.group.models import frozen_digest, shared_model
 from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded, ZeroUpdate
+from p2pfl.group.overlap import TravellingMean
 from p2pfl.group.program import Program, checked_weight
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.layout import chunks_of
+from p2pfl.sums.trees.fragments import has_fragments
+from p2pfl.sums.trees.layout import TreeLayout, chunks_of
 from p2pfl.sums.vectors import Vector, hash_of
 
-__all__ = ["GroupRound", "GroupRounds", "LastLoop"]
+__all__ = ["GroupRound", "GroupRounds"]
 
-log = logging.getLogger("p2pfl.events")
 ModelT = TypeVar("ModelT")
 
 
@@ -37,7 +38,7 @@ class GroupRound(Generic[ModelT]):
         self.number = number
         """Counts the group's rounds from 0. It jumps after missed rounds, and repeats if the mean of one is lost."""
         self.counted = False
-        """Whether this member's change is in the mean that `average` has loaded."""
+        """Whether this member's change is in the mean that `average` has loaded, with `overlap` the round before's."""
         self._rounds = rounds
 
     @property
@@ -53,6 +54,8 @@ class GroupRound(Generic[ModelT]):
         """Average the members' changes since the round began, and load the new common state.
 
         With `weight=0`, this member adds nothing. Raises InvalidTree for a number that is not finite.
+
+        With `overlap`, it loads the fragment of the round before, and this round's leaves when the next round begins.
         """
         self.counted = await self._rounds.average(self, checked_weight(weight))
 
@@ -64,17 +67,14 @@ class GroupRounds(Generic[ModelT]):
     """The rounds of one model, for `async for`. When the loop ends, the model has the last common state."""
 
     def __init__(
-        self, begin: Callable[[GroupRounds[Any]], Awaitable[Program]], model: ModelT, count: int, momentum: float
+        self, begin: Callable[[GroupRounds[Any]], Awaitable[Program]], model: ModelT, settings: LoopSettings
     ) -> None:
-        """`begin`: is called before the first round. Raises ConfigError."""
-        is_count = isinstance(count, int | np.integer) and count >= 0
-        require(is_count, f"count is {count!r}; it must be a whole number of rounds, as in rounds(model, 100)")
-        require(0 <= momentum < 1, f"momentum is {momentum}; it must be at least 0 and below 1")
+        """`begin`: is called before the first round."""
         self._begin = begin
         self._given = model
         self._model = shared_model(model)
-        self._count = int(count)
-        self._momentum = float(momentum)
+        self._settings = settings
+        self._count = settings.count
         self._program: Program
         self._form: FlatTree[Any] | None = None  # once the loop has its common state
         self._stage: int | None = None  # once it has begun
@@ -86,6 +86,9 @@ class GroupRounds(Generic[ModelT]):
         self._unsent: Vector | None = None  # this member's weights, if the mean of this round is lost
         self._has_told_of_zero = False
         self._trainings = 0  # that are in the model beyond its common state, and whose means were lost
+        self._taken: StepResult  # the common state that the model has got last, whole or in its newest fragment
+        self._due: GroupCall | None = None  # with overlap, the mean of this round, until the next round begins
+        self._travelling: TravellingMean | None = None  # that of the round before
 
     @property
     def state(self) -> ModelT:
@@ -121,6 +124,11 @@ class GroupRounds(Generic[ModelT]):
                 f"round {self._round.number} has ended without round.average(); call it in each round, with weight=0 "
                 "to add nothing"
             )
+        if self._travelling is not None:  # the program has cancelled `round.average`
+            await self._program.await_background()
+            self._drop_travelling()
+        if self._due is not None and (following := await self._send(self._due)) is not None:
+            return self._new_round(following)
         number = await self._next_number()
         if number is None:
             self.close()
@@ -136,6 +144,9 @@ class GroupRounds(Generic[ModelT]):
             self._load(self._common)
             self._trainings = 0
         self._program.move_to(self._position.stage, number)
+        return self._new_round(number)
+
+    def _new_round(self, number: int) -> GroupRound[ModelT]:
         self._round = GroupRound(self, number)
         self._has_averaged = False
         self._unsent = None
@@ -145,19 +156,20 @@ class GroupRounds(Generic[ModelT]):
     async def _open(self) -> None:
         """Get the common state. In a new loop, that is the model of the member with the lowest seat."""
         self._program = program = await self._begin(self)
+        await program.await_background()
         with program.turn():
             self._stage = program.position.stage + 1
             program.move_to(self._stage)
             program.member.program.begin_loop(self._stage, self._count)
             form, addend = await program.copy(self._flat, 1.0)
             frozen = await asyncio.to_thread(self._frozen_digest)
-            statistics = self._model.statistics(form.layout) if self._momentum else ()
-            terms = LoopTerms(self._momentum, statistics, frozen)
+            terms = LoopTerms(self._settings.momentum, self._model.statistics(form.layout), frozen)
             name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
             identity = CallId("rounds", form.layout.digest, name, self._position)
             own = await hash_of(addend.content)
             common = await program.ask(GroupCall(identity, form.layout, addend, terms=terms), form)
         self._form = form
+        self._taken = common
         finish = self._loop.finish
         is_outdated = finish is not None and (self._count > finish.count or common.rounds > finish.rounds)
         program.history.outdated_finish = finish if is_outdated else None
@@ -189,11 +201,13 @@ class GroupRounds(Generic[ModelT]):
 
     @property
     def _is_over(self) -> bool:
-        common = self._common
-        history = self._program.history
-        finish = history.finish_of(common)
-        end = self._count if finish is None else min(self._count, finish.rounds)
-        return history.is_loop_abandoned or common.rounds >= end
+        return self._program.history.is_loop_abandoned or self._common.rounds >= self._end
+
+    @property
+    def _end(self) -> int:
+        """The number of rounds after which the loop ends."""
+        finish = self._program.history.finish_of(self._common)
+        return self._count if finish is None else min(self._count, finish.rounds)
 
     @property
     def _former_end(self) -> LoopEnd | None:
@@ -235,7 +249,11 @@ class GroupRounds(Generic[ModelT]):
         self._program.member.program.has_ended_loop = True
         if not self._program.history.is_loop_abandoned:
             self._program.ended_loops[self._stage] = LoopEnd(self._common.rounds, self._count)
-        self._load(self._common)
+        self._due = None
+        if self._drop_travelling():  # it may have reached some members, and not yet others that leave at the same line
+            self._load(self._taken)
+        else:
+            self._load(self._common)
 
     def _note_cancellation(self) -> None:
         self._was_cancelled = self._task is not None and self._task.cancelling() > 0
@@ -271,45 +289,58 @@ class GroupRounds(Generic[ModelT]):
         if round is not self._round or self._is_closed or self._has_averaged:
             raise UserError(f"round {round.number} is over; call round.average() once in each round")
         program = self._program
+        read = self._flat
+        if (arrived := self._travelling) is not None:
+            self._has_averaged = True
+            read = await self._receive(arrived)
+        if self._is_overlapped:
+            with program.turn():
+                self._has_averaged = True
+                self._due = await self._mean_call(read, weight, is_overlapped=True)
+            return arrived is not None and arrived.is_counted
         with program.turn(), program.taking_place():
             self._has_averaged = True
-            call, form = await self._mean_call(weight)
-            try:
-                common = await program.ask(call, form)
-            except SumLost:
+            call = await self._mean_call(read, weight, is_overlapped=False)
+            if (common := await self._mean(call)) is None:
                 self._unsent = self._flat().content
                 program.history.is_mean_lost = True
-                program.member.node.emit(MeanLost(round.number))
-                common = self._common
-            except TooFewMembers:
-                program.history.is_loop_abandoned = True
-                common = self._common
         if not self._is_closed:
-            self._load(common)
-        return self._unsent is None and call.is_in(common, program.member.node.seat)
+            self._load(common or self._common)
+        return common is not None and call.is_in(common, program.member.node.seat)
 
-    async def _mean_call(self, weight: float) -> tuple[GroupCall, FlatTree[Any]]:
+    async def _mean(self, call: GroupCall) -> StepResult | None:
+        """The common state after a round's mean; None if that is lost. Call it within the program's turn."""
+        try:
+            return await self._program.ask(call, self._known_form)
+        except SumLost:
+            self._program.member.node.emit(MeanLost(call.id.position.round))
+            return None
+        except TooFewMembers:
+            self._program.history.is_loop_abandoned = True
+            return self._common
+
+    async def _mean_call(self, read: Callable[[], FlatTree[Any]], weight: float, *, is_overlapped: bool) -> GroupCall:
         position = self._program.position
-        form, addend = await self._program.copy(self._flat, weight)
-        if form.layout.digest != self._known_form.layout.digest:
-            difference = form.layout.difference(self._known_form.layout, "at the start of the loop")
+        form, addend = await self._program.copy(read, weight)
+        if form.layout.digest != self._layout.digest:
+            difference = form.layout.difference(self._layout, "at the start of the loop")
             raise InvalidTree(f"{difference}; start with the tensors and types that training gives, in a new run")
         if weight and not self._has_told_of_zero and self._is_unchanged(addend.content):
             self._has_told_of_zero = True
             self._program.member.node.emit(ZeroUpdate(position.round))
         basis = f"{self._loop.origin} {position.stage} {position.round} {self._trainings}"
-        call = GroupCall(
-            CallId("round.average", form.layout.digest, position=position),
+        bits = self._settings.bits
+        return GroupCall(
+            CallId("round.average", form.layout.digest, position=position, bits=bits, is_overlapped=is_overlapped),
             form.layout,
             addend,
             basis=hashlib.blake2b(basis.encode(), digest_size=8).hexdigest(),
             is_watching=not weight,
         )
-        return call, form
 
     def _is_unchanged(self, content: Vector) -> bool:
         """Whether all trained leaves are those of the common state. After a training, the first chunk tells."""
-        layout = self._known_form.layout
+        layout = self._layout
         statistics = set(self._model.statistics(layout))
         leaves = zip(layout.views(content), layout.views(self._common.content), strict=True)
         trained = [(own, common) for at, ((_, own), (_, common)) in enumerate(leaves) if at not in statistics]
@@ -320,11 +351,62 @@ class GroupRounds(Generic[ModelT]):
         """See `Group.finish`."""
         if self._form is None:
             raise UserError("finish ends a loop of rounds, and none has begun; call it within group.rounds")
+        await self._program.await_background()
         last = LoopEnd(self._common.rounds, self._count)
         if self._round is not None and not self._is_closed:
             last = replace(last, rounds=self._round.number + 1)
         with self._program.turn():
             await self._program.ask(GroupCall(CallId("finish", position=self._position), finish=last))
+
+    # -- overlap -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_overlapped(self) -> bool:
+        """Whether this round's mean waits for the next round. The last one adds all, and so does one that is late."""
+        number = self._program.position.round
+        is_in_step = number == self._common.rounds and not self._is_over
+        return self._settings.overlap and is_in_step and number + 1 < self._count and has_fragments(self._layout)
+
+    async def _send(self, due: GroupCall) -> int | None:
+        """Make the mean of a round as its last call. Returns the next round, if the model goes into it as it is."""
+        program = self._program
+        self._due = None
+        due.id = replace(due.id, position=program.position)
+        number = program.position.round
+        if number == self._common.rounds and number + 1 < self._end and not self._is_over:
+            self._travelling = TravellingMean(program, due, self._mean)
+            return number + 1
+        with program.turn():
+            if await self._mean(due) is not None:
+                return None
+        self._trainings += 1
+        program.move_to(self._position.stage, number)
+        return number
+
+    async def _receive(self, travelling: TravellingMean) -> Callable[[], FlatTree[Any]]:
+        """Wait for the mean of the round before, and load its fragment. Returns a way to read the model, once."""
+        await self._program.await_background()
+        if self._is_closed:
+            raise UserError("the loop of rounds has ended during round.average(); await it within the loop")
+        self._travelling = None
+        if (common := travelling.result()) is None:
+            self._trainings += 1
+            return self._flat
+        self._trainings = 0
+        self._taken = common
+        own = self._flat()
+        if own.layout.digest == self._layout.digest:  # otherwise the next mean names the difference
+            own.content[travelling.places] = common.content[travelling.places]
+            self._put(own.content)
+        return [own].pop
+
+    def _drop_travelling(self) -> bool:
+        """Give up the mean of the round before. Returns whether there was one."""
+        travelling = self._travelling
+        self._travelling = None
+        if travelling is not None:
+            travelling.cancel()
+        return travelling is not None
 
     # -- the common state --------------------------------------------------------------------------------------------
 
@@ -351,7 +433,12 @@ class GroupRounds(Generic[ModelT]):
         assert self._form is not None, "the loop has its common state"
         return self._form
 
+    @property
+    def _layout(self) -> TreeLayout:
+        return self._known_form.layout
+
     def _load(self, common: StepResult) -> None:
+        self._taken = common
         self._put(common.content)
         self._program.history.rounds = common.rounds
 
@@ -386,32 +473,3 @@ class _Iterator(Generic[ModelT]):
         if round is None:
             raise StopAsyncIteration
         return round
-
-
-class LastLoop:
-    """The last loop of rounds that a program has begun."""
-
-    def __init__(self) -> None:
-        self._rounds: GroupRounds[Any] | None = None
-
-    def begin(self, rounds: GroupRounds[Any]) -> None:
-        if self._rounds is not None and self._rounds.is_open:
-            raise UserError("another loop of rounds is under way; end it first, or put both models into one module")
-        self._rounds = rounds
-
-    async def finish(self) -> None:
-        if self._rounds is None:
-            raise UserError("finish ends a loop of rounds, and none has begun; call it within group.rounds")
-        await self._rounds.finish()
-
-    def close(self, error: type[BaseException] | None) -> type[BaseException] | None:
-        """End the loop, as the group is left with this error or none. Returns the error that has ended the program."""
-        rounds = self._rounds
-        if rounds is None:
-            return error
-        if error is None and rounds.is_interrupted:
-            error = asyncio.CancelledError  # its rounds go on after a restart, and the others wait if they need it
-            if rounds.failure is not None:
-                log.error("the task with the loop of rounds has failed; a restart resumes it", exc_info=rounds.failure)
-        rounds.close()
-        return error

@@ -24,10 +24,13 @@ import numpy.typing as npt
 
 from p2pfl.sums.last_places import Singles
 
-__all__ = ["NARROW_BITS", "NarrowGrid", "TensorPiece", "fewest_bits", "is_narrow", "pieces_of", "too_few_bits"]
+__all__ = [
+    "NARROW_BITS", "WIDE_BITS", "NarrowGrid", "TensorPiece", "fewest_bits", "is_narrow", "pieces_of", "too_few_bits",
+]  # fmt: skip
 
 Array = npt.NDArray[np.generic]
 Reals = npt.NDArray[np.floating]
+WIDE_BITS = 32
 NARROW_BITS = (4, 5, 6, 7, 8, 16)
 """A word holds `32 // bits` entries, so 7 bits travel as 8 do."""
 # The standard deviations of a total that fit, by the entries in a word. Wrapping then costs about as much as rounding.
@@ -145,6 +148,8 @@ class NarrowGrid:
 
     def __init__(self, bits: int, members: int, seed: bytes) -> None:
         """`members`: the most in the sum. `seed`: the same for all of them, and new for each sum."""
+        self.bits = bits
+        self.members = members
         self._lanes = 32 // bits
         self._width = 32 // self._lanes
         fitting = (2 ** (self._width - 1) - 0.5) / _DEVIATIONS[self._lanes]

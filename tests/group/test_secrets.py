@@ -42,9 +42,9 @@ def matrices_are_large(monkeypatch):
         return 1 if is_large and leaf.dtype in FLOATS else digits(encoding, leaf)
 
     monkeypatch.setattr(TreeEncoding, "_digits", fewer)
-    TreeEncoding.of.cache_clear()
+    TreeEncoding.planned.cache_clear()
     yield
-    TreeEncoding.of.cache_clear()
+    TreeEncoding.planned.cache_clear()
 
 
 class Curious:

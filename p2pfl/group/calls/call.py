@@ -10,7 +10,7 @@ from functools import partial
 
 import numpy as np
 
-from p2pfl.errors import AggregationAborted, InvalidTree, P2pflError, PolicyError
+from p2pfl.errors import AggregationAborted, ConfigError, InvalidTree, P2pflError, PolicyError
 from p2pfl.group.calls.commits import TreeSum
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import LoopEnd, LoopTerms, StepResult
@@ -19,6 +19,7 @@ from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
+from p2pfl.sums.narrow import too_few_bits
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
@@ -111,6 +112,7 @@ class CallVector:
     _measured: Measurement | None = None
 
     async def measurement(self, members: Sequence[int]) -> Measurement:
+        self._check_bits(len(members))
         lasting = self.lasting_secret + digest_of(self.client.roster.chosen(members))
         measuring = partial(self.sum.encoding.measurement, self.call.addend, self.sum.base, self._secret(), lasting)
         with self._ending_call():
@@ -140,6 +142,11 @@ class CallVector:
         except InvalidTree as error:
             self.call.outcome = error
             raise AggregationAborted(_WITHDRAWN) from None
+
+    def _check_bits(self, members: int) -> None:
+        if self.sum.encoding.has_narrow_leaves and (refusal := too_few_bits("bits", self.call.id.bits, members)):
+            self.call.outcome = ConfigError(refusal)
+            raise AggregationAborted(_WITHDRAWN)
 
     def _check_share(self, share: float) -> None:
         if share < NEARLY_ALL:

@@ -52,7 +52,7 @@ from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import KEY_BYTES
-from p2pfl.sums.sliced import slicing
+from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import words_schema
 from p2pfl.text import plain
@@ -273,7 +273,7 @@ class GroupCaller(HoldingMember):
             self._end(call, PolicyError(str(error)))
             return MemberKeys(b"", "")
         tree_sum = self._commits.begin_sum(request.session, call.id, call.layout)
-        self.slicer = self._commits.slicer if tree_sum.encoding.words >= slicing.SLICED_FROM else None
+        self.slicer = self._commits.slicer if request.is_sliced else None
         self._node.expect(*words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))  # from a later leader
         client = Client(tree_sum.session, signer_of(self._node), self._minimums)
         self._secret = self._secret or signer_of(self._node).draw(KEY_BYTES)
@@ -294,7 +294,8 @@ class GroupCaller(HoldingMember):
             return FirstTree(call.addend.content)
         if self._is_masked:
             raise AggregationAborted("the leader asked for this member's value without a mask")
-        return PlainTree(call.addend.content, call.addend.weight)
+        fragment = TreeFragment(call.layout, self._commits.state.fragment_in(call.id))
+        return PlainTree(call.addend.content[fragment.places], call.addend.weight)
 
     @EndCall.handler
     async def end_call(self, request: EndCall, peer: Peer) -> StateVersion:
@@ -329,7 +330,8 @@ class GroupCaller(HoldingMember):
         if (call := await self._named_call(peer, request.ticket)) is not None:
             cause = f"this member calls {call.id}, and the others call {plain(str(request.call))}"
             if (call.id.operation, call.id.name) == (request.call.operation, request.call.name):
-                cause = call.layout.difference(TreeLayout.parse(request.layout)) or "this member has skipped a call"
+                cause = call.layout.difference(TreeLayout.parse(request.layout))
+                cause = cause or call.id.other_settings(request.call) or "this member has skipped a call"
             self._end(call, InvalidTree(f"{cause}; run the same program with the same model on each host"))
         return StateVersion(self._commits.state.version)
 

@@ -82,6 +82,8 @@ class CallChoice:
     def _is_mistaken(self, call: CallId) -> bool:
         if call.is_start and self.call.is_start and (call.operation == "rounds" or call.scope == self.call.scope):
             return False  # the committed start tells its member what differs
+        if call.key == self.call.key and call.is_mean and self.call.is_mean and call.bits != self.call.bits:
+            return True
         return call.is_in_round or call.is_start or call.key not in self.state.results
 
     def contributors(self, avoided: frozenset[str] | set[str]) -> list[Peer]:

@@ -38,7 +38,7 @@ from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.thresholds import Resilience
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.encoding import TreeEncoding
-from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.layout import TreeLayout, named_statistics
 from p2pfl.sums.vectors import Vector
 
 __all__ = ["FOUNDER", "Commits", "TreeSum", "outer_step", "stored_state"]
@@ -46,7 +46,7 @@ __all__ = ["FOUNDER", "Commits", "TreeSum", "outer_step", "stored_state"]
 FOUNDER = 0
 """The seat of the founder, who is the only voter of the first round."""
 _RESILIENCE = Resilience(adversaries=0.05, dropouts=0.1, active=False)  # the defaults of a course
-_LONG = 1 << 18  # words of a sum that is worked on in a thread
+_LONG = 1 << 18  # words or entries of a sum that is worked on in a thread
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class TreeSum:
     @property
     def is_long(self) -> bool:
         """Whether work on it would hold up the event loop."""
-        return self.encoding.words >= _LONG
+        return max(self.encoding.words, self.encoding.layout.numel) >= _LONG
 
     async def result(self, total: WordSource, ranges: bytes) -> Vector:
         """The flat tree for the total without masks; see `TreeEncoding.result`."""
@@ -148,7 +148,9 @@ class Commits:
     def begin_sum(self, nonce: str, call: CallId, layout: TreeLayout) -> TreeSum:
         """Prepare a session for the next step. Its masks depend on the present state, so all must have the same."""
         latest = self.state.results.get(call.key) if call.is_mean else None
-        encoding = TreeEncoding.of(layout, is_mean=call.is_mean, has_base=latest is not None)
+        statistics = named_statistics(layout) if latest is None or latest.loop is None else latest.loop.terms.statistics
+        fragment = self.state.fragment_in(call)
+        encoding = TreeEncoding(layout, call.is_mean, latest is not None, call.bits, statistics, fragment).planned()
         terms = SessionTerms(encoding, _RESILIENCE, MOST_MEMBERS, most_examples=0, schema=call.key)
         session = AggregationSession(self.run_name, self.state.step, nonce, self._hash, terms)
         self._sum = TreeSum(call, session, encoding, None if latest is None else latest.content)
@@ -205,7 +207,7 @@ class Commits:
             return Replay({}, derivation=Derivation(wrong=tuple(wrong)))
         try:
             content = await last.result(recipe.unmasked(held.words, last.session.terms.schema), recipe.ranges)
-            velocity = await outer_step(GroupState.of(base).results.get(last.call.key), content)
+            velocity = await outer_step(GroupState.of(base), last.call, content)
         except AggregationAborted:
             return Replay({}, derivation=Derivation(wrong=("the result",)))
         state = {"params": content} if velocity is None else {"params": content, velocity_name(last.call.key): velocity}
@@ -254,12 +256,14 @@ class Commits:
         return proposed.wrong_in_masked_sum(certificate, members, self.consensus.seats.__contains__)
 
 
-async def outer_step(before: StepResult | None, mean: Vector) -> Vector | None:
+async def outer_step(state: GroupState, call: CallId, mean: Vector) -> Vector | None:
     """Give a round's mean the momentum of its loop, in place. Returns the next velocity; None without a momentum."""
+    before = state.results.get(call.key)
     momentum = None if before is None else before.momentum
     if before is None or momentum is None:
         return None
-    return await offload(len(mean), momentum.step, mean, before.content, before.velocity, before.version)
+    fragment = state.fragment_in(call)
+    return await offload(len(mean), momentum.step, mean, before.content, before.velocity, before.version, fragment)
 
 
 def stored_state(journal: Journal) -> GroupState | None:

@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 
 from p2pfl.errors import ImpossibleValue
+from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS
 
 __all__ = ["MAX_NAME", "NO_ROUND", "CallId", "Operation", "Position", "loop_key"]
 
@@ -44,10 +45,16 @@ class CallId:
     position: Position = field(default_factory=Position)
     repeat: int = 0
     """The number of earlier calls with this name in the round. Outside of rounds, only starts are counted."""
+    bits: int = WIDE_BITS
+    """Of an entry of a mean that has a last result."""
+    is_overlapped: bool = False
+    """Whether it is the mean of a round that adds one fragment, beside the training of the next round."""
 
     def __post_init__(self) -> None:
         if len(self.name) > MAX_NAME or not (self.layout == "" or self.layout.isalnum()):
             raise ImpossibleValue("a call has an overlong name, or a layout that is no digest")
+        if self.bits not in (*NARROW_BITS, WIDE_BITS) or (self.is_overlapped and self.operation != "round.average"):
+            raise ImpossibleValue("a call has bits or an overlap that it cannot have")
 
     @property
     def is_in_round(self) -> bool:
@@ -81,6 +88,14 @@ class CallId:
             return key  # as in format 5
         scope = msgspec.json.encode([self.scope, self.repeat if self.is_in_round else None])
         return f"{key}-{hashlib.blake2b(scope, digest_size=8).hexdigest()}"
+
+    def other_settings(self, theirs: CallId) -> str:
+        """Name the setting in which the others' call differs; empty if there is none."""
+        if self.bits != theirs.bits:
+            return f"bits is {self.bits} here, and {theirs.bits} at the others"
+        if self.is_overlapped != theirs.is_overlapped:
+            return "overlap, or with it the count of rounds, differs from the others'"
+        return ""
 
     def __str__(self) -> str:
         return (

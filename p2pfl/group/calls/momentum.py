@@ -11,6 +11,7 @@ from collections.abc import Collection
 import numpy as np
 
 from p2pfl.errors import SumOverflow
+from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, values_of
 from p2pfl.sums.trees.rounding import Dither, stored_at_random
 from p2pfl.sums.trees.values import has_infinity
@@ -33,20 +34,25 @@ class OuterMomentum:
             tuple(leaf if leaf.dtype == "f64" else TensorSpec(leaf.name, "f32", leaf.shape) for leaf in moving)
         )
 
-    def step(self, mean: Vector, base: Vector, velocity: Vector | None, number: int) -> Vector:
+    def step(self, mean: Vector, base: Vector, velocity: Vector | None, number: int, fragment: int | None) -> Vector:
         """Move `mean` on in place, and return the next velocity. Raises SumOverflow if a leaf overflows.
 
-        `number`: differs from round to round, so that rounding at random does.
+        `number`: differs from round to round, so that rounding at random does. `fragment`: the only one that moves.
         """
+        spans = TreeFragment(self._layout, fragment).spans
         if velocity is None:
             velocity = np.zeros(self.velocity_layout.nbytes, np.uint8)
         following = self.velocity_layout.blank()
         speeds = zip(self.velocity_layout.views(velocity), self.velocity_layout.views(following), strict=True)
         leaves = zip(self._layout.views(mean), self._layout.views(base), self._moves, strict=True)
-        for (leaf, entries), (_, before), moves in leaves:
+        for at, ((leaf, whole), (_, whole_before), moves) in enumerate(leaves):
             if not moves:
                 continue
-            (_, old), (_, new) = next(speeds)
+            (_, whole_old), (_, whole_new) = next(speeds)
+            span = spans.get(at, slice(0, 0))
+            whole_new[: span.start] = whole_old[: span.start]
+            whole_new[span.stop :] = whole_old[span.stop :]
+            entries, before, old, new = (each[span] for each in (whole, whole_before, whole_old, whole_new))
             if has_infinity(entries, leaf) or has_infinity(before, leaf):  # a mask, which nobody trains
                 new[:] = 0
                 continue

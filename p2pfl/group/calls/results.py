@@ -11,6 +11,7 @@ from p2pfl.errors import ImpossibleValue, RemoteProtocolError
 from p2pfl.group.agreement.replica import HeldState
 from p2pfl.group.calls.identity import CallId, loop_key
 from p2pfl.group.calls.momentum import OuterMomentum
+from p2pfl.sums.trees.fragments import FRAGMENTS
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 
@@ -28,7 +29,7 @@ class LoopTerms:
 
     momentum: float
     statistics: tuple[int, ...]
-    """The numbers of the leaves that get no momentum."""
+    """The numbers of the leaves that get no momentum, and no narrow words."""
     frozen: str
     """A digest of the parameters that stay at home."""
 
@@ -127,6 +128,15 @@ class GroupState:
     def common(self, stage: int) -> StepResult | None:
         """The common state of the loop in this stage."""
         return self.results.get(loop_key(stage))
+
+    def fragment_in(self, call: CallId) -> int | None:
+        """The number of the fragment that a call adds; None for all, as in the round after which a loop is finished."""
+        common = self.common(call.position.stage)
+        if not call.is_overlapped or common is None or common.loop is None:
+            return None
+        if common.loop.finish is not None and common.loop.finish.rounds == call.position.round + 1:
+            return None
+        return call.position.round % FRAGMENTS
 
     def after(self, result: StepResult) -> GroupState:
         """The state with one more result. That gets its numbers here, and inherits from the one that it replaces."""

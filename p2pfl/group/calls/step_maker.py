@@ -49,12 +49,14 @@ from p2pfl.sums.retries import Retries
 from p2pfl.sums.secagg import AdvertisedKeys
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.recipe import Recipe
+from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.plain import plain_result, unequal_infinities
 from p2pfl.sums.trees.values import TreeAddend, unequal_infinity
-from p2pfl.sums.vectors import Vector, hash_of
+from p2pfl.sums.vectors import Vector, hash_of, words_schema
 from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.tensor import schema_bytes
 
 __all__ = ["FEWEST_MASKED", "GroupStep", "StepFailed", "StepMaker", "StepRetried"]
 
@@ -209,7 +211,9 @@ class StepMaker:
     async def _masked(self, step: GroupStep) -> _Outcome:
         nonce = session_nonce(signer_of(self._node))
         tree_sum, session = self._session(step, nonce, step.calls)
-        if tree_sum.encoding.words >= slicing.SLICED_FROM:
+        nbytes = schema_bytes(words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))
+        is_sliced = slicing.is_worth_slicing(len(step.calls), nbytes)
+        if is_sliced:
             session.slicing = self._slicing
 
         async def take(peer: Peer, keys: MemberKeys) -> None:
@@ -218,7 +222,8 @@ class StepMaker:
             session.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 
         version = self._commits.state.version
-        await self._ask({peer: BeginSum(nonce, ticket, version) for peer, ticket in step.calls.items()}, take)
+        requests = {peer: BeginSum(nonce, ticket, version, is_sliced) for peer, ticket in step.calls.items()}
+        await self._ask(requests, take)
         async with self._given_up_on_failure(step, session):
             return await self._outcome(tree_sum, session, await session.total())
 
@@ -237,7 +242,7 @@ class StepMaker:
     async def _outcome(self, tree_sum: TreeSum, session: FinishableSum, total: WordSource) -> _Outcome:
         content = await tree_sum.result(total, session.aggregator.roster.ranges)
         seats = sorted(map(self.seat_of, session.of(session.aggregator.survivors)))
-        velocity = await outer_step(self._commits.state.results.get(tree_sum.call.key), content)
+        velocity = await outer_step(self._commits.state, tree_sum.call, content)
         return _Outcome(content, tuple(seats), velocity, session.recipe)
 
     @asynccontextmanager
@@ -256,38 +261,43 @@ class StepMaker:
         self._warned = set(session.aggregator.culprits)
 
     async def _plain(self, step: GroupStep) -> _Outcome:
+        state = self._commits.state
+        fragment = TreeFragment(step.layout, state.fragment_in(step.call))
+        layout = fragment.layout
         addends: dict[Peer, TreeAddend] = {}
 
         async def take(peer: Peer, tree: PlainTree | FirstTree) -> None:
             addend = TreeAddend(tree.content, tree.weight if isinstance(tree, PlainTree) else 1.0)
-            if len(addend.content) != step.layout.nbytes or not 0 < addend.weight < math.inf:
+            if len(addend.content) != layout.nbytes or not 0 < addend.weight < math.inf:
                 raise RemoteProtocolError("its tree does not fit the layout, or its weight is not positive")
             addends[peer] = addend
 
-        self._node.expect(bytes_spec(step.layout.nbytes))
+        self._node.expect(bytes_spec(layout.nbytes))
         await self._ask({peer: FetchTree(ticket) for peer, ticket in step.calls.items()}, take)
         if not step.call.is_start:
-            await self._drop_infinite(step, addends)
+            await self._drop_infinite(step, layout, addends)
         members = sorted(addends, key=self.seat_of)
         if not members:
             raise AggregationAborted("no member has sent a value that can be added")
         seats = tuple(map(self.seat_of, members))
         if step.call.is_start:
             return _Outcome(await offload(step.layout.numel, addends[members[0]].content.copy), seats)
-        state = self._commits.state
-        adding = partial(plain_result, step.layout, [addends[peer] for peer in members], is_mean=step.call.is_mean)
+        adding = partial(plain_result, layout, [addends[peer] for peer in members], is_mean=step.call.is_mean)
         try:
-            content = await offload(step.layout.nbytes, adding, b"mean" + state.version.to_bytes(8, "little"))
-            velocity = await outer_step(state.results.get(step.call.key), content)
+            content = await offload(layout.nbytes, adding, b"mean" + state.version.to_bytes(8, "little"))
+            if fragment.number is not None:
+                base = state.results[step.call.key].content
+                content = await offload(len(base), fragment.within, base, content)
+            velocity = await outer_step(state, step.call, content)
         except SumOverflow as error:
             await self._refuse(step, dict.fromkeys(step.calls, error))
             raise
         return _Outcome(content, seats, velocity)
 
-    async def _drop_infinite(self, step: GroupStep, addends: dict[Peer, TreeAddend]) -> None:
+    async def _drop_infinite(self, step: GroupStep, layout: TreeLayout, addends: dict[Peer, TreeAddend]) -> None:
         members = list(addends)
-        finding = partial(unequal_infinities, step.layout, list(addends.values()), is_mean=step.call.is_mean)
-        unfit = {members[number]: name for number, name in (await offload(step.layout.nbytes, finding)).items()}
+        finding = partial(unequal_infinities, layout, list(addends.values()), is_mean=step.call.is_mean)
+        unfit = {members[number]: name for number, name in (await offload(layout.nbytes, finding)).items()}
         for peer in unfit:
             del addends[peer]
         if unfit:

@@ -2,12 +2,14 @@
 
 A mean is sent as its difference to the last result, the *base*. A large tensor of floats then takes one word for each
 entry, as it does in a sum. Short tensors, and all those of a first mean, take three or four; see leaves.py.
+With fewer than 32 bits, several entries of a change share a word; see narrow_leaf.py.
 
     the number of members | the weight | the leaves, each digit by digit
 
 The members first find the ranges of the sum, which fix the scale of each leaf; see protocols/ranges.py.
 
-    the weight | large leaves | other leaves | whether they are near the base | whether weights and leaves differ
+    the weight | large and narrow leaves | other leaves | whether they are near the base | with narrow leaves, the
+    number of members | whether weights and leaves differ
 """
 
 from __future__ import annotations
@@ -24,8 +26,10 @@ import numpy as np
 
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.sums.encoding import Doubles, Ring, Words, WordSource, unpacked_ranges
-from p2pfl.sums.protocols.ranges import Measurement, blur
+from p2pfl.sums.narrow import WIDE_BITS, NarrowGrid, fewest_bits, is_narrow
+from p2pfl.sums.protocols.ranges import Measurement, blur, norm_blur
 from p2pfl.sums.trees.digits import INTEGER_DIGITS, MOST_MEMBERS, real_total, write_reals
+from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, chunks_of
 from p2pfl.sums.trees.leaves import (
     AnyLeaf,
@@ -39,6 +43,7 @@ from p2pfl.sums.trees.leaves import (
     UnchangedLeaf,
     WideLeaf,
 )
+from p2pfl.sums.trees.narrow_leaf import NarrowLeaf, narrow_words, norm_of_change
 from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, half_type_of
 from p2pfl.sums.trees.values import TreeAddend, has_infinity, largest, largest_change, unequal_infinity
 from p2pfl.sums.vectors import Vector
@@ -58,7 +63,7 @@ _WIDE_BLUR_BITS = 16  # digits have bits to spare, and the range of a single num
 _NEAR = 0.25  # of the base's largest entry; its units are too coarse for a leaf that all have made smaller
 _MOST_COARSE = 16.0  # the ranges' weight, in total weights, at which rounding would spoil short types
 _MOST_FINE = 4096.0  # the same for singles and doubles
-_KEPT_ENCODINGS = 8  # a program makes a few different calls in turn
+_KEPT_ENCODINGS = 12  # a program makes a few different calls in turn, one of them in fragments
 _LEAST_WORK = 1 << 10  # a leaf takes as long as so many entries, however short it is
 _SAMPLE = 1 << 10  # entries that stand for a leaf
 _FEWEST_TIED = 64  # entries; shorter leaves are equal by chance
@@ -68,7 +73,9 @@ class _Place(NamedTuple):
     """The words of a leaf, and the numbers of its ranges."""
 
     start: int
+    stop: int
     digits: int
+    is_narrow: bool
     range: int | None = None
     """None for truth values, and for integers in a sum."""
     near: int | None = None
@@ -77,7 +84,7 @@ class _Place(NamedTuple):
     """Only for a leaf with digits in a mean. It counts from the first comparison, which is that of the weights."""
 
     def rows(self, signed: Vector, size: int) -> Vector:
-        return signed[self.start : self.start + self.digits * size].reshape(self.digits, size)
+        return signed[self.start : self.stop].reshape(self.digits, size)
 
     def chunks(self, size: int) -> Iterator[slice]:
         """The pieces of a leaf of this size. They end where those of the masks do, which saves a copy of each."""
@@ -137,12 +144,26 @@ class TreeEncoding:
     layout: TreeLayout
     is_mean: bool
     has_base: bool
+    bits: int = WIDE_BITS
+    """Of an entry of a narrow leaf."""
+    statistics: tuple[int, ...] = ()
+    """The numbers of the leaves that are never narrow."""
+    fragment: int | None = None
+    """The number of the only fragment that is added. The others stay as in the base."""
 
-    @staticmethod
-    @lru_cache(maxsize=_KEPT_ENCODINGS)
-    def of(layout: TreeLayout, *, is_mean: bool, has_base: bool) -> TreeEncoding:
-        """The encoding that an earlier step has planned, if there is one."""
-        return TreeEncoding(layout, is_mean, has_base)
+    @lru_cache(maxsize=_KEPT_ENCODINGS)  # noqa: B019 - keeping them is its purpose
+    def planned(self) -> TreeEncoding:
+        """An equal encoding that an earlier step has planned, if there is one."""
+        return self
+
+    @cached_property
+    def _fragment(self) -> TreeFragment:
+        return TreeFragment(self.layout, self.fragment)
+
+    def _is_narrow(self, number: int) -> bool:
+        leaf = self.layout.leaves[number]
+        may_be = self.has_base and self.bits < WIDE_BITS and number not in self.statistics
+        return may_be and leaf.dtype in FLOATS and is_narrow(leaf.shape)
 
     def _digits(self, leaf: TensorSpec) -> int:
         if leaf.dtype in FLOATS - {"f64"}:
@@ -159,41 +180,53 @@ class TreeEncoding:
         return self.has_base and self._is_wide(leaf) and math.prod(leaf.shape) > 1
 
     @cached_property
-    def _places(self) -> tuple[_Place, ...]:
-        leaves = self.layout.leaves
-        large = _Slots(1, sum(self._digits(leaf) == 1 for leaf in leaves), _MAX_LARGE_RANGES)
-        wide = _Slots(large.stop, sum(map(self._is_wide, leaves)), _MAX_WIDE_RANGES)
-        near = _Slots(wide.stop, sum(map(self._may_use_base, leaves)), _MAX_WIDE_RANGES)
+    def _places(self) -> dict[int, _Place]:
+        """By the numbers of the leaves that are added."""
+        leaves = {number: self.layout.leaves[number] for number in self._fragment.spans}
+        narrow = set(filter(self._is_narrow, leaves))
+        others = [leaf for number, leaf in leaves.items() if number not in narrow]
+        large = _Slots(1, len(narrow) + sum(self._digits(leaf) == 1 for leaf in others), _MAX_LARGE_RANGES)
+        wide = _Slots(large.stop, sum(map(self._is_wide, others)), _MAX_WIDE_RANGES)
+        near = _Slots(wide.stop, sum(map(self._may_use_base, others)), _MAX_WIDE_RANGES)
         comparisons = _Slots(1, len(leaves), _MAX_COMPARISONS)
-        places = []
+        places = {}
         word = _WEIGHT.stop
-        for leaf in leaves:
-            place = _Place(word, self._digits(leaf))
+        for number, span in self._fragment.spans.items():
+            leaf = leaves[number]
+            size = span.stop - span.start
+            if number in narrow:
+                place = _Place(word, word + narrow_words(size, self.bits), 1, is_narrow=True)
+            else:
+                place = _Place(word, word + self._digits(leaf) * size, self._digits(leaf), is_narrow=False)
             if place.digits == 1:
                 place = place._replace(range=large.take())
             elif self._is_wide(leaf):
                 place = place._replace(range=wide.take())
             if place.digits > 1 and self.is_mean:
                 place = place._replace(comparison=comparisons.take())
-            if self._may_use_base(leaf):
+            if place.digits > 1 and self._may_use_base(leaf):
                 place = place._replace(near=near.take())
-            places.append(place)
-            word += place.digits * math.prod(leaf.shape)
-        return tuple(places)
+            places[number] = place
+            word = place.stop
+        return places
 
     @cached_property
     def words(self) -> int:
         """The words of an encoded tree."""
-        digits = sum(self._digits(leaf) * math.prod(leaf.shape) for leaf in self.layout.leaves)
-        return _WEIGHT.stop + digits
+        return max(place.stop for place in self._places.values())
+
+    @cached_property
+    def has_narrow_leaves(self) -> bool:
+        return any(place.is_narrow for place in self._places.values())
 
     @cached_property
     def range_count(self) -> int:
-        return 1 + max(max(place.near or 0, place.range or 0) for place in self._places)
+        of_leaves = max(max(place.near or 0, place.range or 0) for place in self._places.values())
+        return 1 + of_leaves + self.has_narrow_leaves
 
     @cached_property
     def _comparison_count(self) -> int:
-        return 1 + max(place.comparison or 0 for place in self._places)
+        return 1 + max(place.comparison or 0 for place in self._places.values())
 
     @cached_property
     def _has_integers(self) -> bool:
@@ -211,7 +244,9 @@ class TreeEncoding:
     def _leaves(self, content: Vector, base: Vector | None) -> Iterator[_Leaf]:
         befores = None if base is None else self.layout.views(base)
         for number, (spec, entries) in enumerate(self.layout.views(content)):
-            yield _Leaf(number, spec, self._places[number], entries, None if befores is None else next(befores)[1])
+            before = None if befores is None else next(befores)[1]
+            if (span := self._fragment.spans.get(number)) is not None:
+                yield _Leaf(number, spec, self._places[number], entries[span], _part(before, span))
 
     # -- the ranges --------------------------------------------------------------------------------------------------
 
@@ -225,6 +260,7 @@ class TreeEncoding:
         extents[0] = addend.weight
         factors = blur(secret, self.range_count, _WIDE_BLUR_BITS)
         factors[0] = 1.0
+        norms = {place.range for place in self._places.values() if place.is_narrow and place.range is not None}
         hashes = [hashlib.blake2b(digest_size=16) for _ in range(self._comparison_count)]
         weight = addend.weight.hex().encode()
         if self._has_integers:
@@ -238,15 +274,23 @@ class TreeEncoding:
             reach = self._reach(leaf)
             if reach < math.inf:
                 extents[place.range] = max(extents[place.range], addend.weight * reach)
-            bits = 1 if place.digits == 1 else _WIDE_BLUR_BITS
-            factors[place.range] = blur(leaf.seed(secret, b"blur"), 1, bits)[0]
+            seed = leaf.seed(secret, b"blur")
+            if place.range in norms:
+                factors[place.range] = norm_blur(seed)
+            else:
+                factors[place.range] = blur(seed, 1, 1 if place.digits == 1 else _WIDE_BLUR_BITS)[0]
             if place.near is not None and leaf.is_near(reach):
                 extents[place.near] = 1.0
-        return Measurement(extents, factors * blur(lasting + weight, 1), [each.digest() for each in hashes])
+        factors *= blur(lasting + weight, 1)
+        if self.has_narrow_leaves:  # the last range counts the members
+            extents[-1] = factors[-1] = 1.0
+        return Measurement(extents, factors, [each.digest() for each in hashes], sorted(norms))
 
     def _reach(self, leaf: _Leaf) -> float:
-        """The largest number that a leaf sends. It is infinite only for one that may turn out equal everywhere."""
-        if leaf.place.digits == 1 and leaf.before is not None:
+        """The largest number that a leaf sends, or its norm. It is infinite only if it may be equal everywhere."""
+        if leaf.place.is_narrow and leaf.before is not None:
+            reach = norm_of_change(leaf.entries, leaf.before, leaf.spec)
+        elif leaf.place.digits == 1 and leaf.before is not None:
             reach = largest_change(leaf.entries, leaf.before, leaf.spec)
         else:
             reach = largest(leaf.entries, leaf.spec)
@@ -260,7 +304,22 @@ class TreeEncoding:
         fits = ranges.shape == (self.range_count + self._comparison_count,)
         if not fits or not (np.isfinite(ranges) & (ranges >= 0)).all() or not ranges[0]:
             raise RemoteProtocolError("received ranges that do not fit the tensors of the sum")
+        members = self._measured_members(ranges)
+        if self.has_narrow_leaves and not (0 < members <= MOST_MEMBERS and fewest_bits(members) <= self.bits):
+            raise RemoteProtocolError("received ranges of more members than the bits of the sum allow")
         return ranges
+
+    def _measured_members(self, ranges: Doubles) -> int:
+        return int(ranges[self.range_count - 1])
+
+    def _narrow_grid(self, ranges: Doubles) -> NarrowGrid | None:
+        if not self.has_narrow_leaves:
+            return None
+        return NarrowGrid(self.bits, self._measured_members(ranges), ranges.astype("<f8").tobytes())
+
+    @property
+    def _longest_chunk(self) -> int:
+        return CHUNK if self.has_narrow_leaves else min(CHUNK, self.layout.numel)
 
     def check(self, addend: TreeAddend, own: Measurement, ranges: Doubles) -> None:
         """Raise InvalidTree or AggregationAborted unless a member's tree can be added with these ranges."""
@@ -304,11 +363,17 @@ class TreeEncoding:
         signed[0] = 1
         write_reals(signed[_WEIGHT, np.newaxis], np.array([addend.weight]), ranges[0])
         since_pause = 0
-        scratch = ChunkMemory(self.layout.numel)
+        scratch = ChunkMemory(self._longest_chunk)
+        grid = self._narrow_grid(ranges)
         for leaf in self._leaves(addend.content, base):
             code = self._code(leaf, ranges)
             copied = half_type_of(leaf.sample, leaf.spec.dtype) if self.is_mean else None
             own = OwnPart(addend.weight, Dither(leaf.seed(secret, b"round")), copied, scratch)
+            if leaf.place.is_narrow:
+                own_words = signed[leaf.place.start : leaf.place.stop]
+                for done in _narrow(leaf, code, grid).writing(own_words, leaf.entries, own):
+                    yield leaf.place.start + done
+                continue
             rows = leaf.place.rows(signed, len(leaf.entries))
             for chunk in chunks_of(len(leaf.entries)):
                 since_pause += max(chunk.stop - chunk.start, _LEAST_WORK)
@@ -324,9 +389,13 @@ class TreeEncoding:
         and AggregationAborted if too much weight was lost since the ranges were found.
         """
         facts = self._facts(total, ranges)
-        content = self.layout.blank()
+        grid = self._narrow_grid(ranges)
+        content = self._fragment.blank(base)
         for leaf in self._leaves(content, base):
             code = self._code(leaf, ranges)
+            if leaf.place.is_narrow:
+                _narrow(leaf, code, grid).read(total, leaf.place.start, leaf.entries, facts)
+                continue
             for chunk in leaf.place.chunks(len(leaf.entries)):
                 rows = leaf.place.read(total, len(leaf.entries), chunk)
                 leaf.entries[chunk] = code.read(rows, _part(leaf.before, chunk), facts.at(chunk.start % CHUNK))
@@ -343,9 +412,14 @@ class TreeEncoding:
                 "members with nearly all the weight were lost, so the rest is rounded too coarsely"
             )
         dither = Dither(hashlib.blake2b(ranges.astype("<f8").tobytes(), digest_size=32).digest())  # new by their blur
-        count = min(CHUNK, self.layout.numel)
+        count = self._longest_chunk
         doubles, singles = (np.tile(dither.fill(np.empty(count, kind)), 2) for kind in (np.float64, np.float32))
         return SumFacts(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles, ChunkMemory(count))
+
+
+def _narrow(leaf: _Leaf, code: LeafCode, grid: NarrowGrid | None) -> NarrowLeaf:
+    assert grid is not None and leaf.before is not None, "a sum with narrow leaves has a grid and a base"
+    return NarrowLeaf(code if isinstance(code, LargeLeaf) else None, grid, leaf.before)
 
 
 def _part(entries: Vector | None, chunk: slice) -> Vector | None:

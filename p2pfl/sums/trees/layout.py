@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -17,7 +18,7 @@ from p2pfl.text import plain
 from p2pfl.wire.memory import allocate
 from p2pfl.wire.tensor import DType, Schema, TensorSpec, schema_bytes
 
-__all__ = ["CHUNK", "FLOATS", "TreeLayout", "chunks_of", "stored", "values_of"]
+__all__ = ["ALIGNED", "CHUNK", "FLOATS", "TreeLayout", "chunks_of", "named_statistics", "stored", "values_of"]
 
 CHUNK = 1 << 16
 """Entries that are worked on at once, so that they stay in the cache."""
@@ -26,7 +27,9 @@ _STORAGE: dict[DType, str] = {
     "bool": "?", "i8": "i1", "u8": "u1", "i16": "<i2", "u16": "<u2", "i32": "<i4", "u32": "<u4", "i64": "<i8",
     "u64": "<u8", "f16": "<f2", "bf16": "<u2", "f32": "<f4", "f64": "<f8",
 }  # fmt: skip
-_ALIGNED = 8  # each leaf begins at a multiple of so many bytes
+ALIGNED = 8
+"""Each leaf begins at a multiple of so many bytes."""
+_STATISTIC = re.compile(r"(^|\.)(batch_stats\.|running_mean$|running_var$)")  # as Flax and torch name them
 _MAX_QUOTED = 200  # characters of a name
 
 
@@ -57,7 +60,7 @@ class TreeLayout:
     @cached_property
     def nbytes(self) -> int:
         """The size of the flat array."""
-        return schema_bytes(self.leaves) + sum(-leaf.nbytes % _ALIGNED for leaf in self.leaves)
+        return schema_bytes(self.leaves) + sum(-leaf.nbytes % ALIGNED for leaf in self.leaves)
 
     @cached_property
     def numel(self) -> int:
@@ -70,7 +73,7 @@ class TreeLayout:
         start = 0
         for leaf in self.leaves:
             end = start + leaf.nbytes
-            start = end + -leaf.nbytes % _ALIGNED
+            start = end + -leaf.nbytes % ALIGNED
             content[end:start] = 0
         return content
 
@@ -79,7 +82,7 @@ class TreeLayout:
         start = 0
         for leaf in self.leaves:
             yield leaf, content[start : start + leaf.nbytes].view(_STORAGE[leaf.dtype])
-            start += leaf.nbytes + -leaf.nbytes % _ALIGNED
+            start += leaf.nbytes + -leaf.nbytes % ALIGNED
 
     def difference(self, theirs: TreeLayout, where: str = "at the others") -> str:
         """Name the first leaf in which another layout differs; empty if there is none.
@@ -98,6 +101,11 @@ class TreeLayout:
 
 def _described(leaf: TensorSpec | None) -> str:
     return "missing" if leaf is None else f"{leaf.dtype}{list(leaf.shape)}"
+
+
+def named_statistics(layout: TreeLayout) -> tuple[int, ...]:
+    """The numbers of the leaves that have the names of running statistics."""
+    return tuple(number for number, leaf in enumerate(layout.leaves) if _STATISTIC.search(leaf.name))
 
 
 def chunks_of(size: int) -> Iterator[slice]:

@@ -190,13 +190,30 @@ class LargeLeaf(_RoundedLeaf):
         return UnitGrid(self.leaf.dtype, before, min(max(least, _SINGLES[0]), _SINGLES[1]), spare)
 
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
-        grid = self._grid(before, own.scratch.rows(len(entries), np.float32))
+        rows[0] = self._counts(self._grid(before, own.scratch.rows(len(entries), np.float32)), entries, own)
+
+    def rounded_change(self, entries: Vector, before: Vector, own: OwnPart) -> Vector:
+        """A member's share of the change, in whole units."""
+        kind = np.float64 if self.leaf.dtype == "f64" else np.float32
+        grid = self._grid(before, own.scratch.rows(len(entries), kind))
+        counts = self._counts(grid, entries, own)
+        counts *= grid.units
+        return counts
+
+    def moved_by(self, shares: Vector, before: Vector, facts: SumFacts) -> Vector:
+        """The stored entries of a mean in half precision, from the total of the members' shares."""
+        spare = facts.scratch.rows(len(shares), np.float32)
+        grid = self._grid(before, spare)
+        return self._result(grid, np.divide(shares, grid.units, out=next(spare)), facts, facts.single_dither)
+
+    def _counts(self, grid: UnitGrid, entries: Vector, own: OwnPart) -> Vector:
         values = grid.numbers(entries)
         share = own.weight / self.scale
         shares = grid.shares(values, share)
         needs_cover = self.leaf.dtype in HALVES or own.copied  # the finest unit is no finer than a single
         shares += grid.noise(own.dither, grid.cover(values, shares, share, own.copied) if needs_cover else None)
-        rows[0] = np.rint(shares, out=shares)
+        np.rint(shares, out=shares)
+        return shares
 
     def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
         _check_range(rows, 4 << _LARGE_BITS)  # a cover can double a share

@@ -25,7 +25,9 @@ from p2pfl.sums.trees.layout import CHUNK, FLOATS, stored, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 
-__all__ = ["HALVES", "ChunkMemory", "Dither", "UnitGrid", "half_type_of", "power_above", "stored_at_random"]
+__all__ = [
+    "HALVES", "ChunkMemory", "Dither", "UnitGrid", "half_type_of", "power_above", "stored_at_random", "units_of",
+]  # fmt: skip
 
 HALVES: tuple[DType, ...] = ("bf16", "f16")
 _HALF_BY_BITS: dict[int, DType] = {8: "bf16", 11: "f16"}
@@ -79,6 +81,10 @@ class ChunkMemory:
         """Arrays with undefined values, which the next call gives out again."""
         return iter(self._rows.view(dtype)[:, :entries])
 
+    def last_row(self, entries: int) -> Vector:
+        """Singles in the last of those arrays, which rounding a share does not need."""
+        return self._rows.view(np.float32)[-1, :entries]
+
 
 def power_above(number: float) -> float:
     """The smallest power of two that is at least this positive number.
@@ -97,6 +103,12 @@ def _spacing(values: Vector, dtype: DType, out: Vector, least: float = 0.0) -> V
     np.bitwise_and(values.view(bits), exponent, out=out.view(bits))
     out *= of_one
     return out.clip(max(least, of_zero), math.inf, out=out)  # several times quicker than `maximum`
+
+
+def units_of(entries: Vector, dtype: DType) -> Vector:
+    """The last places of stored floats, as doubles."""
+    values = values_of(entries, dtype).astype(np.float64)
+    return _spacing(values, dtype, np.empty_like(values))
 
 
 def stored_at_random(values: Vector, dtype: DType, dither: Dither) -> Vector:

@@ -13,9 +13,12 @@ from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
 
-__all__ = ["TreeAddend", "check_values", "has_infinity", "largest", "largest_change", "unequal_infinity"]
+__all__ = [
+    "LARGEST_CHANGE", "TreeAddend", "check_values", "has_infinity", "largest", "largest_change", "unequal_infinity",
+]  # fmt: skip
 
 _LARGEST = 1e29  # of a weighted entry; the extents of a difference must stay below 2^100
+LARGEST_CHANGE = 2 * _LARGEST
 _LOWEST = {"bf16": 2.0**120 - 2.0**128, "f32": 2.0**104 - 2.0**128, "f64": -sys.float_info.max}
 
 
@@ -69,7 +72,7 @@ def largest_change(entries: Vector, before: Vector, leaf: TensorSpec) -> float:
             values = values_of(entries[chunk], leaf.dtype)
             changes = np.subtract(values, values_of(before[chunk], leaf.dtype), dtype=np.float32)
         change = float(max(changes.max(), -changes.min()))
-        if not change <= 2 * _LARGEST:
+        if not change <= LARGEST_CHANGE:
             return 0.0 if np.array_equal(entries, before) else math.inf
         found = max(found, change)
     return found

@@ -1,0 +1,42 @@
+"""The arguments of `Group.rounds`, besides the model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pfl.errors import require
+from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS, too_few_bits
+
+__all__ = ["LoopSettings", "checked_bits"]
+
+
+@dataclass(frozen=True, slots=True)
+class LoopSettings:
+    """See `Group.rounds`."""
+
+    count: int
+    momentum: float
+    bits: int
+    overlap: bool
+
+    @classmethod
+    def checked(cls, count: int, momentum: float, bits: int, *, overlap: bool) -> LoopSettings:
+        """Raises ConfigError. `bits`: see `checked_bits`."""
+        is_count = isinstance(count, int | np.integer) and count >= 0
+        require(is_count, f"count is {count!r}; it must be a whole number of rounds, as in rounds(model, 100)")
+        require(0 <= momentum < 1, f"momentum is {momentum}; it must be at least 0 and below 1")
+        require(overlap in (True, False), f"overlap is {overlap!r}; it must be True or False")
+        return cls(int(count), float(momentum), bits, bool(overlap))
+
+
+def checked_bits(bits: int, hosts: int, *, is_masked: bool) -> int:
+    """The bits of a mean in a group with so many listed hosts. Raises ConfigError."""
+    is_known = isinstance(bits, int | np.integer) and bits in (*NARROW_BITS, WIDE_BITS)
+    require(is_known, f"bits is {bits!r}; it must be 32, 16, or one of 8 down to 4")
+    if bits != WIDE_BITS:
+        require(is_masked, f"bits is {bits}, but only a masked mean has narrow words; leave out bits or masked=False")
+        refusal = too_few_bits("bits", bits, hosts)
+        require(not refusal, refusal)
+    return int(bits)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -53,7 +52,8 @@ class GroupCall:
     id: CallId
     layout: TreeLayout = field(default_factory=lambda: TreeLayout(()))
     _addend: TreeAddend | None = None
-    ticket: str = field(default_factory=lambda: secrets.token_hex(8))
+    ticket: str = ""
+    """Names the call among all others, from the time when it is made; see `GroupCaller.calling`."""
     basis: str = ""
     """Names the value for sums/masked/pledges.py; by default the ticket."""
     is_watching: bool = False
@@ -76,9 +76,6 @@ class GroupCall:
     """The answer to `join`; see RunRound."""
     dominates: bool = False
     """Whether it has nearly all the weight of its mean."""
-
-    def __post_init__(self) -> None:
-        self.basis = self.basis or self.ticket
 
     def is_in(self, result: StepResult, seat: int | None) -> bool:
         """Whether a result has this call's value, and not one that its member has given before."""

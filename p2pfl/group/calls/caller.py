@@ -43,6 +43,7 @@ from p2pfl.group.calls.step_messages import (
     StateVersion,
 )
 from p2pfl.group.calls.steps import StepLeader
+from p2pfl.link.base import random_name
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -107,6 +108,8 @@ class GroupCaller(HoldingMember):
     @contextmanager
     def calling(self, call: GroupCall) -> Iterator[None]:
         """Keep a call open. If it is cancelled, a value that is in a sum already stays there."""
+        call.ticket = call.ticket or random_name(self._node.transport, 8)
+        call.basis = call.basis or call.ticket
         self._call = call
         call.made_at = self._commits.state.newest_version
         self.is_absent = False

@@ -349,7 +349,7 @@ class StepMaker:
                     await use(peer, reply)
         async for peer, reply in replies:  # they have come while this node's own part hung
             await use(peer, reply)
-        for peer in watch.waiting(replies):
+        for peer in sorted(watch.waiting(replies), key=lambda peer: peer.id):
             self._failures[peer.id] = f"{peer.name}: no answer in time"
         for peer, error in replies.failed.items():
             self._failures[peer.id] = f"{peer.name}: {error}"

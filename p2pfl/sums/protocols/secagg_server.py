@@ -291,7 +291,7 @@ class Aggregator(ListKeeper):
         Valid once the sum is closed. It leaves out the shares of dealers that have sent no hashes.
         """
         digests = {}
-        for holder in self._checking:
+        for holder in sorted(self._checking):
             hashes = [self._dealt_hash(owner, holder) for owner in self._dealers(holder, self._checking)]
             digests[holder] = hashlib.sha256(b"".join(hashes)).digest()
         return digests

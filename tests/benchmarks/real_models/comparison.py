@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import redirect_stdout
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, count, islice, pairwise
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,9 @@ from tests.benchmarks.real_models.workloads import Workload
 MOST_ERROR = 1e-4
 """Of a round's mean update, relative to its length."""
 MOST_ERROR_WITH_BITS = 1e-2
-"""The same, if the course sets `course.secagg.bits`."""
+"""The same, if the course sets `course.secagg.bits` above 8."""
+MOST_NARROW_ERROR = {8: 0.15, 7: 0.15, 6: 0.5, 5: 0.9, 4: 1.6}
+"""The same for narrow words, by their bits. It is about twice the usual error among three sites."""
 MOST_ACCURACY_BEHIND = 0.03
 MOST_LOSS_BEHIND = 0.05
 """As a share of the pooled loss."""
@@ -63,8 +65,13 @@ class Comparison:
         for name, score in (("unmasked", self.unmasked), ("masked", self.masked)):
             if not self._keeps_up(score):
                 yield f"the {name} run is too far behind: {self.metric} {score:.3f}, pooled {self.pooled:.3f}"
-        if not self.masked_error <= (MOST_ERROR_WITH_BITS if self.bits else MOST_ERROR):
+        if not self.masked_error <= self._most_error():
             yield f"a masked mean is off by {self.masked_error:.1e} of its length"
+
+    def _most_error(self) -> float:
+        if not self.bits:
+            return MOST_ERROR
+        return MOST_NARROW_ERROR.get(self.bits, MOST_ERROR_WITH_BITS)
 
     def _has_learnt(self) -> bool:
         if self.metric == "loss":
@@ -109,47 +116,68 @@ class MeanCheck:
         self._progress(f"round {round} of {self._setup.config.course.rounds}, error {self.errors[-1]:.1e}")
 
 
-def compare(workload: Workload, folder: Path, progress: Progress = lambda line: None, bits: int = 0) -> Comparison:
-    """Run the course of `p2pfl init --peers`, the same without masks, and a plain loop. `folder` gets their files."""
-    *sites, test_source = _write_data(workload, folder)
-    course = _course(workload, sites, folder)
+class WorkloadRuns:
+    """The runs of one workload with one seed, which deals the examples, and is the seed of the course."""
 
-    def prepared(changes: Mapping[str, Any]) -> Setup:
-        return prepare(with_topology(from_mapping(with_settings(course, changes))))
+    def __init__(self, workload: Workload, folder: Path, progress: Progress, seed: int) -> None:
+        """`folder` gets their files."""
+        self._metric = workload.metric
+        self._progress = progress
+        *sites, test_source = _write_data(workload, folder, seed)
+        self._course = with_settings(_course(workload, sites, folder), {"seed": seed})
+        tests = self.prepared({"data.files": [], "data.source": test_source}).dataset
+        self._tests = tests.batch(torch.cat([tests.train_indices, tests.test_indices]))
 
-    tests = prepared({"data.files": [], "data.source": test_source}).dataset
-    x, y = tests.batch(torch.cat([tests.train_indices, tests.test_indices]))
+    def masked(self, bits: int) -> tuple[float, float]:
+        """The metric after the course of `p2pfl init --peers`, and the largest error of a mean."""
+        setup = self.prepared({"course.secagg.bits": bits})
+        assert setup.config.shape.settings.has_secure_sums, "init --peers writes a masked course"
+        module, check = _federated(setup, lambda line: self._progress(f"masked, {line}"))
+        return self.score(module), _largest(check.errors)
 
-    def score(module: nn.Module) -> float:
+    def without_masks(self) -> Comparison:
+        """Run the same course without masks, and a plain loop. The masked results are NaN."""
+        setup = self.prepared({"course.privacy": "plain"})
+        untrained = deepcopy(setup.model.module)
+        unmasked, check = _federated(setup, lambda line: self._progress(f"unmasked, {line}"))
+        pooled = _pooled(deepcopy(untrained), setup, check.steps, lambda line: self._progress(f"pooled, {line}"))
+        return Comparison(
+            self._metric,
+            untrained=self.score(untrained),
+            pooled=self.score(pooled),
+            unmasked=self.score(unmasked),
+            masked=torch.nan,
+            unmasked_error=_largest(check.errors),
+            masked_error=torch.nan,
+        )
+
+    def prepared(self, changes: Mapping[str, Any]) -> Setup:
+        return prepare(with_topology(from_mapping(with_settings(self._course, changes))))
+
+    def score(self, module: nn.Module) -> float:
+        x, y = self._tests
         with torch.no_grad():
             logits = torch.cat([module.eval()(rows) for rows in x.split(256)])
-        if workload.metric == "loss":
+        if self._metric == "loss":
             return float(functional.cross_entropy(logits, y))
         return float(logits.argmax(1).eq(y).float().mean()) if logits.isfinite().all() else torch.nan
 
-    setup = prepared({"course.secagg.bits": bits})
-    assert setup.config.shape.settings.has_secure_sums, "init --peers writes a masked course"
-    untrained = deepcopy(setup.model.module)
-    masked, masked_check = _federated(setup, lambda line: progress(f"masked, {line}"))
-    setup = prepared({"course.privacy": "plain"})
-    unmasked, unmasked_check = _federated(setup, lambda line: progress(f"unmasked, {line}"))
-    pooled = _pooled(deepcopy(untrained), setup, unmasked_check.steps, lambda line: progress(f"pooled, {line}"))
-    return Comparison(
-        workload.metric,
-        untrained=score(untrained),
-        pooled=score(pooled),
-        unmasked=score(unmasked),
-        masked=score(masked),
-        unmasked_error=_largest(unmasked_check.errors),
-        masked_error=_largest(masked_check.errors),
-        bits=bits,
-    )
+
+def compare(
+    workload: Workload, folder: Path, progress: Progress = lambda line: None, bits: Sequence[int] = (0,), seed: int = 0
+) -> Iterator[Comparison]:
+    """A comparison for each value of `course.secagg.bits`. They share the runs without masks."""
+    runs = WorkloadRuns(workload, folder, progress, seed)
+    baseline = runs.without_masks()
+    for each in bits:
+        score, error = runs.masked(each)
+        yield replace(baseline, masked=score, masked_error=error, bits=each)
 
 
-def _write_data(workload: Workload, folder: Path) -> list[str]:
+def _write_data(workload: Workload, folder: Path, seed: int) -> list[str]:
     """The source of each site, and last that of the test examples."""
     sizes = (*workload.sites, workload.tests)
-    examples = random.Random(0).sample(workload.examples(), sum(sizes))
+    examples = random.Random(seed).sample(workload.examples(), sum(sizes))
     parts = pairwise((0, *accumulate(sizes)))
     return [workload.write(folder / f"part{number}", examples[begin:end]) for number, (begin, end) in enumerate(parts)]
 
@@ -184,7 +212,7 @@ def _pooled(module: nn.Module, setup: Setup, steps: int, progress: Progress) -> 
     optimizer = getattr(torch.optim, train.optimizer)(
         weights, lr=train.lr, weight_decay=train.weight_decay, **train.optimizer_parameters
     )
-    torch.manual_seed(0)
+    torch.manual_seed(setup.config.seed)
     size = train.batch_size
     batches = (rows for _ in count() for rows in torch.randperm(len(x))[: len(x) // size * size].view(-1, size))
     for step, rows in enumerate(islice(batches, steps), 1):

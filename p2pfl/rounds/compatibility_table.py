@@ -12,7 +12,8 @@ from p2pfl.data.specs import PartitionSpec
 from p2pfl.learn.specs import BY_CLIENTS, CLIENT, UNSEEN
 from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, including, only, other_than
-from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG
+from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG, THRESHOLD
+from p2pfl.sums.encoding import MIN_BITS
 
 __all__ = ["CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "WITHOUT_GOAL"]
 
@@ -20,6 +21,7 @@ CHECKPOINTS = "--checkpoint-every"
 VARIED = "[nodes] with data or model"
 OWN_DATA = "[nodes] with data"
 _SECRET = only(*PRIVACY[1:])
+_WITHOUT_NARROW_WORDS = {"course.secagg.bits": Values(lambda bits: not 0 < bits < MIN_BITS, f"{MIN_BITS} or more")}
 _NOISY = only(*COORDINATED)
 _EXAMPLE = {"privacy.unit": only("example"), "algorithm.of_tables": UNSET}
 _NOISY_SUMS = {"privacy": SET, "algorithm.of_tables": SET}
@@ -194,6 +196,16 @@ TABLE = (
         {"privacy.mode": only("ddp"), "algorithm.of_tables": UNSET},
         {"course.privacy": only(SECAGG, CONSISTENT)},
         "the noise of this mode is in sums of masked updates",
+    ),
+    Requirement(
+        {"course.privacy": only(THRESHOLD)},
+        _WITHOUT_NARROW_WORDS,
+        "the field of its shares has no room for narrow words",
+    ),
+    Requirement(
+        {"course.privacy": _SECRET, "privacy.mode": only("ddp")},
+        _WITHOUT_NARROW_WORDS,
+        "narrow words take their scale from the updates, and shared noise needs a public one",
     ),
     Requirement(
         {"course.privacy": only(HOOD)},

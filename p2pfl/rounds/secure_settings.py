@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from p2pfl.bounds import bounded, check_bounds
+from p2pfl.errors import require
 from p2pfl.rounds.common_settings import CommonSettings
-from p2pfl.sums.encoding import check_settings
+from p2pfl.sums.encoding import MIN_BITS, check_settings
+from p2pfl.sums.narrow import NARROW_BITS
 from p2pfl.sums.thresholds import Resilience
 
 __all__ = [
-    "ADDITIVE", "CONSISTENT", "FIXED_BOUNDS", "HOOD", "MASKED", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec",
-    "SecAggSpec", "absence_notes", "plain_notes", "server_notes", "stranger_notes",
+    "ADDITIVE", "CONSISTENT", "FIXED_BOUNDS", "HOOD", "MASKED", "NARROWING", "PRIVACY", "SECAGG", "THRESHOLD",
+    "HoodSpec", "SecAggSpec", "absence_notes", "plain_notes", "server_notes", "stranger_notes",
 ]  # fmt: skip
 
 MASKED = "masked"  # the exact sums of a method on tables
@@ -22,6 +24,8 @@ CONSISTENT = "secagg+consistency"
 ADDITIVE = "additive"
 THRESHOLD = "threshold"
 PRIVACY = ("plain", SECAGG, CONSISTENT, ADDITIVE, THRESHOLD)
+NARROWING = (SECAGG, CONSISTENT, ADDITIVE)
+"""The sums that can have narrow words. The field of the threshold shares is smaller than a packed word."""
 FIXED_BOUNDS: Mapping[str, Any] = {"bits": 16, "clip": 4.0, "most_loss": 16.0, "most_examples": 1000}
 """The defaults of sums with shared noise. They were those of all sums up to 0.2.0, and stand for automatic values in
 the hash of a course."""
@@ -32,9 +36,10 @@ class SecAggSpec:
     """The table [course.secagg] of a course file, for every `privacy` except plain."""
 
     bits: int = 0
-    """The number of bits for an entry of an update, 8 to 24. 16 halves the bytes of masked updates, in an open course
-    or with at most 64 clients; the sum then has 16 bits, also with a lower value. With `privacy.mode = "ddp"`, the bits
-    for an entry of the sum, by default 16. 0: as many as fit.
+    """The number of bits for an entry of an update, 4 to 24. With 4 to 8, the changes of large tensors take narrow
+    words, and their mean is noisy. 9 to 16 halve the bytes of masked updates, in an open course or with at most 64
+    clients. `threshold` needs at least 8. So does `privacy.mode = "ddp"`, where these are the bits for an entry of the
+    sum, by default 16. 0: as many as fit.
     """
     clip: float = 0.0
     """Entries of an update, multiplied by its weight, are clipped to this value. With `ddp`, privacy.clip applies
@@ -49,10 +54,20 @@ class SecAggSpec:
     """The share of clients that may work together with the server. A server that trains is one of them."""
     dropouts: float = bounded(0.1, least=0, below=1)
     """The share of clients that may be lost during a session. With `ddp`, also those that were lost before it."""
+    former_words: bool = field(default=False, repr=False, kw_only=True)
+    """With `bits = 8`, use no narrow words. Runs of releases before 0.6.0 have it, so that they resume with their
+    words. The host that begins a run decides it for all."""
 
     def __post_init__(self) -> None:
-        check_settings(self.bits, self.clip, self.most_loss)
+        check_settings(self.bits, self.clip, self.most_loss, fewest=NARROW_BITS[0])
         check_bounds(self, "course.secagg")
+
+    @property
+    def asks_for_narrow_words(self) -> bool:
+        """Whether a sum that can have narrow words gets them."""
+        if self.bits == MIN_BITS:
+            return not self.former_words
+        return 0 < self.bits < MIN_BITS
 
     def with_fixed_bounds(self) -> SecAggSpec:
         """The table with `FIXED_BOUNDS` in place of automatic values."""
@@ -142,5 +157,8 @@ class HoodSpec:
     """
 
     def __post_init__(self) -> None:
+        whole_models = "but neighbours add whole models, for which narrow words are too coarse"
+        is_narrow = NARROW_BITS[0] <= self.bits < MIN_BITS
+        require(not is_narrow, f"course.secagg.bits is {self.bits}, {whole_models}; use {MIN_BITS} or more")
         check_settings(self.bits, self.clip)
         check_bounds(self, "course.secagg")

@@ -33,16 +33,17 @@ from p2pfl.sums.last_places import NOISE_BYTES, Singles, covered, last_place, la
 from p2pfl.wire.memory import allocate
 
 __all__ = [
-    "MAX_BITS", "Doubles", "Floats", "Mean", "Ring", "ScaledEncoding", "SumEncoding", "SumGrid", "TensorSpan",
-    "WeightedVector", "WordSource", "Words", "check_settings", "has_short_words",
-    "packed_ranges", "unpacked_ranges",
+    "MAX_BITS", "MIN_BITS", "Doubles", "Floats", "Mean", "Ring", "ScaledEncoding", "SumEncoding", "SumGrid",
+    "TensorSpan", "WeightedVector", "WordSource", "Words", "check_settings", "clip_entries", "fill_dither",
+    "has_short_words", "packed_ranges", "unpacked_ranges",
 ]  # fmt: skip
 
 Words = npt.NDArray[np.uint16 | np.uint32 | np.uint64]
 Floats = npt.NDArray[np.float32] | npt.NDArray[np.float64]
 Doubles = npt.NDArray[np.float64]
-_BITS = range(8, 25)
-MAX_BITS = _BITS[-1]
+MIN_BITS = 8
+"""The smallest value of `course.secagg.bits` without narrow words, and the largest with them."""
+MAX_BITS = 24
 """The largest value of `course.secagg.bits`."""
 _SUM_BITS = 30  # fits the field of Shamir's shares, and leaves room to notice a sum whose masks have not cancelled
 _SHORT_BITS = 16  # of a short word
@@ -208,9 +209,10 @@ def _largest(entries: Floats) -> float:
     return float(max(entries.max(), -entries.min()))  # both are NaN if an entry is
 
 
-def check_settings(bits: int, clip: float, most_loss: float = 0.0) -> None:
+def check_settings(bits: int, clip: float, most_loss: float = 0.0, *, fewest: int = MIN_BITS) -> None:
     """Raise ConfigError unless each of these settings of [course.secagg] is valid, or is 0."""
-    require(not bits or bits in _BITS, f"course.secagg.bits is {bits}; it must be one of {_BITS[0]} to {MAX_BITS}")
+    is_valid = not bits or fewest <= bits <= MAX_BITS
+    require(is_valid, f"course.secagg.bits is {bits}; it must be one of {fewest} to {MAX_BITS}")
     for name, value in (("clip", clip), ("most_loss", most_loss)):
         require(0 <= value < math.inf, f"course.secagg.{name} is {value}; it must be a positive number")
 
@@ -393,7 +395,7 @@ class SumGrid:
             if random is not None and not self._is_coarser(piece, addend):
                 widths = addend.noise_widths(piece.entries, entries, noise_space)
             if self.limit < math.inf and addend.weight:
-                entries, count = _clipped(entries, widths, self.limit / addend.weight, steps)
+                entries, count = clip_entries(entries, widths, self.limit / addend.weight, steps)
                 clipped += count
             if piece.further_words:
                 if random is not None and widths is not None:
@@ -403,7 +405,7 @@ class SumGrid:
             factor = self._factor(piece, addend.weight)
             np.multiply(entries, factor, out=steps)
             if random is not None:
-                noise = _dither(random, noise_space[1, : len(steps)])
+                noise = fill_dither(random, noise_space[1, : len(steps)])
                 if widths is not None:
                     noise *= _whole_steps(widths, factor)
                 steps += noise
@@ -537,7 +539,7 @@ def _begins_step(piece: _Piece) -> bool:
     return bool(piece.entries.start // _CHUNK < piece.entries.stop // _CHUNK)
 
 
-def _clipped(entries: Floats, widths: Singles | None, bound: float, space: Floats) -> tuple[Floats, int]:
+def clip_entries(entries: Floats, widths: Singles | None, bound: float, space: Floats) -> tuple[Floats, int]:
     """The entries within ±`bound`, and how many were not. Narrows the `widths` of their noise to fit too."""
     count = 0
     if _largest(entries) > bound:
@@ -548,7 +550,7 @@ def _clipped(entries: Floats, widths: Singles | None, bound: float, space: Float
     return entries, count
 
 
-def _dither(random: np.random.SFC64, out: Singles) -> Singles:
+def fill_dither(random: np.random.SFC64, out: Singles) -> Singles:
     """Fill `out` with uniform numbers between -1/2 and 1/2, with 16 random bits each."""
     out[:] = np.asarray(random.random_raw(-(-len(out) // 4))).view(np.int16)[: len(out)]
     out += 0.5

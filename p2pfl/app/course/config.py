@@ -18,7 +18,15 @@ import msgspec
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, FLOWER, entry_of
 from p2pfl.app.course.formula_settings import with_formula, written_where
-from p2pfl.app.course.identity import agreed_hash, as_released, former_splits, is_local_source, own_table
+from p2pfl.app.course.identity import (
+    agreed_hash,
+    as_released,
+    former_splits,
+    has_former_words,
+    is_local_source,
+    own_table,
+    with_named_words,
+)
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.newer_settings import without_unused
 from p2pfl.app.course.references import (
@@ -43,6 +51,7 @@ from p2pfl.privacy.spec import COORDINATED, PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import CHECKPOINTS, OWN_DATA, VARIED, Conflict, CourseRefused, conflicts
 from p2pfl.rounds.endless import ENDLESS
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.availability import AvailabilitySpec
 from p2pfl.sim.devices import DeviceSpec
@@ -55,7 +64,7 @@ __all__ = [
     "Config", "TopologySpec", "as_table_of", "changed_fields", "check_config", "check_end", "config_of", "course_hash",
     "course_text", "every_setting", "from_mapping", "is_course_file", "load_config", "read_config", "seat_tables",
     "stored_course", "to_mapping", "with_declared_settings", "with_host_trains", "with_settings", "with_topology",
-    "written_tables",
+    "with_words_of", "written_tables",
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
@@ -524,9 +533,18 @@ def _nearest(name: str, choices: Iterable[str]) -> str:
 def to_mapping(config: Config[Any]) -> dict[str, Any]:
     """The whole configuration as nested tables of plain values, for `from_mapping` and `agreed_hash`.
 
-    A setting that is newer than 0.5.0 is left out while it has its default.
+    A setting that is newer than 0.5.0 is left out while it has its default; but see `with_named_words`.
     """
-    return without_unused(every_setting(config), config)
+    return with_named_words(without_unused(every_setting(config), config))
+
+
+def with_words_of(config: Config[Any], run: Mapping[str, Any]) -> Config[Any]:
+    """The course with the words of a run's masked sums. `run`: its course, as nested tables with the same hash."""
+    secagg = getattr(config.course, "secagg", None)
+    if not isinstance(secagg, SecAggSpec) or secagg.former_words == has_former_words(run):
+        return config
+    secagg = dataclasses.replace(secagg, former_words=has_former_words(run))
+    return dataclasses.replace(config, course=dataclasses.replace(config.course, secagg=secagg))
 
 
 def every_setting(config: Config[Any]) -> dict[str, Any]:

@@ -19,13 +19,14 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import CourseError
 from p2pfl.learn.compression.settings import USUAL_FRACTION
 from p2pfl.rounds.endless import ENDLESS
-from p2pfl.rounds.secure_settings import FIXED_BOUNDS
+from p2pfl.rounds.secure_settings import FIXED_BOUNDS, NARROWING
 from p2pfl.rounds.server.optimizer_settings import DEFAULTS
+from p2pfl.sums.encoding import MIN_BITS
 
 __all__ = [
     "ADDED", "FORMER", "agreed_hash", "agreed_settings", "as_released", "check_names", "chooses_bounds", "differences",
-    "former_splits", "has_bounds", "has_former_split", "is_local_source", "own_table", "portable", "short_name",
-    "stored_differences",
+    "former_splits", "has_bounds", "has_former_split", "has_former_words", "is_local_source", "own_table", "portable",
+    "short_name", "stored_differences", "with_named_words",
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
@@ -139,6 +140,7 @@ FORMER: Mapping[str, Mapping[str, Any]] = {
 """Former defaults of the table [course] that have changed since 0.1.0, by algorithm."""
 _SETTLED = ((False, "auto"), ("alone", "together"))  # what the hub makes of a default that its data do not need
 _OWNERS = {"DpsgdSettings": "dpsgd", "BoostSettings": "vertical-boost", "FedAvgMSettings": "fedavgm"}
+_FORMER_WORDS = "former_words"
 _CHECKPOINTS = "checkpoint_seconds"
 _WAYS = ("up", "down")
 _NAME = re.compile(r"[a-z0-9-]{1,64}", re.ASCII)
@@ -160,6 +162,8 @@ def _without_newer(course: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(kept.get("course"), Mapping) and (name := kept["course"].get("name")) in CATALOGUE:
         added = ChainMap(*(ADDED.get(owner, {}) for owner in (name, *entry_of(name).bases)))
         kept["course"] = _without(kept["course"], added)
+    if has_bounds(kept):  # older hosts have these words without being told
+        kept["course"] = _without(kept["course"], {"secagg": {_FORMER_WORDS: True}})
     if has_bounds(kept) and not chooses_bounds(kept):  # older hosts know no automatic values
         table = _without(kept["course"]["secagg"], dict.fromkeys(FIXED_BOUNDS, 0))
         kept["course"] = {**kept["course"], "secagg": table}
@@ -188,9 +192,46 @@ def chooses_bounds(course: Mapping[str, Any]) -> bool:
 
 
 def as_released(course: dict[str, Any]) -> dict[str, Any]:
-    """A stored or received course. If it lacks `data.prepare`, its run prepares the data as earlier releases did."""
+    """A stored or received course. If it names no `data.prepare` or no words, it has those of earlier releases."""
+    if has_former_words(course):
+        course = _with_words(course, is_former=True)
     data = course.get("data")
     return {**course, "data": {"prepare": "alone", **data}} if isinstance(data, dict) else course
+
+
+def with_named_words(course: dict[str, Any]) -> dict[str, Any]:
+    """A course with `former_words` also at its default, if `bits` meant other words in earlier releases.
+
+    So a stored run that lacks the setting is of such a release, and its hosts refuse a course that has narrow words.
+    """
+    if not _has_two_meanings(course):
+        return course
+    return _with_words(course, is_former=course["course"]["secagg"].get(_FORMER_WORDS, False))
+
+
+def has_former_words(stored: Mapping[str, Any]) -> bool:
+    """Whether a stored or received course has the words that `bits = 8` gave before there were narrow ones."""
+    if not _has_two_meanings(stored):
+        return False
+    return stored["course"]["secagg"].get(_FORMER_WORDS, _is_written_by_a_run(stored)) is True
+
+
+def _has_two_meanings(course: Mapping[str, Any]) -> bool:
+    if not has_bounds(course) or course["course"].get("privacy") not in NARROWING:
+        return False
+    noise = course.get("privacy")
+    shares_noise = isinstance(noise, Mapping) and noise.get("mode") == "ddp"
+    return course["course"]["secagg"].get("bits") == MIN_BITS and not shares_noise
+
+
+def _with_words(course: Mapping[str, Any], *, is_former: bool) -> dict[str, Any]:
+    table = {**course["course"]["secagg"], _FORMER_WORDS: is_former}
+    return {**course, "course": {**course["course"], "secagg": table}}
+
+
+def _is_written_by_a_run(stored: Mapping[str, Any]) -> bool:
+    data = stored.get("data")
+    return isinstance(data, dict) and "hops" in data
 
 
 def former_splits(stored: Mapping[str, Any]) -> dict[str, bool]:
@@ -198,9 +239,7 @@ def former_splits(stored: Mapping[str, Any]) -> dict[str, bool]:
 
     A release writes all settings that it has, so one that is absent is newer than the run.
     """
-    data = stored.get("data")
-    is_written_by_a_run = isinstance(data, dict) and "hops" in data
-    return {name: is_written_by_a_run and bool(stored["data"].get(name, True)) for name in _FORMER_SPLITS}
+    return {name: _is_written_by_a_run(stored) and bool(stored["data"].get(name, True)) for name in _FORMER_SPLITS}
 
 
 def has_former_split(stored: Mapping[str, Any]) -> bool:
@@ -234,7 +273,7 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
 
     The hash leaves out tables that only matter in simulation, the paths of local files, the spelling of their
     dates, and the time between checkpoints. It treats "auto" in `data.standardise` like `false`, and leaves out
-    `data.prepare`, because the hub decides both.
+    `data.prepare` and `course.secagg.former_words`, because the hub decides these.
     """
     encoded = msgspec.json.encode(_agreed(course), order="sorted")
     return hashlib.blake2b(encoded, digest_size=16, person=b"p2pfl-course").hexdigest()
@@ -258,7 +297,7 @@ def _agreed(course: Mapping[str, Any]) -> dict[str, Any]:
     course = _without_newer(course)
     agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
     if has_bounds(agreed):  # automatic bounds count as the former defaults, so that course files keep their hashes
-        table = agreed["course"]["secagg"]
+        table = _without(agreed["course"]["secagg"], {_FORMER_WORDS: False})
         bounds = {name: table.get(name) or value for name, value in _former_bounds(agreed).items()}
         agreed["course"] = {**agreed["course"], "secagg": {**table, **bounds}}
     if agreed["course"].get("name") == "glm" and not agreed["course"].get("weight"):  # so do errors without weights

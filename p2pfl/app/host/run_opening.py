@@ -12,7 +12,7 @@ from typing import Any
 
 from p2pfl.app.course.building.seats import told_kind
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import Config, to_mapping, with_host_trains
+from p2pfl.app.course.config import Config, to_mapping, with_host_trains, with_words_of
 from p2pfl.app.course.identity import former_splits
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
@@ -86,13 +86,14 @@ class RunOpener(Joiner):
         agreed, source = read_course(course, allowed), self.data.source
         with_host_trains(agreed, {holders_of(agreed)[0]: self.data.train} if self.data.train else {})  # only checks
         if self.has_external_model(agreed):
-            return replace(bare_part(agreed, self.config, self.options.code), data=agreed.data)
+            config = bare_part(agreed, self.config, self.options.code)
+            return with_words_of(replace(config, data=agreed.data), to_mapping(agreed))
         if (self.options.without_data or self.options.dry_run) and agreed.data.source not in BUILT_IN_DATA:
             source = source or NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
         data = replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
         splits: dict[str, Any] = former_splits({} if before is None else before.course)
-        return replace(config, data=replace(data, **splits))
+        return with_words_of(replace(config, data=replace(data, **splits)), to_mapping(agreed))
 
     async def prepared(
         self,

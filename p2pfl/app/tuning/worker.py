@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.config import from_mapping, with_words_of
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT
 from p2pfl.app.runs.run_folder import RunFolder
@@ -25,6 +25,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.compute.daemons import spawning
 from p2pfl.errors import P2pflError
+from p2pfl.journal.json_lines import object_of
 from p2pfl.node.events import Event
 from p2pfl.sim.report import Round
 
@@ -73,7 +74,7 @@ def run_trial(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
     with folder:
         if start.standing.round >= task.rounds:  # the process was killed after the checkpoint but before its answer
             return [Round(**row) for row in folder.earlier]
-        setup = prepare(from_mapping(task.course))
+        setup = prepare(with_words_of(from_mapping(task.course), object_of(path / "course.json")))
         if start.standing.former_names:
             setup = setup.with_former_names()
 

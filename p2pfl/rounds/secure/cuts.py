@@ -79,6 +79,10 @@ class CutWatch:
     def entries(self, node: Node, round: int, grid: SumGrid, extents: Doubles) -> None:
         """Check the extents of a node's vector. Raises AggregationAborted if they do not fit the grid."""
         grid.check(extents)
+        self.clipping(node, round, grid, extents)
+
+    def clipping(self, node: Node, round: int, grid: SumGrid, extents: Doubles) -> None:
+        """Check whether the largest entries of a node's vector are cut."""
         if (excess := grid.excess(extents)) > 1:
             clip = grid.encoding.clip
             cause = f"this node's weighted entries reach {excess * clip:.3g}, and are cut to {clip:g}"

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from p2pfl.errors import AggregationAborted, SessionOutdated
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
@@ -22,7 +23,14 @@ from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
 from p2pfl.rounds.secure.scores import HiddenScores
-from p2pfl.rounds.secure.session import SecAggContext, SessionInput, blurred, grid_of
+from p2pfl.rounds.secure.session import (
+    SecAggContext,
+    SessionInput,
+    blurred,
+    blurred_with_norms,
+    grid_of,
+    narrow_grid_of,
+)
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.sums.encoding import Doubles, ScaledEncoding, WeightedVector
@@ -30,6 +38,7 @@ from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.narrow_encoding import NarrowEncoding
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_client import Client
@@ -58,6 +67,8 @@ class PledgedUpdate:
     minimums: SiteMinimums
     reread: Callable[[], Awaitable[Tensor]] | None = None
     """Reads the update from the journal. If it is set, the update leaves the memory when it is encoded."""
+    lasting: bytes = b""
+    """The secret of the blur that all norms of this site share."""
     _extents: Doubles | None = None
     _seed: bytes = b""  # of the last blur
 
@@ -65,14 +76,17 @@ class PledgedUpdate:
         if self._extents is None:
             given = await self._input()
             self._seed = self._seed or given.seed
-            self._extents = await offload(self.context.size, self.context.extents, given)
+            self._extents = await offload(self.context.work, self.context.extents, given)
         return self._extents
 
     async def measurement(self, members: Sequence[int]) -> Measurement:
         extents = await self.extents()
         self._seed = hashlib.sha256(self._seed).digest()
-        assert isinstance(self.context.way, ScaledEncoding), "a sum with a public scale has no ranges"
-        return blurred(self.context.way, extents, self._seed)
+        way = self.context.way
+        if isinstance(way, NarrowEncoding):
+            return blurred_with_norms(way, extents, self._seed, self.lasting)
+        assert isinstance(way, ScaledEncoding), "a sum with a public scale has no ranges"
+        return blurred(way, extents, self._seed)
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         context, round = self.context, self.session.round
@@ -81,10 +95,20 @@ class PledgedUpdate:
             grid = grid_of(context.way, ranges)
             self.cuts.entries(self.node, round, grid, await self.extents())
             self.cuts.weight(self.node, round, grid, given.weight, self.minimums)
+        if isinstance(context.way, NarrowEncoding):
+            await self._check_narrow(context.way, ranges, given)
         words = context.terms.ring.empty(context.size)
         if self.reread is not None and self.given is not None:
             self.given = replace(given, update=given.update.new_empty(0))
-        return EncodingPass(words, await offload(context.size, context.encoding, words, given, self.session, ranges))
+        return EncodingPass(words, await offload(context.work, context.encoding, words, given, self.session, ranges))
+
+    async def _check_narrow(self, way: NarrowEncoding, ranges: bytes, given: SessionInput) -> None:
+        grid = narrow_grid_of(way, ranges, self.session)
+        grid.check(await self.extents())
+        if way.whole.clip:  # norms do not show the largest entry
+            extents = await offload(self.context.work, way.whole.extents, given.addend)
+            self.cuts.clipping(self.node, self.session.round, grid.rest, extents)
+        self.cuts.weight(self.node, self.session.round, grid.rest, given.weight, self.minimums)
 
     async def _input(self) -> SessionInput:
         if (given := self.given) is None:
@@ -128,6 +152,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         self._floors = floors or SiteMinimums()
         SumMember.__init__(self, Pledges(journal, self._floors, is_endless=self._duties.endless))
         self._cuts = CutWatch()
+        self._lasting = b""  # see `PledgedUpdate.lasting`
         self._runs = False  # as a role of its node, and not as a part of a server
         self._scores = HiddenScores(learner, self.outbox, self._floors, self._pledges.record)
 
@@ -230,7 +255,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         """
         digest = name.rpartition("/")[2]
         given = self._pledges.given
-        if not isinstance(session.terms.encoding, ScaledEncoding):
+        if isinstance(session.terms.encoding, Distributed):
             return name in given or f"{session.round}/{digest}" in given  # 0.4.0 did not name the model
         suffix = f"/{digest}"
         is_repeated = any(each.endswith(suffix) and each != name for each in given)
@@ -249,10 +274,15 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         trained, base = vectors
         given = SessionInput(trained, weight, update.loss, self._secrecy.seed(signer), base)
         vector = PledgedUpdate(server.node, self._secrecy, session, given, self._cuts, self._floors)
+        encoding = self._secrecy.way
+        if isinstance(encoding, NarrowEncoding):
+            self._lasting = self._lasting or self._secrecy.seed(signer)
+            vector.lasting = self._lasting
+            encoding = encoding.whole
         if self.outbox.release():
             vector.reread = partial(self._reread, base, found)
         self._pledge = SessionPledge(client, vector, found, session.model, server.id)
-        if isinstance(encoding := session.terms.encoding, ScaledEncoding):  # with noise, clipping is intended
+        if isinstance(encoding, ScaledEncoding):  # with noise, clipping is intended
             self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
             if self._learner.private is None:  # DP-SGD keeps its loss to itself
                 self._cuts.loss(server.node, session.round, encoding, update.loss)

@@ -26,12 +26,14 @@ from p2pfl.privacy.noise import Keyed, Source, source_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
-from p2pfl.rounds.secure_settings import ADDITIVE, THRESHOLD, SecAggSpec
+from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.secure_settings import ADDITIVE, NARROWING, THRESHOLD, SecAggSpec
 from p2pfl.rounds.server.clients import unseen_seats
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.sums.encoding import (
+    MIN_BITS,
     Doubles,
     Mean,
     ScaledEncoding,
@@ -42,15 +44,19 @@ from p2pfl.sums.encoding import (
     has_short_words,
     unpacked_ranges,
 )
+from p2pfl.sums.narrow import too_few_bits
+from p2pfl.sums.narrow_encoding import NarrowEncoding, NarrowSumGrid, narrow_spans
 from p2pfl.sums.protocols.additive import MAX_CLIENTS
-from p2pfl.sums.protocols.ranges import Measurement, blur
+from p2pfl.sums.protocols.ranges import Measurement, blur, norm_blur
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
 from p2pfl.sums.thresholds import Resilience, plan
 from p2pfl.sums.vectors import words_of, words_schema
 from p2pfl.wire.tensor import Schema, Tensors
 
-__all__ = ["SecAggContext", "SessionInput", "blurred", "distributed", "grid_of"]
+__all__ = [
+    "SecAggContext", "SessionInput", "blurred", "blurred_with_norms", "distributed", "grid_of", "narrow_grid_of",
+]  # fmt: skip
 
 _MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message
 _MAX_OPEN = 256  # per session of an open course
@@ -130,11 +136,13 @@ class SecAggContext:
         weighed = (spec.most_examples or settings.rules.most_examples) if settings.rules.by_examples else 0
         schema = f"{learner.model.layout.digest if learner.variety is None else 'shared'}/{strategy.up.numel}"
         clip_weight = spec.most_examples if weighed else 1
-        encoding: ScaledEncoding | Distributed
-        is_short = not few and has_short_words(spec.bits, clients, is_open=opening is not None)  # shares need more
-        encoding = ScaledEncoding(
-            strategy.up.spans, clients, spec.bits, spec.clip, clip_weight, spec.most_loss, is_short
-        )
+        bits = spec.bits and max(spec.bits, MIN_BITS)  # for an update in which nothing is narrow
+        is_short = not few and has_short_words(bits, clients, is_open=opening is not None)  # shares need more
+        scaled = ScaledEncoding(strategy.up.spans, clients, bits, spec.clip, clip_weight, spec.most_loss, is_short)
+        encoding: ScaledEncoding | NarrowEncoding | Distributed = scaled
+        if spec.asks_for_narrow_words and settings.privacy in NARROWING and not shares_noise:
+            asked = clients if opening else settings.rules.asked(trainers)
+            encoding = _narrowed(scaled, strategy, spec.bits, -(-asked // (settings.rules.robust.groups or 1)))
         noise = None
         if shares_noise:
             assert context.account is not None, "a seat with a privacy mode needs an account"
@@ -149,10 +157,16 @@ class SecAggContext:
         return cls(strategy, terms, run, noise, settings.server_trains, opening, _evaluators(context, seats))
 
     @property
-    def way(self) -> ScaledEncoding | Distributed:
+    def way(self) -> ScaledEncoding | NarrowEncoding | Distributed:
         """The encoding of an update as integers. `Distributed` also adds noise."""
-        assert isinstance(self.terms.encoding, ScaledEncoding | Distributed), "courses have no other encodings"
-        return self.terms.encoding
+        way = self.terms.encoding
+        assert isinstance(way, ScaledEncoding | NarrowEncoding | Distributed), "courses have no other encodings"
+        return way
+
+    @property
+    def work(self) -> int:
+        """The entries that encoding an update goes through."""
+        return max(self.size, self.strategy.up.numel)
 
     @property
     def additive(self) -> bool:
@@ -180,7 +194,7 @@ class SecAggContext:
     def extents(self, given: SessionInput) -> Doubles:
         """The extents of an update; none if the clients share noise, whose scale is public."""
         way = self.way
-        return way.extents(given.addend) if isinstance(way, ScaledEncoding) else np.empty(0)
+        return np.empty(0) if isinstance(way, Distributed) else way.extents(given.addend)
 
     def encoding(
         self, words: Words, given: SessionInput, session: AggregationSession, ranges: bytes = b""
@@ -191,6 +205,8 @@ class SecAggContext:
             words[-1] = int(given.weight)
         if isinstance(way, Distributed):
             return way.encoding(words, given.difference, session.rotation, Keyed(given.seed))
+        if isinstance(way, NarrowEncoding):
+            return narrow_grid_of(way, ranges, session).encoding_steps(words, given.addend, given.seed)
         return grid_of(way, ranges).encoding_steps(words, given.addend, given.seed)
 
     async def mean(
@@ -201,7 +217,8 @@ class SecAggContext:
         is_slow = isinstance(total, UnmaskedSum) and total.is_slow
         if isinstance(way, Distributed):
             return await on_thread_if(is_slow or len(total) >= HUGE, _noisy_mean, way, total, clients, session, base)
-        mean, steps = await on_thread_if(is_slow, grid_of(way, ranges).decoding, total, clients, base.numpy())
+        grid = narrow_grid_of(way, ranges, session) if isinstance(way, NarrowEncoding) else grid_of(way, ranges)
+        mean, steps = await on_thread_if(is_slow, grid.decoding, total, clients, base.numpy())
         await unhurried(chain([None], steps) if is_slow else steps)  # not even the first step runs on the loop
         return mean
 
@@ -229,6 +246,34 @@ def blurred(encoding: ScaledEncoding, extents: Doubles, seed: bytes) -> Measurem
     factors = blur(b"blur" + seed, len(extents), _WIDE_BLUR_BITS if has_spare_bits else 1)
     factors[0] = 1.0
     return Measurement(extents, factors)
+
+
+def blurred_with_norms(encoding: NarrowEncoding, extents: Doubles, seed: bytes, lasting: bytes) -> Measurement:
+    """`blurred` for narrow words. `lasting` is a secret that stays the same, so many totals do not average it out."""
+    norms = encoding.norms
+    rest = blurred(encoding.rest, extents[: norms.start], seed)
+    own = np.array([norm_blur(b"norm" + seed + place.to_bytes(4)) for place in norms])
+    return Measurement(extents, np.append(rest.factors, own * blur(lasting, 1)), norms=norms)
+
+
+def _narrowed(scaled: ScaledEncoding, strategy: Strategy, bits: int, cohort: int) -> ScaledEncoding | NarrowEncoding:
+    """The encoding with narrow words, if an update has a tensor for them. Raises ConfigError for too few bits.
+
+    Only changes of the model get them. Further parts may be counts, or states in which errors would add up.
+    """
+    sentence = too_few_bits("course.secagg.bits", bits, cohort)
+    require(not sentence, sentence)
+    size = strategy.up.sizes[MODEL]
+    is_change = strategy.relative or size == strategy.down.sizes[MODEL]
+    narrow = narrow_spans(scaled.spans, size if is_change else 0)
+    if not narrow:
+        return scaled
+    return NarrowEncoding(replace(scaled, bits=0, is_short=False), narrow, bits, cohort)
+
+
+def narrow_grid_of(encoding: NarrowEncoding, ranges: bytes, session: AggregationSession) -> NarrowSumGrid:
+    """`grid_of` for narrow words, whose rotation is that of the session."""
+    return NarrowSumGrid(encoding, unpacked_ranges(ranges), session.rotation)
 
 
 @lru_cache(maxsize=4)  # the nodes of a simulation all need the same one

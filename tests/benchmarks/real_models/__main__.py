@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import torch
@@ -19,15 +20,17 @@ from tests.benchmarks.real_models.comparison import Comparison, compare
 from tests.benchmarks.real_models.workloads import WORKLOADS
 
 _HEAD = (
-    "| model | metric | untrained | pooled | unmasked | masked | error, unmasked | error, masked | CPU seconds |\n"
-    "|---|---|---:|---:|---:|---:|---:|---:|---:|"
+    "| model | seed | bits | metric | untrained | pooled | unmasked | masked | error, unmasked | error, masked "
+    "| CPU seconds |\n"
+    "|---|---:|---:|---|---:|---:|---:|---:|---:|---:|---:|"
 )
 
 
-def _row(name: str, found: Comparison, seconds: float) -> str:
+def _row(name: str, seed: int, found: Comparison, seconds: float) -> str:
     scores = (f"{score:.3f}" for score in (found.untrained, found.pooled, found.unmasked, found.masked))
     errors = (f"{error:.1e}" for error in (found.unmasked_error, found.masked_error))
-    return f"| {' | '.join((f'`{name}`', found.metric, *scores, *errors, f'{seconds:.0f}'))} |"
+    cells = (f"`{name}`", str(seed), str(found.bits), found.metric, *scores, *errors, f"{seconds:.0f}")
+    return f"| {' | '.join(cells)} |"
 
 
 def _progress(name: str, line: str) -> None:
@@ -37,19 +40,21 @@ def _progress(name: str, line: str) -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.real_models", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(WORKLOADS)}; by default all")
-    parser.add_argument("--bits", type=int, default=0, help="course.secagg.bits; 16 gives words of 16 bits")
+    parser.add_argument("--bits", nargs="+", type=int, default=[0], help="course.secagg.bits; a masked run for each")
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0], help="they deal the examples, and seed the runs")
     options = parser.parse_args(arguments)
     names = options.names or list(WORKLOADS)
     if unknown := [name for name in names if name not in WORKLOADS]:
         parser.error(f"there is no model {unknown[0]}; choose from {', '.join(WORKLOADS)}")
     rows, misses = [], []
-    for name in names:
+    for name, seed in product(names, options.seeds):
         began = time.process_time()
         with tempfile.TemporaryDirectory() as folder:
-            found = compare(WORKLOADS[name], Path(folder), partial(_progress, name), options.bits)
-        rows.append(_row(name, found, time.process_time() - began))
-        _progress(name, rows[-1])
-        misses += [f"{name}: {miss}" for miss in found.misses()]
+            for found in compare(WORKLOADS[name], Path(folder), partial(_progress, name), options.bits, seed):
+                rows.append(_row(name, seed, found, time.process_time() - began))
+                _progress(name, rows[-1])
+                misses += [f"{name}, seed {seed}, bits {found.bits}: {miss}" for miss in found.misses()]
+                began = time.process_time()
     print(_HEAD, *rows, *misses, sep="\n")
     return 1 if misses else 0
 

@@ -81,7 +81,7 @@ def lstm(folder: Path) -> Workload:
 @pytest.mark.slow
 @pytest.mark.parametrize("tiny", [resnet, minilm, lora, gpt, lstm])
 def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Workload], tmp_path: Path) -> None:
-    found = compare(tiny(tmp_path / "pretrained"), tmp_path)
+    (found,) = compare(tiny(tmp_path / "pretrained"), tmp_path)
     assert list(found.misses()) == [], found
 
 
@@ -95,6 +95,8 @@ def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Worklo
         replace(SOUND, masked_error=2e-4),
         replace(SOUND, masked_error=math.nan),
         replace(SOUND, masked_error=0.02, bits=16),
+        replace(SOUND, masked_error=0.2, bits=8),
+        replace(SOUND, masked=0.86, masked_error=0.07, bits=8),
         replace(SOUND_LOSS, untrained=3.0),
         replace(SOUND_LOSS, masked=2.11),
         replace(SOUND_LOSS, masked=math.nan),
@@ -102,13 +104,13 @@ def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Worklo
 )
 def test_a_missed_bound_fails_the_command(found: Comparison, monkeypatch: pytest.MonkeyPatch) -> None:
     results = iter([SOUND, SOUND_LOSS, found])
-    monkeypatch.setattr(command, "compare", lambda *_: next(results))
+    monkeypatch.setattr(command, "compare", lambda *_: [next(results)])
     assert command.main(["lstm", "gpt"]) == 0
     assert command.main(["lstm"]) == 1
 
 
 @pytest.mark.slow
-def test_with_16_bits_the_error_is_noticed_and_does_no_harm(tmp_path: Path) -> None:
-    found = compare(lstm(tmp_path), tmp_path, bits=16)
-    assert list(found.misses()) == [], found
-    assert 10 * found.unmasked_error < found.masked_error
+def test_with_16_and_8_bits_the_error_is_noticed_and_does_no_harm(tmp_path: Path) -> None:
+    short, narrow = compare(lstm(tmp_path), tmp_path, bits=(16, 8))
+    assert [*short.misses(), *narrow.misses()] == [], (short, narrow)
+    assert 10 * short.unmasked_error < short.masked_error < narrow.masked_error / 10

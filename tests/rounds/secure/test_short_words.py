@@ -9,9 +9,9 @@ from torch import nn
 import p2pfl
 from p2pfl.crypto import masks
 from p2pfl.group.agreement.replica import Replica
-from p2pfl.rounds.election import sliced
 from p2pfl.sums.protocols import enlisting
 from p2pfl.sums.secagg import AdvertisedKeys
+from p2pfl.sums.sliced import slicing
 
 PEERS = {"coordinator": "elect"}
 
@@ -21,20 +21,21 @@ def network():
     return nn.Sequential(nn.Linear(201, 201), nn.ReLU(), nn.Linear(201, 2))
 
 
-def trained(bits, topology=None, **course):
+def trained(bits, topology=None, tables=None, **course):
     """The change of the first layer in one round, and the bytes that were sent."""
-    inputs = torch.randn(4, 8, 201, generator=torch.Generator().manual_seed(1))
+    topology = {"n": 4} | (topology or {})
+    inputs = torch.randn(topology["n"], 8, 201, generator=torch.Generator().manual_seed(1))
     data = {seat: (x, (x[:, 0] > 0).long(), x, (x[:, 0] > 0).long()) for seat, x in enumerate(inputs)}
     common = {"name": "fedavg", "rounds": 1, "server_trains": True, "evaluate": "none", "privacy": "secagg"}
     tables = {
         "course": common | {"secagg": {"bits": bits}} | course,
-        "topology": {"n": 4} | (topology or {}),
+        "topology": topology,
         "partition": {"scheme": "own"},
         "data": {"standardise": False},
         "train": {"steps": 1},
-    }
+    } | (tables or {})
     outcome = p2pfl.simulate(tables, model=network(), data=data)
-    assert [each.participants for each in outcome.rounds] == [4]
+    assert {each.participants for each in outcome.rounds} == {4}
     return (outcome.module()[0].weight - network()[0].weight).detach(), outcome.bytes
 
 
@@ -45,7 +46,7 @@ def slices(monkeypatch):
     async def refuse(*asked):
         raise AssertionError("a follower has fetched a whole tensor")
 
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     monkeypatch.setattr(Replica, "fetch", refuse)
 
 

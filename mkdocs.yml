@@ -40,6 +40,7 @@ nav:
       - Data and formulas: how-to/data.md
       - Measure and use a model: how-to/metrics.md
       - Simulate and tune: how-to/simulation.md
+      - Simulate your own protocol: how-to/simulate-a-protocol.md
       - GPUs, large models and slow links: how-to/large-models.md
       - Other tasks and graphs: how-to/tasks.md
       - Your own algorithm: how-to/extending.md

@@ -28,7 +28,7 @@ MEMBERS = {
     "Peer": "name seat connected tell ask stream gone",
     "Identity": "load_or_create",
     "NetworkKey": "generate load save",
-    "MemoryNetwork": "transport",
+    "MemoryNetwork": "transport kill partition heal",
     "Averaging": "broadcast absorb state resume",
     "Training": "train state resume",
     "Setup": "algorithm",

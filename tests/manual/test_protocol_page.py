@@ -1,0 +1,26 @@
+"""The programs of the page on simulating a protocol print what it says."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.manual.test_docs import ROOT, blocks
+
+PAGE = "docs/how-to/simulate-a-protocol.md"
+
+
+def test_the_programs_print_what_the_page_says(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    for block in blocks(PAGE, "python"):
+        path = tmp_path / block.split()[1]
+        path.write_text(block)
+        runpy.run_path(str(path), run_name="__main__")
+        (line,) = capsys.readouterr().out.splitlines()
+        assert f"This prints `{line}`" in (ROOT / PAGE).read_text("utf-8")
+    del sys.modules["rumour"]

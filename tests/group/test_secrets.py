@@ -80,7 +80,7 @@ class Curious:
     @property
     def rows(self):
         """The words of the only leaf, a row for each digit."""
-        (place,) = self.encoding._places
+        (place,) = self.encoding._places.values()
         return place.rows(self.words.view("<i4"), self.encoding.layout.numel)
 
     def weighted_total(self):

@@ -232,7 +232,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
                 trained, base = await self.outbox.vector(update), strategy.base(received)
                 name = f"{request.round}/{model}/{await _difference_hash(trained, base)}"
                 if await self._must_keep_back(session, name, trained, base):
-                    return Keys(b"", "")
+                    return Keys(b"", "", ignores_model=isinstance(session.terms.encoding, ScaledEncoding))
                 self._begin(peer, session, update, (trained, base), name)
             pledge = self._pledged(request.session)
         floors = self._floors_with(peer, node.id)

@@ -44,6 +44,7 @@ from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.thresholds import plan
+from p2pfl.text import some
 from p2pfl.wire.message import Request
 
 __all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation"]
@@ -51,6 +52,8 @@ __all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation"]
 _SHIFT = 0.05  # the largest relative change of an entry; rounds of the examples move a model by 3 %
 _LEAST_SHIFT = 1e-4  # the largest absolute change, for a tensor that is all 0
 _HAS_REVEALED = "it has already helped to reveal a sum from this model"
+_IGNORES_MODEL = "its update equals one that it has sent from another model"
+_SHIFTS_IN_VAIN = 12  # attempts in a row; rounding alone can make an update differ, but then it soon does
 _Take = Callable[[Peer, ReplyT], Awaitable[None]]
 AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
 
@@ -92,6 +95,8 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         self._spent_models = 0  # from which sums may have been revealed since the last one that was used
         self._is_model_spent = False  # whether the model of this attempt is another one
         self._refused = False  # whether a client has refused the model of this attempt
+        self._repeaters: dict[int, str] = {}  # by seat, the names of those whose last update was an old one
+        self._shifts_in_vain = 0  # attempts in a row that have failed because of such clients
         self._shortage = ""  # why this round needs more peers than are there, if it does
         self._received = torch.empty(0)  # the server's model, as clients would receive it
 
@@ -129,7 +134,24 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         self._clients.missing.clear()
         found = await self._all_summed(node, cohort, request, sent)
         self._spent_models = self._spent_models + self._is_model_spent if found.mean is None else 0
+        self._note_repeaters(has_failed=found.mean is None)
         return found
+
+    def _note_repeaters(self, *, has_failed: bool) -> None:
+        """Set `dead_end` if other models bring no other updates, and the remaining clients are too few for a sum."""
+        needed = max(self.fewest, self.demanded, self._rules.min_clients)
+        if not has_failed:
+            self._repeaters.clear()
+        if self._refused and self._repeaters and self._clients.total - len(self._repeaters) < needed:
+            self._shifts_in_vain += 1
+        else:
+            self._shifts_in_vain = 0
+        self.dead_end = ""
+        if self._shifts_in_vain >= _SHIFTS_IN_VAIN:
+            names = some([self._repeaters[seat] for seat in sorted(self._repeaters)])
+            self.dead_end = (
+                f"the update of {names} is the same from every model, and two masked sums with it could be subtracted"
+            )
 
     def _is_short(self, node: Node, count: int) -> bool:
         """Whether a round with so many updates has lost the clients that `min_clients` asks for."""
@@ -266,9 +288,12 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         refusals: list[Peer] = []
 
         async def take(peer: Peer, keys: Keys) -> None:
+            self._repeaters.pop(seat_of(peer), None)
             if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
                 self._is_model_spent = self._refused = True
                 refusals.append(peer)
+                if keys.ignores_model:
+                    self._repeaters[seat_of(peer)] = state.name_of(peer.id)
                 return
             state.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
             needs.append(keys.fewest)
@@ -280,10 +305,14 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             enough = enough * len(state.peers) // self._rules.asked(self._clients.total)
         requests = self._clients.to_each(state.peers.values(), enlist)
         await self._ask(state.node, state.round, requests, take, min(enough, len(state.peers)))
+        have_all_repeated = all(seat_of(peer) in self._repeaters for peer in refusals)
         if refusals and (any(repeats) or not needs):  # the others' updates may be in that sum too
+            if have_all_repeated:
+                raise AggregationAborted("clients have made the same updates as from an earlier model")
             raise AggregationAborted("a sum from this model has been revealed before")
         for peer in refusals:
-            self._clients.missed(state.node, state.round, peer, AggregationAborted(_HAS_REVEALED), 0.0)
+            reason = _IGNORES_MODEL if seat_of(peer) in self._repeaters else _HAS_REVEALED
+            self._clients.missed(state.node, state.round, peer, AggregationAborted(reason), 0.0)
         self._check_list(state.node, needs)
 
     def _check_list(self, node: Node, needs: list[int]) -> None:

@@ -23,6 +23,8 @@ class Keys(Message, reveals=Reveals.NOTHING):
     """Among peers: the fewest members of a sum that the client accepts. The leader waits for so many."""
     is_repeat: bool = False
     """Whether the client has sent this update to an earlier session, which it has not helped to reveal."""
+    ignores_model: bool = False
+    """Whether the keys are empty because the client has sent the very same update before, from another model."""
 
 
 class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL, task="finish training"):

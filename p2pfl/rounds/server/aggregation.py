@@ -32,6 +32,8 @@ class Aggregation(ABC):
     """The updates without which there is no mean."""
     demanded = 0
     """The fewest updates that any client has accepted in a sum, when they were last asked."""
+    dead_end = ""
+    """The reason why no further attempt can bring a mean, once that is known."""
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients

@@ -10,6 +10,10 @@ __all__ = ["EndReason"]
 _SPENT = "the privacy budget is spent"
 
 
+def _without_sum(round: int) -> str:
+    return f"round {round + 1} has no sum, and the course ends with the model before it"
+
+
 @dataclass(frozen=True, slots=True)
 class EndReason:
     """The kind of an end, and its words. `effect` follows `cause` in the sentence."""
@@ -29,8 +33,13 @@ class EndReason:
     @classmethod
     def spent(cls, round: int, where: str) -> EndReason:
         """The privacy budget does not suffice for this round, which counts from 0."""
-        effect = f"round {round + 1} has no sum, and the course ends with the model before it"
-        return cls("spent", f"{_SPENT} at {where}", effect)
+        return cls("spent", f"{_SPENT} at {where}", _without_sum(round))
+
+    @classmethod
+    def repeated(cls, round: int, cause: str) -> EndReason:
+        """Too many clients repeat their updates for a masked sum in this round, which counts from 0."""
+        fix = "let the update depend on the model, as training does, and begin again with --fresh"
+        return cls("early", cause, f"{_without_sum(round)}; {fix}")
 
     @classmethod
     def stored(cls, sentence: str, rounds: int) -> EndReason | None:

@@ -12,7 +12,7 @@ from p2pfl.errors import NoUpdates, UserError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.memory import page_out
-from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
+from p2pfl.node.events import AggregationFailed, CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.offload import offload
 from p2pfl.privacy.account import PlanUsed
@@ -178,6 +178,10 @@ class Leader(ABC):
         needed = max(self._aggregation.fewest, self._aggregation.demanded)
         if not collected.count and (spent := self._attempts.too_many_spent(needed)):
             self._end = EndReason.spent(round, spent)
+            return False
+        if not collected.count and (cause := self._aggregation.dead_end):
+            node.emit(AggregationFailed(round + 1, cause))
+            self._end = EndReason.repeated(round, cause)
             return False
         return await self._attempts.go_on(node, round, asked, collected, self._announce, is_first=not self._updates)
 

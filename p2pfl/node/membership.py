@@ -46,6 +46,9 @@ Spread = Callable[[Collection[str], "Peer | None"], None]
 class Membership:
     """The membership table of one node, and the role that keeps it up to date."""
 
+    is_shared = False
+    """Whether other nodes write to this table too, so that it may change without a word to its node."""
+
     def __init__(self, own: Member, *, restarted: bool = True) -> None:
         """`restarted`: give the record a new version, because peers may know one from before the restart."""
         self._own_id = own.id
@@ -63,6 +66,8 @@ class Membership:
         """Whether a seat is known to stay empty. A simulated world knows this, or an operator says so."""
         self.address_of: Callable[[str], str] = lambda peer_id: ""
         """Gives the address by which people know a node; see naming.py. A node on a host enters its own function."""
+        self.on_roster: Callable[[Roster, Peer], None] = lambda roster, peer: None
+        """Gets each roster after its records are entered. The node enters its own function."""
         self.is_open = False
         """Whether the table holds only a part of all nodes; see `open`."""
         self.reserved: dict[int, str] = {}
@@ -288,6 +293,7 @@ class Membership:
         if new:
             # a peer with an outdated record of this node gets the current one
             self._spread(new, None if self._own_id in new else peer)
+        self.on_roster(roster, peer)
         if forged:
             raise RemoteProtocolError(f"the record of {forged[0].id[:10]} has a wrong signature or seat grant")
 

@@ -79,6 +79,8 @@ class Register:
 class _Registered(Membership):
     """One node's view of the shared table. The nodes need not exchange records."""
 
+    is_shared = True
+
     def __init__(self, register: Register, own: Member) -> None:
         super().__init__(own, restarted=False)
         self._register = register

@@ -26,6 +26,7 @@ from tests.group.certificates import RUN, peer
 SEATS = range(3)
 MEMBERS = [Claim(peer(seat), seat) for seat in SEATS]
 _ONLY_TIMING = {"_now", "_rounds_of", "_draw", "_signer", "_turn_seconds", "_jitter_seconds", "consulted", "told"}
+_LEFT_OUT = {*_ONLY_TIMING, "_last_turnout"}  # that follows from the rest
 
 
 def frozen(thing):
@@ -35,7 +36,7 @@ def frozen(thing):
     if thing is None or isinstance(thing, str | int | bytes | Claim):
         return thing
     if isinstance(thing, dict):
-        return frozenset((key, frozen(each)) for key, each in thing.items() if key not in _ONLY_TIMING)
+        return frozenset((key, frozen(each)) for key, each in thing.items() if key not in _LEFT_OUT)
     if isinstance(thing, set | frozenset):
         return frozenset(thing)
     if isinstance(thing, list | tuple | deque):

@@ -58,6 +58,7 @@ from p2pfl.group.agreement.objections import LeaderRefused, StateRefused
 from p2pfl.group.agreement.phases import Campaign, LeaderSearch, Proposal, Tenure
 from p2pfl.group.agreement.quorums import SignatureCount, is_certified, majority, overlap, same_round
 from p2pfl.group.agreement.seating import Lineup, Seating
+from p2pfl.group.agreement.turnout import Turnout
 from p2pfl.group.agreement.voter import Voter
 from p2pfl.group.agreement.voter_chain import VoterChain, VoterChange
 from p2pfl.journal.certificate import Certificate, Contribution
@@ -111,6 +112,7 @@ class Consensus:
         self._now = 0.0
         self._known: tuple[Claim, ...] = ()
         self._linked: tuple[Claim, ...] = ()
+        self._last_turnout = Turnout(None, self._first_voters, self._linked)
         self._rounds_of: dict[Claim, int] = {}  # the committed rounds that each member has last reported
         self._highest_term = 0  # that any member has reported
         self._campaigns_last = False  # since it has failed as a leader, or its results have differed from a quorum's
@@ -138,18 +140,21 @@ class Consensus:
         return 1 + sum(map(self.votes, self._rounds_of)) < self.quorum
 
     @property
+    def _turnout(self) -> Turnout:
+        committed = self.voter.committed if self.is_open else None
+        if self._last_turnout.committed is not committed or self._last_turnout.linked is not self._linked:
+            self._last_turnout = Turnout(committed, self._first_voters, self._linked)
+        return self._last_turnout
+
+    @property
     def lineup(self) -> Lineup:
         """The voters and seats that the last committed round names. Empty in a closed group."""
-        committed = self.voter.committed
-        if committed is None or not self.is_open:
-            return Lineup({}, {})
-        return Lineup(committed.voters, committed.seats or committed.voters)  # 0.4.0 named only voters
+        return self._turnout.lineup
 
     @property
     def voters(self) -> tuple[int, ...]:
         """The seats that vote on the next round."""
-        named = self.lineup.voters
-        return tuple(sorted(named.values())) if named else self._first_voters
+        return self._turnout.voters
 
     @property
     def quorum(self) -> int:
@@ -158,21 +163,17 @@ class Consensus:
 
     def votes(self, member: Claim) -> bool:
         """Whether a member votes on the next round."""
-        named = self.lineup.voters
-        return named.get(member.id) == member.seat if named else member.seat in self._first_voters
+        return self._turnout.votes(member)
 
     @property
     def members(self) -> list[Claim]:
         """The other members that are linked, unless the committed seats contradict them."""
-        if not self.is_open:
-            return list(self._linked)
-        lineup = self.lineup
-        return [member for member in self._linked if not lineup.contradicts(member)]
+        return list(self._turnout.members)
 
     @property
     def linked_voters(self) -> list[Claim]:
         """The other voters that are linked."""
-        return [member for member in self._linked if self.votes(member)]
+        return list(self._turnout.linked_voters)
 
     @property
     def lacking_voters(self) -> int:

@@ -36,6 +36,7 @@ from p2pfl.group.agreement.actions import (
 )
 from p2pfl.group.agreement.chain_transfer import ShowVoters, VotersShown, fetch_chain, page_of
 from p2pfl.group.agreement.consensus import Consensus
+from p2pfl.group.agreement.member_view import MemberView
 from p2pfl.group.agreement.messages import (
     Consult,
     Dissent,
@@ -55,7 +56,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.node.seats import seated
+from p2pfl.node.relinking import ask_across_links
 from p2pfl.node.spread.spreader import Spreader
 from p2pfl.node.waiting import OwnWork, missing_seats
 from p2pfl.wire.message import Message, Request
@@ -68,7 +69,6 @@ ResultT = TypeVar("ResultT")
 AnswerT = TypeVar("AnswerT", bound=Message)
 _OBEY_SECONDS = 5.0  # to learn about a new leader that already sends requests
 _SEATING_SECONDS = 2.0  # for the record with a newcomer's seat, which may arrive after its first request
-_FOUNDER = 0
 _NO_SEAT = -1  # of a node that has left the run
 
 Keep = Callable[[Mapping[str, int | str]], Awaitable[None]]
@@ -124,11 +124,10 @@ class ConsensusDriver:
         self._begun = asyncio.Event()
         self._ended = asyncio.Event()
         self._is_adjourned = False
-        self._looked = -1  # the node's count of changes when the machine last got its links
-        self._asks: dict[asyncio.Task[Any], SendRequest] = {}
+        self._view = MemberView(self._machine)
+        self._asks: dict[asyncio.Task[Any], SendRequest] = {}  # those whose answers may lose their use
         self._alarm: asyncio.TimerHandle | None = None
         self._former: dict[str, Ask] = {}  # by id; see `learn_from_former`
-        self._former_voters: Collection[Claim] = ()
 
     async def run(self, node: Node) -> None:
         """Keep links to the other members, follow the leader, and campaign when there is none.
@@ -156,7 +155,7 @@ class ConsensusDriver:
     def _keeps_running(self) -> bool:
         if not self._is_adjourned:
             self._drive()
-            self._node.want(self._other_seats())
+            self._node.want(self._view.other_seats)
         return not self._is_adjourned
 
     async def begun(self) -> None:
@@ -354,12 +353,11 @@ class ConsensusDriver:
 
     def recall(self, voters: Collection[Claim]) -> None:
         """Count the signatures of these voters of a closed group, even while nobody claims their seats."""
-        self._former_voters = voters
-        self._looked = -1
+        self._view.recall(voters)
 
     async def ask(self, peer: Peer, request: Request[AnswerT]) -> AnswerT:
         """Ask a peer for a part of a round that it has reported."""
-        return cast(AnswerT, await self._former.get(peer.id, peer.ask)(request))
+        return cast(AnswerT, await self._former.get(peer.id, partial(ask_across_links, peer))(request))
 
     async def propose(
         self,
@@ -474,25 +472,12 @@ class ConsensusDriver:
             self._node.notify_change()
 
     def _look(self) -> None:
-        node = self._node
-        changes = node.changes if self._machine.is_open else node.relations  # fixed voters depend only on the links
-        if self._looked == changes:
+        if (seen := self._view.look(self._node)) is None:
             return
-        self._looked = changes
-        records = {seat: node.members.at(seat) for seat in self._other_seats()}
-        known = [Claim(record.id, seat) for seat, record in records.items() if record is not None]
         leadership = self.leadership
-        linked = [member for member in known if node.at(member.seat) is not None]
-        known += (voter for voter in self._former_voters if voter.seat in records and records[voter.seat] is None)
-        if self._machine.is_open and (founder := node.members.reserved.get(_FOUNDER)) not in (None, node.id):
-            known.append(Claim(founder, _FOUNDER))  # the chain of voters begins with it, even if it is long gone
-        self._machine.connect(linked, known)
+        self._machine.connect(seen.linked, seen.known)
         if self.leadership != leadership:
-            node.notify_change()
-
-    def _other_seats(self) -> list[int]:
-        seats = seated(self._node) if self._machine.is_open else self.voters
-        return [seat for seat in seats if seat != self._machine.seat]
+            self._node.notify_change()
 
     def _set_alarm(self, time: float) -> None:
         if self._alarm is not None:
@@ -585,7 +570,8 @@ class ConsensusDriver:
         assert task is not None, "it was spawned"
         peer = self._node.peer(action.to.id)
         reply: object = None
-        self._asks[task] = action
+        if isinstance(action.request, Endorse | Stand):
+            self._asks[task] = action
         try:
             with suppress(P2pflError):
                 reply = await peer.ask(cast(Any, short or action.request))

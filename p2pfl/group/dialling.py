@@ -47,6 +47,7 @@ class MemberDialling:
         """Dial during the block. `others_want`: the addresses and peers that the node dials for other reasons."""
         node = self._node
         node.call_peers_by_address()
+        node.gossip.choose_informants()
         for address in self._listed:
             node.dialler.want_address(address)
         dial_remembered(node, self._remembered)

@@ -141,12 +141,13 @@ class Node:
         self.runs = RunLinks(self.transport)
         self._peers = Peers(self, lambda peer_id: Peer(self, peer_id))
         self.dialler = Dialler(self)
-        self._gossip = Gossip(self)
+        self.gossip = Gossip(self)
         self.relay = Relay(self)
         self.relations = 0  # number of changes of links and seats so far
         self.home = Home()
         self.members.authenticate(self.transport.signer)
-        self.members.bind(self._gossip.reseated, self._gossip.spread)
+        self.members.bind(self.gossip.reseated, self.gossip.spread)
+        self.members.on_roster = self.gossip.heard
         if not self._in_process:
             self.call_peers_by_address()
         self._waits = Waits(self, self._peers)
@@ -607,11 +608,12 @@ class Node:
             self._introductions.linked(peer)
         if self.guard is not None:
             self.guard.linked(peer)
-        self._gossip.greet(peer)
+        self.gossip.greet(peer)
 
     def lost(self, peer: Peer, reason: str, fault: LinkFault = "other") -> None:
         """Report that a peer is no longer linked."""
         self.relay.lost(peer, reason)
+        self.gossip.lost(peer)
         self.emit(PeerLost(peer.id, reason, fault=fault))
         self.notify_change()
 

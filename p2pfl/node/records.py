@@ -89,12 +89,18 @@ class Roster(Message, reveals=Reveals.NODE):
     members: list[Member]
     near: list[str] = field(default_factory=list)
     """Ids of nodes on the sender's host. Only receivers on the same host use this."""
+    is_informed: bool = False
+    """Whether the sender gets the records of third nodes from other peers; see informants.py."""
+    table: str = ""
+    """The hash of the sender's table, for a receiver that is informed."""
 
     def __post_init__(self) -> None:
         if len(self.members) > MAX_RECORDS:
             raise ImpossibleValue(f"a roster has {len(self.members)} members, over the limit of {MAX_RECORDS}")
         if not {member.id for member in self.members}.issuperset(self.near):
             raise ImpossibleValue("a roster names near nodes without their records")
+        if len(self.table) > MAX_CHARACTERS:
+            raise ImpossibleValue("the hash of a table is too long")
         for member in self.members:
             _check(member)
 

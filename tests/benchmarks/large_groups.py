@@ -1,7 +1,10 @@
-"""Simulates masked rounds of a tiny model among many peers, where keys, shares and signatures are most of the bytes.
+"""Simulates large groups, where keys, shares and signatures are most of the work.
 
-It prints what the busiest peer, the median peer and all together send in the second round, and its virtual seconds.
-All peers have 100 Mbit/s and a latency of 50 ms.
+`rounds`: masked rounds of a tiny model in a course. It prints what the busiest peer, the median peer and all together
+send in the second round, and its virtual seconds. All peers have 100 Mbit/s and a latency of 50 ms.
+
+`group`: the members of a `Group` start together, join, and make a masked mean by slices. They are tasks of one process
+on virtual time, with real signatures. It prints the work of all together, and the peak memory of the process.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.node.node import Node
 from p2pfl.sim.report import Round
+from tests.benchmarks.large_steps import NUMBERS, joining_and_step
+from tests.benchmarks.simulation.processes import peak_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,14 +62,31 @@ def load(peers: int) -> Load:
     return Load(sent, second.virtual_seconds - first.virtual_seconds)
 
 
+def print_rounds(sizes: list[int]) -> None:
+    print("| peers | busiest, kB | median, kB | busiest / median | all, MB | seconds |")
+    for peers in sizes:
+        found = load(peers)
+        sent = f"{max(found.sent) / 1e3:.0f} | {statistics.median(found.sent) / 1e3:.0f} | {found.skew:.1f}"
+        print(f"| {peers} | {sent} | {sum(found.sent) / 1e6:.2f} | {found.seconds:.2f} |", flush=True)
+
+
+def print_group(sizes: list[int]) -> None:
+    columns = "checks | messages | MB | CPU s"
+    print(f"| members | joining: {columns} | a mean of {NUMBERS} numbers: {columns} | peak MB |")
+    for members in sorted(sizes):  # since the peak is that of all sizes so far
+        cells = [
+            f"{work.signature_checks} | {work.messages} | {work.bytes / 1e6:.0f} | {work.cpu_seconds:.1f}"
+            for work in joining_and_step(members)
+        ]
+        print(f"| {members} | {' | '.join(cells)} | {peak_bytes() / 1e6:.0f} |", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("study", nargs="?", choices=["rounds", "group"], default="rounds")
     parser.add_argument("--peers", type=int, nargs="+", default=[8, 32, 128])
-    print("| peers | busiest, kB | median, kB | busiest / median | all, MB | seconds |")
-    for peers in parser.parse_args().peers:
-        found = load(peers)
-        sizes = f"{max(found.sent) / 1e3:.0f} | {statistics.median(found.sent) / 1e3:.0f} | {found.skew:.1f}"
-        print(f"| {peers} | {sizes} | {sum(found.sent) / 1e6:.2f} | {found.seconds:.2f} |", flush=True)
+    options = parser.parse_args()
+    {"rounds": print_rounds, "group": print_group}[options.study](options.peers)
 
 
 if __name__ == "__main__":

@@ -144,3 +144,37 @@ async def test_a_record_that_cannot_be_is_a_strike() -> None:
         await steps()
         assert hub.statistics().violations == 1
         assert hub.members.get("x" * 1000) is None
+
+
+async def crowd(stack: AsyncExitStack, network: MemoryNetwork, size: int) -> list[Node]:
+    """Nodes that all link to each other, and choose informants."""
+    nodes: list[Node] = []
+    for seat in range(size):
+        node = make(network, f"n{seat}", peers=[each.id for each in nodes], seat=seat, settings=QUIET)
+        node.gossip.choose_informants()
+        nodes.append(await stack.enter_async_context(node))
+    await asyncio.sleep(30)
+    return nodes
+
+
+@pytest.mark.parametrize("informants", ["honest", "silent", "lost"])
+async def test_in_a_crowd_all_learn_of_a_node_that_links_to_one_and_then_it_is_quiet(
+    informants: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pfl.node.informants.INFORMANTS", 2)
+    network = MemoryNetwork(delay=lambda *_: 0.01)
+    async with AsyncExitStack() as stack:
+        nodes = await crowd(stack, network, 7)
+        for node in nodes[:2] if informants == "silent" else ():
+            monkeypatch.setattr(node.gossip, "_pass_on", lambda *_: None)
+        for node in nodes[:2] if informants == "lost" else ():
+            network.kill(node.id)
+        await stack.enter_async_context(make(network, "late", peers=["n6"]))
+        await asyncio.sleep(0.5 if informants == "honest" else 15)
+        assert all(node.members.get("late") is not None for node in nodes[2:])
+        await asyncio.sleep(30)
+        rosters = []
+        for node in nodes[2:]:
+            node.members.on_roster = lambda roster, _: rosters.append(roster)
+        await asyncio.sleep(30)
+        assert not rosters

@@ -176,14 +176,16 @@ class MemoryNetwork:
         If there are several between the same nodes, packets pass after the last one has ended. Raises ConfigError.
         """
         if a is None and b is None:
+            sources = list(self.links)
             self.muted.clear()
         else:
             require(a is not None and b is not None, "heal got one side; give both, or none to end all partitions")
             one, other = self._sides(a, b, "heal")
             self.muted.unblock(one, other)
             self.muted.unblock(other, one)
-        for links in self.links.values():
-            self._release(links)
+            sources = [*sorted(one), *sorted(other)]
+        for source in sources:
+            self._release(self.links.get(source, ()))
 
     def _sides(self, a: object, b: object, field: str) -> tuple[frozenset[str], frozenset[str]]:
         one, other = self.names.ids_of(a, field), self.names.ids_of(b, field)

@@ -1,4 +1,4 @@
-"""Runs on a seeded MemoryNetwork, with every packet recorded. `python -m tests.link.seeded_runs` prints their digests."""
+"""Runs on a seeded MemoryNetwork, with every packet recorded. As a script, it prints their digests."""
 
 from __future__ import annotations
 

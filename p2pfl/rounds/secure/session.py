@@ -259,13 +259,18 @@ def blurred_with_norms(encoding: NarrowEncoding, extents: Doubles, seed: bytes, 
 def _narrowed(scaled: ScaledEncoding, strategy: Strategy, bits: int, cohort: int) -> ScaledEncoding | NarrowEncoding:
     """The encoding with narrow words, if an update has a tensor for them. Raises ConfigError for too few bits.
 
-    Only changes of the model get them. Further parts may be counts, or states in which errors would add up.
+    Only changes of the model get them. Further parts may be counts, and in a sum of states, errors would add up.
     """
-    sentence = too_few_bits("course.secagg.bits", bits, cohort)
-    require(not sentence, sentence)
     size = strategy.up.sizes[MODEL]
     is_change = strategy.relative or size == strategy.down.sizes[MODEL]
-    narrow = narrow_spans(scaled.spans, size if is_change else 0)
+    adds_up_changes = bool(strategy.summed) and strategy.up.sizes.keys().isdisjoint(strategy.summed)
+    if adds_up_changes or not is_change:
+        cause = "but this algorithm needs a more exact sum than narrow words give"
+        require(bits == MIN_BITS, f"course.secagg.bits is {bits}, {cause}; use {MIN_BITS} or more")
+        return scaled
+    sentence = too_few_bits("course.secagg.bits", bits, cohort)
+    require(not sentence, sentence)
+    narrow = narrow_spans(scaled.spans, size)
     if not narrow:
         return scaled
     return NarrowEncoding(replace(scaled, bits=0, is_short=False), narrow, bits, cohort)

@@ -64,6 +64,12 @@ def test_parts_beside_the_model_are_not_narrow():
     assert 2.9 < (all_bytes - fewer_bytes) / (3 * exact.numel()) < 3.1
 
 
+def test_a_server_that_adds_up_the_clients_states_gets_no_narrow_words():
+    assert torch.equal(trained(8, name="feddyn")[0], trained(16, name="feddyn")[0])
+    with pytest.raises(ConfigError, match=r"course\.secagg\.bits is 7.* 8 or more"):
+        trained(7, name="feddyn")
+
+
 def test_selected_entries_are_narrow():
     compress = {"compress": {"up": {"select": "random-k", "fraction": 0.5}}}
     exact, _ = trained(0, tables=compress)

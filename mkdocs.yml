@@ -23,6 +23,7 @@ nav:
   - Run nodes:
       - Installing: how-to/install.md
       - Train in rounds: how-to/rounds.md
+      - Train over slow links: how-to/slow-links.md
       - Train among peers: how-to/peers.md
       - Average tensors among peers: how-to/group.md
       - Run a group as a service: how-to/group-service.md

@@ -41,8 +41,8 @@ class SplitTree:
     def _copy(self, tree: Any) -> None:
         leaves, self.form = FlatTree.form_of(tree)
         self._layout = TreeLayout(tuple(leaf.whole_spec for leaf in leaves))
-        for number, (_, _, _, shard) in enumerate(leaves):
-            if shard is not None:
+        for number, leaf in enumerate(leaves):
+            if (shard := leaf.shard) is not None:
                 self._shards[number] = shard._replace(part=shard.part.to("cpu", copy=True))
         if self._ranks.speaks:
             self._content = self._layout.blank()

@@ -106,9 +106,10 @@ class Cost:
 # -- the programs ------------------------------------------------------------------------------------------------------
 
 
-def own_loop(name: str, python: str, load: Load, seat: Seat) -> list[object]:
-    """A program of round_peers.py."""
+def own_loop(name: str, python: str, load: Load, seat: Seat, options: Sequence[object] = ()) -> list[object]:
+    """A program of round_peers.py, with further options of it."""
     command = [python, "-m", "tests.benchmarks.round_peers", name, "--seat", seat.number, "--rounds", load.trainings]
+    command += options
     command += ["--weights", load.weights, "--layers", load.layers, "--addresses", *seat.addresses]
     return command if seat.key is None else [*command, "--key", seat.key]
 

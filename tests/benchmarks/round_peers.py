@@ -155,12 +155,13 @@ def _train(tensors: Iterable[torch.Tensor], seat: int) -> None:
 
 
 def _first(tensors: Iterable[torch.Tensor]) -> float:
-    return float(next(iter(tensors)).flatten()[0])
+    return float(next(iter(tensors)).mean())
 
 
 def _check(moved: float, options: argparse.Namespace) -> None:
     expected = options.rounds * _CHANGE * (len(options.addresses) + 1) / 2
-    assert math.isclose(moved, expected, rel_tol=1e-3), f"a weight has moved by {moved}, and not by {expected}"
+    tolerance = 1e-3 if options.bits == 32 else 0.1
+    assert math.isclose(moved, expected, rel_tol=tolerance), f"the weights have moved by {moved}, not by {expected}"
 
 
 async def _average(options: argparse.Namespace) -> None:
@@ -177,6 +178,33 @@ async def _average(options: argparse.Namespace) -> None:
             await asyncio.to_thread(_train, tensors, options.seat)
             await asyncio.to_thread(model.load_state_dict, await group.average(model.state_dict()))
     _check(_first(tensors) - before, options)
+
+
+def _model(options: argparse.Namespace) -> torch.nn.Module:
+    if not options.pretrained:
+        return Layers(options.weights, options.layers)
+    from transformers import AutoModel
+
+    METER.begin()
+    return AutoModel.from_pretrained(options.pretrained)
+
+
+def _rounds(options: argparse.Namespace) -> None:
+    from p2pfl import Group
+
+    listen = options.addresses[options.seat]
+    model = _model(options)
+    tensors = [each.detach() for each in model.parameters()]
+    with Group(peers=options.addresses, listen=listen, network_key=options.key, folder="state") as group:
+        for round in group.rounds(model, options.rounds, bits=options.bits, overlap=options.overlap):
+            if round.number == 0:
+                before = _first(tensors)
+            METER.mark()
+            time.sleep(options.training)  # as on an accelerator
+            _train(tensors, options.seat)
+            round.average()
+    if not options.overlap:
+        _check(_first(tensors) - before, options)
 
 
 def _gloo(options: argparse.Namespace) -> None:
@@ -217,9 +245,12 @@ def _hivemind(options: argparse.Namespace) -> None:
     _meet("listening", options)
     if options.seat != 0:
         dht = hivemind.DHT([first.read_text("ascii")], start=True, **private)
-    tensors = [torch.zeros_like(each) for each in Layers(options.weights, options.layers).state_dict().values()]
+    torch.manual_seed(0)
+    tensors = list(Layers(options.weights, options.layers).state_dict().values())
+    before = _first(tensors)
+    compression = {8: hivemind.Uniform8BitQuantization, 32: hivemind.NoCompression}[options.bits]()
     averager = hivemind.DecentralizedAverager(
-        tensors, dht, start=True, prefix="round", target_group_size=peers, min_group_size=peers
+        tensors, dht, start=True, prefix="round", target_group_size=peers, min_group_size=peers, compression=compression
     )
     _meet("averaging", options)
     for _ in range(options.rounds):
@@ -228,19 +259,28 @@ def _hivemind(options: argparse.Namespace) -> None:
             _train(shared, options.seat)
         averager.step()
     _meet("finished", options)
-    _check(_first(tensors), options)
+    _check(_first(tensors) - before, options)
     averager.shutdown()
     dht.shutdown()
 
 
 def main() -> None:
-    programs = {"average": lambda options: asyncio.run(_average(options)), "gloo": _gloo, "hivemind": _hivemind}
+    programs = {
+        "average": lambda options: asyncio.run(_average(options)),
+        "rounds": _rounds,
+        "gloo": _gloo,
+        "hivemind": _hivemind,
+    }
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("program", choices=programs)
     for name in ("seat", "weights", "layers", "rounds"):
         parser.add_argument(f"--{name}", type=int, required=True)
     parser.add_argument("--addresses", nargs="+", required=True)
     parser.add_argument("--key")
+    parser.add_argument("--bits", type=int, default=32)
+    parser.add_argument("--overlap", action="store_true")
+    parser.add_argument("--training", type=float, default=0.0, help="the seconds of each")
+    parser.add_argument("--pretrained", help="the folder of a model of transformers, in place of --weights")
     options = parser.parse_args()
     programs[options.program](options)
 

@@ -185,9 +185,9 @@ class Program:
             yield 0
 
     async def copy(self, read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
-        """The form of a tree, and a copy of its numbers. Raises InvalidTree."""
+        """The form of a tree, and its numbers as `read` gives them. Raises InvalidTree."""
         flat = read()  # before the first wait, after which the program may change the tree
-        addend = TreeAddend(flat.content, weight)
+        addend = TreeAddend(flat.lent or flat.content, weight)
         if weight:
             await offload(flat.layout.numel, check_values, flat.layout, addend)
         return flat.without_content(), addend

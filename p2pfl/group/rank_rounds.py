@@ -155,6 +155,9 @@ class RankRounds(GroupRounds[ModelT]):
     def _flat(self) -> FlatTree[Any]:
         return self._tree.whole()
 
+    def _borrowed(self) -> FlatTree[Any]:
+        return self._flat()
+
     def _frozen_digest(self) -> str:
         return self._frozen
 

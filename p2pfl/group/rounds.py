@@ -21,9 +21,10 @@ from p2pfl.group.models import frozen_digest, shared_model
 from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded, ZeroUpdate
 from p2pfl.group.overlap import TravellingMean
 from p2pfl.group.program import Program, checked_weight
+from p2pfl.offload import offload
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.fragments import has_fragments
-from p2pfl.sums.trees.layout import TreeLayout, chunks_of
+from p2pfl.sums.trees.layout import TreeBytes, TreeLayout, chunks_of
 from p2pfl.sums.vectors import Vector, hash_of
 
 __all__ = ["GroupRound", "GroupRounds"]
@@ -161,12 +162,12 @@ class GroupRounds(Generic[ModelT]):
             self._stage = program.position.stage + 1
             program.move_to(self._stage)
             program.member.program.begin_loop(self._stage, self._count)
-            form, addend = await program.copy(self._flat, 1.0)
+            form, addend = await program.copy(self._borrowed, 1.0)
             frozen = await asyncio.to_thread(self._frozen_digest)
             terms = LoopTerms(self._settings.momentum, self._model.statistics(form.layout), frozen)
             name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
             identity = CallId("rounds", form.layout.digest, name, self._position)
-            own = await hash_of(addend.content)
+            own = await offload(form.layout.numel, form.layout.hash, addend.content)
             common = await program.ask(GroupCall(identity, form.layout, addend, terms=terms), form)
         self._form = form
         self._taken = common
@@ -174,7 +175,7 @@ class GroupRounds(Generic[ModelT]):
         is_outdated = finish is not None and (self._count > finish.count or common.rounds > finish.rounds)
         program.history.outdated_finish = finish if is_outdated else None
         program.history.is_loop_abandoned = False
-        is_discarded = own != self._loop.first and not np.array_equal(addend.content, common.content)
+        is_discarded = own != self._loop.first and own != await hash_of(common.content)
         if is_discarded and await program.member.site.run.note_discarded(self._stage):
             is_resuming = common.rounds > 0 and not program.member.is_new and self._former_end is None
             program.member.node.emit(WeightsDiscarded(is_resuming))
@@ -289,7 +290,7 @@ class GroupRounds(Generic[ModelT]):
         if round is not self._round or self._is_closed or self._has_averaged:
             raise UserError(f"round {round.number} is over; call round.average() once in each round")
         program = self._program
-        read = self._flat
+        read = self._flat if self._settings.overlap else self._borrowed
         if (arrived := self._travelling) is not None:
             self._has_averaged = True
             read = await self._receive(arrived)
@@ -338,7 +339,7 @@ class GroupRounds(Generic[ModelT]):
             is_watching=not weight,
         )
 
-    def _is_unchanged(self, content: Vector) -> bool:
+    def _is_unchanged(self, content: TreeBytes) -> bool:
         """Whether all trained leaves are those of the common state. After a training, the first chunk tells."""
         layout = self._layout
         statistics = set(self._model.statistics(layout))
@@ -446,6 +447,10 @@ class GroupRounds(Generic[ModelT]):
 
     def _flat(self) -> FlatTree[Any]:
         return FlatTree.of(self._model.tree())
+
+    def _borrowed(self) -> FlatTree[Any]:
+        """For a call during which the program does not train."""
+        return FlatTree.borrowed(self._model.tree())
 
     def _frozen_digest(self) -> str:
         return frozen_digest(self._model.frozen().items())

@@ -29,6 +29,15 @@ def array_key(array: Any, digest: str) -> str:
     return f"{digest} {array.dtype}{tuple(array.shape)}"
 
 
+def _model_in(keys: Mapping[str, str]) -> str:
+    return keys.get("params", "").partition(" ")[0]
+
+
+def _is_wanted(state: State, keys: Mapping[str, str], models: Collection[str]) -> bool:
+    """A file of formats 1 to 4 has no keys."""
+    return not keys or nbytes(state) < HUGE_BYTES or _model_in(keys) in models
+
+
 class _Content(NamedTuple):
     """The keys of the arrays that a file has, and of all those of its state."""
 
@@ -50,10 +59,17 @@ class HeldFiles:
         self._synced: set[str] = set()  # an earlier process may have been killed before it synced the others
         self._last: tuple[object, str] = None, ""  # the state that was saved last, with keys for arrays, and its file
 
-    def states(self) -> dict[str, State]:
-        """Read all states whose arrays are intact."""
-        files = dict(self._read())
+    def states(self, models: Collection[str] | None = None) -> dict[str, State]:
+        """Read all states whose arrays are intact.
+
+        `models`: the hashes of the arrays `params` that are wanted. Huge files of other states then take no memory.
+        """
+        files = dict(filter(lambda read: models is None or _is_wanted(*read[1], models), self._read()))
         arrays = {key: state[name] for state, keys in files.values() for name, key in keys.items() if name in state}
+        stored = {key for content in self._contents.values() for key in content.stored}
+        wanted = [keys for _, keys in files.values() if models is not None and _model_in(keys) in models]
+        for key in {key for keys in wanted for key in keys.values() if key in stored and key not in arrays}:
+            arrays[key] = self.array(key)
         found: dict[str, State] = {}
         for file, (state, keys) in files.items():
             if all(key in arrays for key in keys.values()):  # an outdated state may have lost some
@@ -66,6 +82,7 @@ class HeldFiles:
             for name in state:
                 if keys.get(name) == key:
                     return state[name]
+            del state  # or two files would be in memory
         raise JournalError("the file that has its model is missing or damaged")
 
     def _read(self) -> Iterator[tuple[str, tuple[State, dict[str, str]]]]:
@@ -83,6 +100,7 @@ class HeldFiles:
             stored = frozenset(key for name, key in keys.items() if name in state)
             self._contents[file] = _Content(stored, frozenset(keys.values()))
             yield file, (state, keys)
+            del content, state  # or two files would be in memory
 
     def is_synced(self, file: str) -> bool:
         """Whether the state in a file is sure to survive a power failure."""

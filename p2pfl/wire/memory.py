@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import cache, lru_cache
 from weakref import ref
 
-__all__ = ["LARGE_BYTES", "allocate", "is_allocated", "release_idle", "trim_regularly"]
+__all__ = ["LARGE_BYTES", "allocate", "discard", "is_allocated", "owned", "release_idle", "trim_regularly"]
 
 LARGE_BYTES = 4 * 2**20  # smaller pieces would have no huge page
 _HUGE_PAGE = 2 * 2**20
@@ -29,6 +29,9 @@ _TRIM_SECONDS = 30.0
 
 class _Piece:
     """A part of a block. It lives as long as any view of it."""
+
+    block: _Block
+    start: int  # in the block
 
 
 @lru_cache(maxsize=64)
@@ -67,9 +70,20 @@ class _Block:
         if (at := self._room_for(size)) is None:
             return None
         piece = _piece_type(size).from_buffer(self._pages, at)
+        assert isinstance(piece, _Piece), "its type has that base"
+        piece.block = self
+        piece.start = at
         self._pieces[at, at + size] = ref(piece)
         self.is_stale = False
         return memoryview(piece).cast("B")
+
+    def discard(self, start: int, stop: int) -> None:
+        """Give the whole pages between these bytes to the system."""
+        first = start + -start % mmap.PAGESIZE
+        end = stop - stop % mmap.PAGESIZE
+        if first < end:
+            with suppress(OSError):  # locked pages stay
+                self._pages.madvise(mmap.MADV_DONTNEED, first, end - first)
 
 
 _blocks: list[_Block] = []
@@ -79,6 +93,16 @@ _lock = threading.Lock()
 def is_allocated(buffer: memoryview) -> bool:
     """Whether a buffer is large memory straight from `allocate`, as links deliver it, and not a view of an array."""
     return isinstance(buffer.obj, _Piece)
+
+
+def owned(received: memoryview) -> memoryview:
+    """The bytes of a message that nobody else reads, to keep and to write to. Large ones need no copy."""
+    piece = received.obj
+    if isinstance(piece, _Piece) and piece.block.size < 2 * received.nbytes:  # it would keep a larger block alive
+        return memoryview(piece).cast("B")[: received.nbytes]
+    copy = allocate(received.nbytes)
+    copy[:] = received.cast("B")
+    return copy
 
 
 def allocate(size: int, *, is_brief: bool = False) -> memoryview:
@@ -109,6 +133,20 @@ def _new_block(size: int) -> _Block:
     while len(_blocks) > _KEPT or sum(each.size for each in _blocks) > _KEPT_BYTES:
         del _blocks[0]  # its pieces keep the memory alive
     return block
+
+
+def discard(buffer: object, start: int, stop: int) -> None:
+    """Return some bytes of a buffer to the system, if it `is_allocated`. Their content is then undefined.
+
+    Its block is not used again, since a block with its pages would lie idle beside it.
+    """
+    piece = buffer.obj if isinstance(buffer, memoryview) else buffer
+    if not isinstance(piece, _Piece):
+        return
+    with _lock:
+        if piece.block in _blocks:
+            _blocks.remove(piece.block)
+    piece.block.discard(piece.start + start, piece.start + stop)
 
 
 def release_idle() -> None:

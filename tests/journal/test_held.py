@@ -140,3 +140,13 @@ async def test_a_large_state_whose_saving_is_cancelled_is_not_written_twice(monk
     async with asyncio.timeout(0.75):
         await holder.hold(params=1)
     assert held(disk) == [{"params": 1}]
+
+
+async def test_huge_states_of_other_models_are_not_read_but_the_arrays_that_a_wanted_one_shares_are(monkeypatch):
+    monkeypatch.setattr(held_module, "HUGE_BYTES", SIZE)
+    disk = SimulatedDisk(Random(0))
+    holder = Holder(disk)
+    await holder.hold(params=1)
+    await holder.hold(params=2, earlier=1)
+    (state,) = Journal(disk, "run").held.states({vector_hash(array(2))}).values()
+    assert {name: each[0] for name, each in state.items()} == {"params": 2, "earlier": 1}

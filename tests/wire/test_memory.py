@@ -140,3 +140,23 @@ def test_what_is_small_is_fresh(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "LARGE_BYTES", 1 << 40)
     assert bytes(allocate(5)) == bytes(5)
     assert not memory._blocks
+
+
+@pytest.mark.skipif(not hasattr(mmap, "MADV_HUGEPAGE"), reason="only Linux has blocks")
+def test_discarded_pages_go_to_the_system_and_their_block_is_not_kept() -> None:
+    piece = allocate(4 * MB)
+    piece[:] = b"\1" * (4 * MB)
+    memory.discard(piece, 1, 2 * MB + 1)
+    assert (piece[1], piece[MB], piece[2 * MB]) == (1, 0, 1)
+    assert not memory._blocks
+
+
+@pytest.mark.skipif(not hasattr(mmap, "MADV_HUGEPAGE"), reason="only Linux has blocks")
+def test_received_bytes_are_copied_only_if_they_would_keep_a_larger_block() -> None:
+    whole = allocate(6 * MB)
+    assert memory.owned(whole.toreadonly()).obj is whole.obj
+    del whole
+    part = allocate(2 * MB, is_brief=True)
+    part[0] = 7
+    copy = memory.owned(part.toreadonly())
+    assert copy.obj is not part.obj and copy[0] == 7 and not copy.readonly

@@ -10,20 +10,28 @@ has committed it.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-import msgspec
 import numpy as np
 
-from p2pfl.errors import ImpossibleValue, LinkClosed, LinkError, RemoteError, RemoteProtocolError, RequestOutdated
+from p2pfl.errors import LinkClosed, LinkError, RemoteError, RemoteProtocolError, RequestOutdated
 from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.group.agreement.objections import StateDiffers, StateRefused, StateRepaired, StateTaken
 from p2pfl.group.agreement.quorums import same_round
+from p2pfl.group.agreement.snapshots import (
+    PLAIN,
+    HeldState,
+    Manifest,
+    RoundStep,
+    Snapshot,
+    StateArrays,
+    TensorHash,
+    saved_snapshot,
+)
 from p2pfl.group.agreement.witnesses import Testify, Testimony, Witnessed, collect_witnesses
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
@@ -33,11 +41,12 @@ from p2pfl.node.spread.pieces import SpreadNotice
 from p2pfl.node.waiting import waiting_for_others
 from p2pfl.offload import offload
 from p2pfl.sums.masked.member import signer_of
-from p2pfl.sums.sliced.recipe import Recipe
-from p2pfl.sums.vectors import Vector, hash_of, vector_hash
+from p2pfl.sums.named import named_tensors
+from p2pfl.sums.vectors import hash_of
+from p2pfl.wire.memory import owned
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
-from p2pfl.wire.tensor import DType, Tensors, TensorSpec
+from p2pfl.wire.tensor import Tensors, TensorSpec
 
 __all__ = [
     "Derivation", "Fetched", "HeldState", "Keeper", "Manifest", "ProposedState", "Replay", "Replica", "RoundStep",
@@ -45,68 +54,6 @@ __all__ = [
 ]  # fmt: skip
 
 _HUGE_BYTES = 1 << 22  # smaller states stay a round longer, since slow peers often lag behind their quick rounds
-_PLAIN = (int, float, str)
-
-HeldState = Mapping[str, Any]
-"""Plain values and arrays, by name. The array `params` is the one that a certificate names beside the whole state."""
-
-
-@dataclass(frozen=True, slots=True)
-class TensorHash:
-    """A tensor of a state."""
-
-    hash: str
-    dtype: DType
-    shape: tuple[int, ...]
-
-
-_Tensors = Mapping[TensorHash, Any]
-
-
-class StateArrays(Protocol):
-    """Handles the arrays of a state, which are all of one library."""
-
-    def dtype(self, array: Any) -> DType:
-        """The type of its entries."""
-
-    def raw(self, array: Any) -> Vector:
-        """Its bytes, without a copy if possible."""
-
-    def made(self, raw: Vector, dtype: DType, shape: tuple[int, ...]) -> Any:
-        """The array with these bytes. Raises RemoteProtocolError for a type that no state has."""
-
-    def wrong_in(self, state: HeldState, own: HeldState) -> list[str]:
-        """Words for the arrays of a state that differ from those in `own` by more than two CPUs may."""
-
-
-@dataclass(frozen=True, slots=True)
-class Manifest:
-    """A state without the numbers of its tensors."""
-
-    values: dict[str, int | float | str]
-    tensors: dict[str, TensorHash]
-
-    @property
-    def hash(self) -> str:
-        return hashlib.blake2b(msgspec.json.encode(self, order="sorted"), digest_size=16).hexdigest()
-
-
-@dataclass(frozen=True, slots=True)
-class RoundStep:
-    """The way to a state from the one with the hash `base`: the mean of `count` updates of `clients` clients."""
-
-    base: str
-    round: int
-    mean: TensorHash
-    count: int
-    num_examples: int
-    clients: int
-    loss: float | None = None
-    recipe: Recipe | None = None
-
-    def __post_init__(self) -> None:
-        if min(self.count, self.clients) < 1 or min(self.round, self.num_examples) < 0:
-            raise ImpossibleValue("a round with a mean has updates, and no negative numbers")
 
 
 class StateDescribed(Message, reveals=Reveals.DIGESTS):
@@ -144,32 +91,8 @@ class Fetch(Request[Fetched], reveals=Reveals.NOTHING, task="send the state of t
     entry: TensorHash
 
 
-@dataclass(frozen=True, slots=True)
-class Snapshot:
-    """A state with its manifest. `tensors` has those of the state and the mean that has led to it."""
-
-    manifest: Manifest
-    tensors: _Tensors = field(repr=False)
-    mean: TensorHash | None = None
-    step: RoundStep | None = None
-
-    @classmethod
-    def of(cls, arrays: StateArrays, state: HeldState, mean: Any = None, known: _Tensors | None = None) -> Snapshot:
-        """Hash each tensor once, and none that is `known`."""
-        entries = {id(tensor): entry for entry, tensor in (known or {}).items()}
-        values = {name: value for name, value in state.items() if isinstance(value, _PLAIN)}
-        named = {name: value for name, value in state.items() if name not in values}
-        tensors = [*named.values(), *(() if mean is None else (mean,))]
-        for tensor in tensors:
-            if id(tensor) not in entries:
-                digest = vector_hash(arrays.raw(tensor))
-                entries[id(tensor)] = TensorHash(digest, arrays.dtype(tensor), tuple(tensor.shape))
-        manifest = Manifest(values, {name: entries[id(tensor)] for name, tensor in named.items()})
-        return cls(manifest, {entries[id(tensor)]: tensor for tensor in tensors}, entries.get(id(mean)))
-
-    @property
-    def state(self) -> HeldState:
-        return {**self.manifest.values, **{name: self.tensors[each] for name, each in self.manifest.tensors.items()}}
+class StateObtained(Message, reveals=Reveals.NOTHING):
+    """The sender has all tensors of a huge state, so the receiver need not keep that state for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,12 +182,6 @@ class Keeper(Protocol):
         """It knows the members, and the certificates whose states must stay."""
 
 
-def saved_snapshot(journal: Journal, arrays: StateArrays, digest: str) -> Snapshot | None:
-    """The state with this hash that a replica has left in a journal; None if it is missing or damaged."""
-    snapshots = (Snapshot.of(arrays, state) for state in journal.held.states().values())
-    return next((snapshot for snapshot in snapshots if snapshot.manifest.hash == digest), None)
-
-
 def _is_huge(snapshot: Snapshot) -> bool:
     return bool(sum(tensor.nbytes for tensor in snapshot.tensors.values()) >= _HUGE_BYTES)
 
@@ -272,7 +189,7 @@ def _is_huge(snapshot: Snapshot) -> bool:
 def _is_close(own: int | float | str, theirs: object) -> bool:
     if isinstance(own, float) and isinstance(theirs, float):
         return math.isclose(own, theirs, rel_tol=1e-4) or (math.isnan(own) and math.isnan(theirs))
-    return isinstance(theirs, _PLAIN) and own == theirs
+    return isinstance(theirs, PLAIN) and own == theirs
 
 
 class Replica:
@@ -280,7 +197,10 @@ class Replica:
 
     accompanies = True  # its keeper's role ends the node
 
-    def __init__(self, journal: Journal | None, arrays: StateArrays, keeper: Keeper) -> None:
+    def __init__(
+        self, journal: Journal | None, arrays: StateArrays, keeper: Keeper, models: Collection[str] | None = None
+    ) -> None:
+        """`models`: see `HeldFiles.states`."""
         self._journal = journal
         self._arrays = arrays
         self._keeper = keeper
@@ -288,16 +208,17 @@ class Replica:
         self._files: dict[str, str] = {}  # the names in the journal, by hash
         self._coming: dict[str, asyncio.Task[None]] = {}
         self._settled = ""  # the hash of the last state that `settle` has seen committed
-        self._fetched: set[str] = set()  # the hashes of held states that a peer has begun to fetch
+        self._fetching: dict[str, set[str]] = {}  # the hashes of the states that a peer is fetching, by its id
         self._derivations: dict[str, Derivation] = {}  # of the held states that peers have given, by hash
         self._refused: set[str] = set()  # the hashes of held states that this node has warned of
         self._offered = ""  # the hash of the last state that this node has made as the leader
         self._saving = asyncio.Lock()
         self._last_offer = ExitStack()  # keeps its pieces for members that lack one
-        for file, state in () if journal is None else journal.held.states().items():
+        for file, state in () if journal is None else journal.held.states(models).items():
             snapshot = Snapshot.of(arrays, state, known=self._tensors())
             self._held[snapshot.manifest.hash] = snapshot
             self._files[snapshot.manifest.hash] = file
+        self._outdated = set(self._held)  # the hashes of states that `settle` frees, unless they are needed
 
     def __getitem__(self, digest: str) -> Snapshot:
         if digest not in self._held:
@@ -316,6 +237,7 @@ class Replica:
         """Keep a state in memory, with the one before it and those that votes need."""
         self._held.pop(digest := snapshot.manifest.hash, None)
         self._held[digest] = snapshot
+        self._outdated.discard(digest)
         consensus = self._keeper.consensus
         needed = {self._keeper.hash_in(each) for each in (consensus.committed, consensus.endorsed) if each is not None}
         for old in list(self._held)[:-2]:
@@ -326,7 +248,7 @@ class Replica:
         """Free what only the way to the committed state has needed, if it is huge: the state before it, and a mean
         that its slices give.
 
-        A peer that is late fetches the committed state instead. A state that one has begun to fetch stays as in `add`,
+        A peer that is late fetches the committed state instead. A state that one is fetching stays as in `add`,
         so that a slow link has two rounds for it, unless all members are known to have it.
         """
         committed = self._keeper.consensus.committed
@@ -335,11 +257,17 @@ class Replica:
         if not _is_huge(self._held[digest]):
             return
         if not is_anyone_behind:
-            self._fetched &= {digest}
-        if self._settled not in (digest, *self._fetched):
-            self._forget(self._settled)
+            self._fetching = {peer: digests & {digest} for peer, digests in self._fetching.items()}
+        self._outdated.add(self._settled)
         self._settled = digest
+        self._forget_outdated()
         self.free_mean(digest)
+
+    def _forget_outdated(self) -> None:
+        consensus = self._keeper.consensus
+        voted = {self._keeper.hash_in(each) for each in (consensus.committed, consensus.endorsed) if each is not None}
+        for digest in self._outdated - voted.union([self._settled], *self._fetching.values()):
+            self._forget(digest)
 
     def free_mean(self, digest: str) -> None:
         """Free the mean of a huge state whose round is over, if its slices give it."""
@@ -352,7 +280,8 @@ class Replica:
         self._held.pop(digest, None)
         self._derivations.pop(digest, None)
         self._refused.discard(digest)
-        self._fetched.discard(digest)
+        self._outdated.discard(digest)
+        self._fetching = {peer: rest for peer, digests in self._fetching.items() if (rest := digests - {digest})}
 
     def offer(self, node: Node, snapshot: Snapshot) -> None:
         """Keep a state that this node is about to propose, and tell the members the step that leads to it."""
@@ -502,11 +431,14 @@ class Replica:
         replay = await self._replayed(step, peer)
         own = await self.snapshot(replay.state, replay.mean)
         known |= own.tensors
-        for entry in manifest.tensors.values():
-            known[entry] = known[entry] if entry in known else await self.fetch(entry, peer)
+        missing = [entry for entry in dict.fromkeys(manifest.tensors.values()) if entry not in known]
+        for entry in missing:
+            known[entry] = await self.fetch(entry, peer)
         is_same_mean = step is not None and step.mean == own.mean
         kept = filter(None, (*manifest.tensors.values(), own.mean if is_same_mean else None))
         snapshot = Snapshot(manifest, {entry: known[entry] for entry in kept}, step=step if is_same_mean else None)
+        if missing and _is_huge(snapshot):
+            peer.node.spawn(peer.node.tell_all([peer], StateObtained()))
         self._keeper.check(snapshot.state)
         wrong = (*replay.derivation.wrong, *await self.differences(snapshot, own))
         return snapshot, replace(
@@ -538,7 +470,7 @@ class Replica:
             peer.node.expect(spec)
         sent = (await self._keeper.consensus.ask(peer, Fetch(entry))).params
         if sent.schema == (spec,):
-            raw = await offload(spec.nbytes // 4, np.array, sent.buffers[0], np.uint8)
+            raw = np.frombuffer(await offload(spec.nbytes // 4, owned, sent.buffers[0]), np.uint8)
             if await hash_of(raw) == entry.hash:
                 return self._arrays.made(raw, entry.dtype, entry.shape)
         raise RemoteProtocolError("received another tensor than requested")
@@ -589,10 +521,17 @@ class Replica:
         snapshot = self[request.hash]
         return StateDescribed(snapshot.manifest, snapshot.step)
 
+    @StateObtained.handler
+    def release(self, news: StateObtained, peer: Peer) -> None:
+        if self._fetching.pop(peer.id, None) and self._settled:
+            self._forget_outdated()
+
     @Fetch.handler
     async def give(self, request: Fetch, peer: Peer) -> Fetched:
         await self._keeper.consensus.asker(peer)
         if (tensor := self._tensors().get(entry := request.entry)) is None:
             raise RequestOutdated("this node no longer has the requested tensor")
-        self._fetched.update(digest for digest, each in self._held.items() if entry in each.manifest.tensors.values())
-        return Fetched(Tensors((TensorSpec("params", entry.dtype, entry.shape),), (self._arrays.raw(tensor).data,)))
+        having = (digest for digest, each in self._held.items() if entry in each.manifest.tensors.values())
+        self._fetching.setdefault(peer.id, set()).update(having)
+        params = Tensors((TensorSpec("params", entry.dtype, entry.shape),), (self._arrays.raw(tensor).data,))
+        return Fetched(named_tensors(params, entry.hash))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +16,7 @@ from p2pfl.group.calls.results import LoopEnd, LoopTerms, StepResult
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
+from p2pfl.sums.encoding import Doubles
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.narrow import too_few_bits
@@ -76,6 +77,8 @@ class GroupCall:
     """The answer to `join`; see RunRound."""
     dominates: bool = False
     """Whether it has nearly all the weight of its mean."""
+    is_closed: bool = False
+    """Whether its program has gone on, and may change a tree that it has only lent."""
 
     def is_in(self, result: StepResult, seat: int | None) -> bool:
         """Whether a result has this call's value, and not one that its member has given before."""
@@ -83,13 +86,18 @@ class GroupCall:
 
     @property
     def addend(self) -> TreeAddend:
-        """The copy of the tree, with its weight. Raises AggregationAborted after `spend`."""
+        """The numbers of the tree, with its weight. Raises AggregationAborted after `spend`."""
         if self._addend is None:
             raise AggregationAborted("this member's value is in a sum already")
         return self._addend
 
+    def check_unchanged(self) -> None:
+        """Raise AggregationAborted if the value may have changed while it was read."""
+        if self.is_closed and isinstance(self.addend.content, tuple):
+            raise AggregationAborted(_WITHDRAWN)
+
     def spend(self) -> None:
-        """Free the copy. Its sum is being revealed, so it can enter no other."""
+        """Free the value. Its sum is being revealed, so it can enter no other."""
         self._addend = None
 
 
@@ -114,6 +122,7 @@ class CallVector:
         measuring = partial(self.sum.encoding.measurement, self.call.addend, self.sum.base, self._secret(), lasting)
         with self._ending_call():
             self._measured = await on_thread_if(self.sum.is_long, measuring)
+        self.call.check_unchanged()
         return self._measured
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
@@ -125,8 +134,18 @@ class CallVector:
         with self._ending_call():
             await on_thread_if(self.sum.is_long, encoding.check, addend, own, unpacked)
         self._check_share(_most_share(own, float(unpacked[0])))
+        again = partial(self._pass, unpacked, self._secret())
+        words, steps, _ = again()
+        return EncodingPass(words, self._checked(steps), again)
+
+    def _pass(self, ranges: Doubles, secret: bytes) -> EncodingPass:
+        encoding = self.sum.encoding
         words = self.sum.session.terms.ring.empty(encoding.words)
-        return EncodingPass(words, encoding.encoding_steps(words, addend, self.sum.base, unpacked, self._secret()))
+        return EncodingPass(words, encoding.encoding_steps(words, self.call.addend, self.sum.base, ranges, secret))
+
+    def _checked(self, steps: Iterable[int | None]) -> Iterator[int | None]:
+        yield from steps
+        self.call.check_unchanged()
 
     def _secret(self) -> bytes:
         return signer_of(self.node).draw(KEY_BYTES)

@@ -20,7 +20,7 @@ from p2pfl.errors import (
     SessionsExceeded,
     SumLost,
 )
-from p2pfl.group.agreement.held_sums import HoldingMember
+from p2pfl.group.agreement.held_sums import HoldAndReveal, HoldingMember
 from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
@@ -48,9 +48,10 @@ from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.sums.masked.member import SessionPledge, signer_of
-from p2pfl.sums.masked.messages import Reveal, Seeds
+from p2pfl.sums.masked.messages import Mask, Masked, MeasuredShares, Reveal, Seeds, Share, Shares
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.named import named_bytes
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import KEY_BYTES
 from p2pfl.sums.trees.fragments import TreeFragment
@@ -120,6 +121,7 @@ class GroupCaller(HoldingMember):
             yield
         finally:
             self._call = None
+            call.is_closed = True
             self.is_absent = isinstance(call.outcome, InvalidTree | PolicyError | JournalError)
             self._has_dominated |= call.dominates
             self._node.notify_change()
@@ -293,12 +295,14 @@ class GroupCaller(HoldingMember):
         if call is None:
             raise RequestOutdated("that call has ended")
         call.given_at = self._commits.state.version
-        if call.id.is_start:
-            return FirstTree(call.addend.content)
-        if self._is_masked:
+        if self._is_masked and not call.id.is_start:
             raise AggregationAborted("the leader asked for this member's value without a mask")
+        flat = call.layout.joined(call.addend.content)
+        if call.id.is_start:
+            return FirstTree(named_bytes(flat.data, call.ticket))
         fragment = TreeFragment(call.layout, self._commits.state.fragment_in(call.id))
-        return PlainTree(call.addend.content[fragment.places], call.addend.weight)
+        content = named_bytes(flat[fragment.places].data, f"{call.ticket}/{fragment.number}")
+        return PlainTree(content, call.addend.weight)
 
     @EndCall.handler
     async def end_call(self, request: EndCall, peer: Peer) -> StateVersion:
@@ -359,6 +363,26 @@ class GroupCaller(HoldingMember):
         return call if call is not None and call.ticket == ticket else None
 
     # -- within a session --------------------------------------------------------------------------------------------
+
+    @Share.handler
+    async def share(self, request: Share, peer: Peer) -> Shares | MeasuredShares:
+        await self._follow_again(peer)
+        return await super().share(request, peer)
+
+    @Mask.handler
+    async def mask(self, request: Mask, peer: Peer) -> Masked:
+        await self._follow_again(peer)
+        return await super().mask(request, peer)
+
+    @HoldAndReveal.handler
+    async def hold_and_reveal(self, request: HoldAndReveal, peer: Peer) -> Seeds:
+        await self._follow_again(peer)
+        return await super().hold_and_reveal(request, peer)
+
+    async def _follow_again(self, peer: Peer) -> None:
+        """After a broken link, a repeated request may come before the news that its sender still leads."""
+        if self._consensus.leadership is None:
+            await self._consensus.obey(peer)
 
     @Reveal.handler
     async def reveal(self, request: Reveal, peer: Peer) -> Seeds:

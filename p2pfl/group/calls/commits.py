@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Mapping
 from contextlib import suppress
@@ -10,7 +11,7 @@ from typing import Protocol
 
 from p2pfl.errors import AggregationAborted, JournalError, P2pflError
 from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.held_sums import HeldTotal
+from p2pfl.group.agreement.held_sums import HeldTotal, SumResult
 from p2pfl.group.agreement.replica import (
     Derivation,
     HeldState,
@@ -31,10 +32,10 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload, on_thread_if
-from p2pfl.sums.encoding import WordSource
+from p2pfl.sums.encoding import Words, WordSource
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
+from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.sums.sliced.recipe import Recipe
-from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.thresholds import Resilience
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.encoding import TreeEncoding
@@ -63,13 +64,16 @@ class TreeSum:
         """Whether work on it would hold up the event loop."""
         return max(self.encoding.words, self.encoding.layout.numel) >= _LONG
 
-    async def result(self, total: WordSource, ranges: bytes) -> Vector:
-        """The flat tree for the total without masks; see `TreeEncoding.result`."""
-        return await on_thread_if(self.is_long, self.encoding.result, total, self.base, self.encoding.ranges(ranges))
+    async def result(self, total: WordSource, ranges: bytes, state: GroupState) -> SumResult:
+        """The result that follows `state`, for the total without masks; see `TreeEncoding.result`."""
+        content = await on_thread_if(self.is_long, self.encoding.result, total, self.base, self.encoding.ranges(ranges))
+        return SumResult(content, await outer_step(state, self.call, content))
 
 
 class SumHolder(Protocol):
     """The role that takes part in masked sums on this node; see GroupCaller."""
+
+    has_handed_over: bool
 
     @property
     def holds_sum(self) -> bool: ...
@@ -78,6 +82,10 @@ class SumHolder(Protocol):
     def revealed_call(self) -> CallId | None: ...
 
     def held_total(self, recipe: Recipe, size: int) -> HeldTotal | None: ...
+
+    def decoding(self, session: str) -> asyncio.Task[SumResult] | None: ...
+
+    def replace_sum(self, session: str, decoding: asyncio.Task[SumResult]) -> None: ...
 
 
 class Commits:
@@ -96,11 +104,12 @@ class Commits:
         self._sum: TreeSum | None = None
         snapshot = Snapshot.of(ByteArrays(), first.held())
         self._hash = snapshot.manifest.hash
-        self.replica = Replica(journal, ByteArrays(), self)
+        vote = self._vote()
+        self.replica = Replica(journal, ByteArrays(), self, _models_in(run, vote))
         self.consensus = ConsensusDriver(
-            run, seat, [FOUNDER], self._keep_vote, self.replica.hold, self._vote(), is_open=True, journal=journal
+            run, seat, [FOUNDER], self._keep_vote, self.replica.hold, vote, is_open=True, journal=journal
         )
-        self.slicer = Slicer(self.consensus, 0, "u32", deadline_seconds=0)
+        self.slicer = PieceSlicer(self.consensus)
         if self.consensus.committed is None:
             self.replica.add(snapshot)
 
@@ -157,6 +166,20 @@ class Commits:
         self.slicer.size = encoding.words
         return self._sum
 
+    async def result(self, tree_sum: TreeSum, masked: Words, recipe: Recipe, state: GroupState) -> SumResult:
+        """The result of a masked sum, for a recipe that is known to be right. It takes the memory of a large sum."""
+        holder = self.holder
+        assert holder is not None, "a sum has a member on this node"
+        if (decoding := holder.decoding(recipe.nonce)) is None:
+            total = recipe.unmasked(masked, tree_sum.session.terms.schema)
+            vanishing = None if holder.has_handed_over else self.slicer.vanishing(masked, total)
+            if vanishing is None:
+                return await tree_sum.result(total, recipe.ranges, state)
+            decoding = self.consensus.node.spawn(tree_sum.result(vanishing, recipe.ranges, state))
+            decoding.add_done_callback(lambda task: task.cancelled() or task.exception())
+            holder.replace_sum(recipe.nonce, decoding)
+        return await asyncio.shield(decoding)  # it cannot be begun again
+
     async def propose(self, node: Node, state: GroupState, recipe: Recipe | None = None) -> None:
         """Let a quorum commit a state, with the changes of members that are due. Raises Deposed and JournalError.
 
@@ -166,7 +189,9 @@ class Commits:
         held = state.held()
         snapshot = await self.replica.snapshot(held, held["params"])
         witnesses: dict[str, str] = {}
-        if recipe is None or snapshot.mean is None or state.newest is None:
+        if snapshot.manifest.hash == self._hash:  # only members change; one that is behind still needs the last step
+            self.replica.offer(node, self.replica[self._hash])
+        elif recipe is None or snapshot.mean is None or state.newest is None:
             self.replica.offer(node, snapshot)
         else:
             count = len(state.newest.seats)
@@ -206,8 +231,7 @@ class Commits:
         if wrong:
             return Replay({}, derivation=Derivation(wrong=tuple(wrong)))
         try:
-            content = await last.result(recipe.unmasked(held.words, last.session.terms.schema), recipe.ranges)
-            velocity = await outer_step(GroupState.of(base), last.call, content)
+            content, velocity = await self.result(last, held.words, recipe, GroupState.of(base))
         except AggregationAborted:
             return Replay({}, derivation=Derivation(wrong=("the result",)))
         state = {"params": content} if velocity is None else {"params": content, velocity_name(last.call.key): velocity}
@@ -264,6 +288,14 @@ async def outer_step(state: GroupState, call: CallId, mean: Vector) -> Vector | 
         return None
     fragment = state.fragment_in(call)
     return await offload(len(mean), momentum.step, mean, before.content, before.velocity, before.version, fragment)
+
+
+def _models_in(run: str, vote: HeldState | None) -> set[str] | None:
+    """The hashes of the newest results in the states that a saved vote needs. Raises JournalError."""
+    if vote is None:
+        return None
+    voter = Voter.restored(run, vote)
+    return {each.aggregate_hash for each in (voter.committed, voter.accepted) if each is not None}
 
 
 def stored_state(journal: Journal) -> GroupState | None:

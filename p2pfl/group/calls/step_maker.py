@@ -36,10 +36,10 @@ from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
+from p2pfl.node.relinking import RelinkedReplies
 from p2pfl.node.replies import Replies
 from p2pfl.node.stragglers import StragglerWatch
 from p2pfl.offload import offload
-from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.masked.leader import WrongShares
 from p2pfl.sums.masked.member import MaskingMember, signer_of
 from p2pfl.sums.masked.messages import Mask
@@ -57,6 +57,7 @@ from p2pfl.sums.vectors import Vector, hash_of, words_schema
 from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import schema_bytes
+from p2pfl.wire.transfer import LARGE_PACKET
 
 __all__ = ["FEWEST_MASKED", "GroupStep", "StepFailed", "StepMaker", "StepRetried"]
 
@@ -127,6 +128,7 @@ class StepMaker:
         self._pace = pace
         self._is_masked = is_masked
         self._slicing = slicing.Slicing(commits.slicer)
+        self._has_long_transfers = False  # whether this attempt waits for a member whose link breaks
         self._failures: dict[str, str] = {}  # of members in this attempt, by id
         self._warned: set[str] = set()  # the ids of those that have sent wrong shares in the last finished sum
         self.retries: Retries[str] = Retries(_MAX_PAUSE_SECONDS)
@@ -172,6 +174,7 @@ class StepMaker:
             self.retries.reset()
         finally:
             self.is_busy = False
+            self._has_long_transfers = False
             self._node.notify_change()
 
     async def _propose(self, step: GroupStep, state: GroupState, recipe: Recipe | None) -> None:
@@ -213,6 +216,7 @@ class StepMaker:
         tree_sum, session = self._session(step, nonce, step.calls)
         nbytes = schema_bytes(words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))
         is_sliced = slicing.is_worth_slicing(len(step.calls), nbytes)
+        self._has_long_transfers = is_sliced
         if is_sliced:
             session.slicing = self._slicing
 
@@ -225,25 +229,38 @@ class StepMaker:
         requests = {peer: BeginSum(nonce, ticket, version, is_sliced) for peer, ticket in step.calls.items()}
         await self._ask(requests, take)
         async with self._given_up_on_failure(step, session):
-            return await self._outcome(tree_sum, session, await session.total())
+            await session.total()
+            return await self._outcome(tree_sum, session)
 
     async def _finished(self, step: GroupStep, nonce: str, holders: Sequence[Peer]) -> _Outcome:
         others = (self._node.peer(peer_id) for peer_id in self._commits.consensus.seats if peer_id != self.own.id)
         tree_sum, session = self._session(step, nonce, (self.own, *others))
         async with self._given_up_on_failure(step, session):
-            await session.take_over(holders)
-            return await self._outcome(tree_sum, session, await session.unmasked())
+            await session.take_over(holders, self._expect_result(step))
+            await session.recover_masks()
+            return await self._outcome(tree_sum, session)
+
+    def _expect_result(self, step: GroupStep) -> tuple[int, int | None]:
+        """Accept the arrays of a step's result from a member. Returns their sizes."""
+        before = self._commits.state.results.get(step.call.key)
+        self._node.expect(bytes_spec(step.layout.nbytes))
+        if before is None or (momentum := before.momentum) is None:
+            return step.layout.nbytes, None
+        self._node.expect(bytes_spec(momentum.velocity_layout.nbytes))
+        return step.layout.nbytes, momentum.velocity_layout.nbytes
 
     def _session(self, step: GroupStep, nonce: str, members: Iterable[Peer]) -> tuple[TreeSum, FinishableSum]:
         tree_sum = self._commits.begin_sum(nonce, step.call, step.layout)
         aggregator = Aggregator(tree_sum.session, tree_sum.encoding.words, signer_of(self._node).verifies)
         return tree_sum, FinishableSum(self._node, aggregator, members, self._ask_stage)
 
-    async def _outcome(self, tree_sum: TreeSum, session: FinishableSum, total: WordSource) -> _Outcome:
-        content = await tree_sum.result(total, session.aggregator.roster.ranges)
+    async def _outcome(self, tree_sum: TreeSum, session: FinishableSum) -> _Outcome:
+        commits = self._commits
+        recipe = session.recipe
+        if (result := session.result) is None:
+            result = await commits.result(tree_sum, session.aggregator.masked_total, recipe, commits.state)
         seats = sorted(map(self.seat_of, session.of(session.aggregator.survivors)))
-        velocity = await outer_step(self._commits.state, tree_sum.call, content)
-        return _Outcome(content, tuple(seats), velocity, session.recipe)
+        return _Outcome(result.content, tuple(seats), result.velocity, recipe)
 
     @asynccontextmanager
     async def _given_up_on_failure(self, step: GroupStep, session: FinishableSum) -> AsyncIterator[None]:
@@ -273,6 +290,7 @@ class StepMaker:
             addends[peer] = addend
 
         self._node.expect(bytes_spec(layout.nbytes))
+        self._has_long_transfers = layout.nbytes >= LARGE_PACKET
         await self._ask({peer: FetchTree(ticket) for peer, ticket in step.calls.items()}, take)
         if not step.call.is_start:
             await self._drop_infinite(step, layout, addends)
@@ -281,7 +299,7 @@ class StepMaker:
             raise AggregationAborted("no member has sent a value that can be added")
         seats = tuple(map(self.seat_of, members))
         if step.call.is_start:
-            return _Outcome(await offload(step.layout.numel, addends[members[0]].content.copy), seats)
+            return _Outcome(layout.joined(addends[members[0]].content), seats)
         adding = partial(plain_result, layout, [addends[peer] for peer in members], is_mean=step.call.is_mean)
         try:
             content = await offload(layout.nbytes, adding, b"mean" + state.version.to_bytes(8, "little"))
@@ -338,7 +356,8 @@ class StepMaker:
 
         idle = max(0, len(self._commits.consensus.members()) + 1 - len(requests))
         watch = StragglerWatch(self._node, self._pace, self._commits.state.version, fewest=self.fewest, idle=idle)
-        replies = Replies(self._node, others)
+        kind = RelinkedReplies if self._has_long_transfers else Replies
+        replies = kind(self._node, others)
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as limit, watch.over(replies, limit):
                 if self.own in requests:

@@ -142,6 +142,11 @@ class MaskedSum(SumSession[Aggregator]):
 
     async def unmasked(self) -> UnmaskedSum:
         """The last stage of `total`, for a sum that is closed."""
+        await self.recover_masks()
+        return self.aggregator.unmask()
+
+    async def recover_masks(self) -> None:
+        """Collect the shares of a closed sum. Afterwards, `recipe` has its masks."""
         await self._reveal()
         try:
             self.aggregator.close_reveals()
@@ -154,7 +159,6 @@ class MaskedSum(SumSession[Aggregator]):
             named = AggregationAborted(f"{error}: {some(faults)}")
             named.culprits = tuple(self.aggregator.culprits)
             raise named from error
-        return self.aggregator.unmask()
 
     @property
     def recipe(self) -> Recipe:

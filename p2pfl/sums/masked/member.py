@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Generic, Protocol, TypeVar
 
+from p2pfl.crypto.masks import Binding
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, ConfigError, JournalError, SessionOutdated
 from p2pfl.node.events import Trouble
@@ -31,8 +33,9 @@ from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_client import Client
-from p2pfl.sums.protocols.secagg_masks import EncodingPass, masking
+from p2pfl.sums.protocols.secagg_masks import EncodingPass, SeededMask, masking
 from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
+from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.vectors import masked_hasher, tensors_of
 from p2pfl.wire.message import Message, Request, handled_by
@@ -175,10 +178,15 @@ class MaskingMember(SumMember[Client]):
     slicer: Slicer | None = None
     """Set while this member's sums are added by slices."""
     _confirmed: Confirm | None = None  # the last request that this member has signed
+    # Replies that a broken link may lose. They cannot be made twice, since each time would draw another rounding.
+    _shared: tuple[Share, MeasuredShares] | None = None
+    _withheld: tuple[Mask, Masked] | None = None
 
     @Share.handler
     async def share(self, request: Share, peer: Peer) -> Shares | MeasuredShares:
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
+        if self._shared is not None and self._shared[0] == request:
+            return self._shared[1]
         with self._watched(peer.node, pledge.round):
             adverts = [AdvertisedKeys(*each) for each in request.adverts]
             dealt = pledge.client.share(adverts, with_hashes=request.with_hashes)
@@ -189,20 +197,29 @@ class MaskingMember(SumMember[Client]):
             members = range(len(request.adverts))
             measurement = await pledge.vector.measurement(members)
             summand = self._pledged(request.session).client.measure(members, *measurement)
-        return MeasuredShares(dealt.commitment, dict(dealt.sealed), dealt.signature, summand)
+        shares = MeasuredShares(dealt.commitment, dict(dealt.sealed), dealt.signature, summand)
+        self._shared = request, shares
+        return shares
 
     @Mask.handler
     async def mask(self, request: Mask, peer: Peer) -> Masked:
         pledge = self._asked(peer, request.session)
+        if self._withheld is not None and self._withheld[0] == request:
+            return self._withheld[1]
         with self._watched(peer.node, pledge.round):
             masks = pledge.client.receive(request.sharers, request.sealed, request.ranges)
-            words, writing = await pledge.vector.encoding(request.ranges)
-            hasher = masked_hasher()
-            await unhurried(masking(words, masks, pledge.client.roster.binding, writing, hasher.update))
-            found = hasher.digest()
+            binding = pledge.client.roster.binding
+            encoding = await pledge.vector.encoding(request.ranges)
+            found = await _masked_hash(encoding, masks, binding)
             await self._pledges.give(pledge.digest)
             signature = self._pledged(request.session).client.sign_masked(found)
-        return Masked(self._sent(words, found.hex()), signature)
+        sent = self._sent(encoding.words, found.hex())
+        if isinstance(self.slicer, PieceSlicer) and encoding.again is not None:
+            self.slicer.allow_overwriting(partial(_remade, encoding.again, masks, binding))
+        masked = Masked(sent, signature)
+        if self.slicer is not None:
+            self._withheld = request, masked
+        return masked
 
     def _sent(self, words: Words, digest: str) -> Tensors:
         """The tensors that the leader gets: the masked vector, unless it is added by slices."""
@@ -238,9 +255,26 @@ class MaskingMember(SumMember[Client]):
 
     def _leave(self) -> None:
         self._confirmed = None
+        self._shared = None
+        self._withheld = None
         if self.slicer is not None and self._pledge is not None:
             self.slicer.leave(self._pledge.client.session.nonce)
         super()._leave()
+
+
+async def _masked_hash(encoding: EncodingPass, masks: Sequence[SeededMask], binding: Binding) -> bytes:
+    """Write the words of a pass with their masks, and return their hash."""
+    hasher = masked_hasher()
+    await unhurried(masking(encoding.words, masks, binding, encoding.steps, hasher.update))
+    return hasher.digest()
+
+
+async def _remade(
+    again: Callable[[], EncodingPass], masks: Sequence[SeededMask], binding: Binding
+) -> tuple[Words, str]:
+    encoding = again()
+    found = await _masked_hash(encoding, masks, binding)
+    return encoding.words, found.hex()
 
 
 def signer_of(node: Node) -> Signer:

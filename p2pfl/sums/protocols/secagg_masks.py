@@ -31,6 +31,8 @@ class EncodingPass(NamedTuple):
     words: Words
     steps: Iterable[int | None]
     """They write `words`. A step may yield the number of leading words that are final."""
+    again: Callable[[], EncodingPass] | None = None
+    """Gives a pass that writes the same words into new memory, if the vector is still there."""
 
     async def finished(self) -> Words:
         """The words, without masks."""

@@ -162,10 +162,13 @@ class Aggregator(ListKeeper):
         commitments: Mapping[str, bytes],
         survivors: Sequence[int],
         hashes: Sequence[bytes],
-        total: Words,
+        total: Words | None,
         share_digests: Mapping[str, bytes] | None = None,
     ) -> None:
-        """Go on from another server's `close_sum`. Raises AggregationAborted for a sum that it cannot have closed."""
+        """Go on from another server's `close_sum`. Raises AggregationAborted for a sum that it cannot have closed.
+
+        Without its `total`, only the masks can be recovered.
+        """
         for advert in adverts:
             self.enlist(advert.peer, advert)
         self.close_list()
@@ -174,7 +177,7 @@ class Aggregator(ListKeeper):
         self._sharers = frozenset(commitments)
         self.survivors = self.roster.chosen(survivors)
         is_listed = all(peer in self.roster for peer in self._sharers)
-        fits = len(hashes) == len(survivors) and self._fits(total)
+        fits = len(hashes) == len(survivors) and (total is None or self._fits(total))
         if not is_listed or not self._sharers >= {*self.survivors, *self.share_digests} or not fits:
             raise AggregationAborted("the sum that is taken over does not fit its list of clients")
         self._sum = total

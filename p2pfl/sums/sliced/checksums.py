@@ -22,11 +22,14 @@ import numpy as np
 from p2pfl.sums.sliced.recipe import Addend
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["MOST_SLICES", "KeptUpdate", "SignedChecksums", "addends_hash", "adds_up", "checksum", "packed_cuts"]
+__all__ = [
+    "COLUMNS", "MOST_SLICES", "KeptUpdate", "RunningChecksum", "SignedChecksums", "addends_hash", "adds_up", "checksum",
+    "packed_cuts",
+]  # fmt: skip
 
 MOST_SLICES = 1024
 """Of one sum. The checksums of all slices of an update travel in one message."""
-_COLUMNS = 1021  # a prime, so that errors at the strides of memory fall into different columns
+COLUMNS = 1021  # a prime, so that errors at the strides of memory fall into different columns
 _ROWS_AT_ONCE = 128  # they fit into a cache
 _FEWEST_LANES = 4
 _MOST_LANES = 32  # every adder gets the checksums of all slices
@@ -85,23 +88,45 @@ def addends_hash(addends: Sequence[Addend]) -> str:
 
 def checksum(entries: Vector) -> bytes:
     """A few sums, each over some columns of the entries. For floats, the sums of the absolute values follow."""
-    lanes = _lanes(len(entries))
-    starts = np.arange(lanes) * min(_COLUMNS, max(lanes, len(entries))) // lanes
     if entries.dtype.kind == "u":
-        factors = np.arange(1, 2 * _COLUMNS, 2, dtype=entries.dtype)
-        return np.add.reduceat(_columns(entries, entries.dtype) * factors, starts, dtype=entries.dtype).tobytes()
-    sums = np.zeros((2, _COLUMNS), "<f8")
+        running = RunningChecksum(entries)
+        running.add(entries)
+        return running.checksum
+    sums = np.zeros((2, COLUMNS), "<f8")
     with np.errstate(invalid="ignore"):  # a wrong slice may have any bits
-        for start in range(0, len(entries), _ROWS_AT_ONCE * _COLUMNS):
-            rows = entries[start : start + _ROWS_AT_ONCE * _COLUMNS]
+        for start in range(0, len(entries), _ROWS_AT_ONCE * COLUMNS):
+            rows = entries[start : start + _ROWS_AT_ONCE * COLUMNS]
             sums[0] += _columns(rows, sums.dtype)
             sums[1] += _columns(np.abs(rows), sums.dtype)
-        return np.add.reduceat(sums, starts, axis=1).tobytes()
+        return np.add.reduceat(sums, _lane_starts(len(entries)), axis=1).tobytes()
+
+
+class RunningChecksum:
+    """The `checksum` of words that come in pieces, in any order. Each piece begins at a multiple of `COLUMNS`."""
+
+    def __init__(self, like: Vector) -> None:
+        """`like`: has the length and the type of the whole slice."""
+        self._length = len(like)
+        self._sums = np.zeros(COLUMNS, like.dtype)
+
+    def add(self, piece: Vector) -> None:
+        self._sums += _columns(piece, piece.dtype)
+
+    @property
+    def checksum(self) -> bytes:
+        dtype = self._sums.dtype
+        factors = np.arange(1, 2 * COLUMNS, 2, dtype=dtype)
+        return np.add.reduceat(self._sums * factors, _lane_starts(self._length), dtype=dtype).tobytes()
+
+
+def _lane_starts(entries: int) -> Vector:
+    lanes = _lanes(entries)
+    return np.arange(lanes) * min(COLUMNS, max(lanes, entries)) // lanes
 
 
 def _columns(entries: Vector, dtype: np.dtype[np.generic]) -> Vector:
-    rest = len(entries) % _COLUMNS
-    columns: Vector = entries[: len(entries) - rest].reshape(-1, _COLUMNS).sum(axis=0, dtype=dtype)
+    rest = len(entries) % COLUMNS
+    columns: Vector = entries[: len(entries) - rest].reshape(-1, COLUMNS).sum(axis=0, dtype=dtype)
     columns[:rest] += entries[len(entries) - rest :]
     return columns
 

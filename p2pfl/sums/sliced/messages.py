@@ -11,7 +11,12 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["AddSlice", "AwaitSlice", "FetchSlice", "MaskedSlice", "PlainSlice", "SliceAdded", "SlicesAdded"]
+__all__ = [
+    "MOST_PIECE_WORDS", "AddSlice", "AwaitSlice", "FetchPiece", "FetchSlice", "MaskedPiece", "MaskedSlice",
+    "PlainSlice", "SliceAdded", "SlicesAdded",
+]  # fmt: skip
+
+MOST_PIECE_WORDS = 1 << 19
 
 
 def _check_cuts(cuts: tuple[int, ...], start: int, stop: int) -> None:
@@ -68,6 +73,25 @@ class AwaitSlice(Request[MaskedSlice], reveals=Reveals.NOTHING, task="send a sli
 
     session: str
     place: SlicePlace
+
+
+class MaskedPiece(Message, reveals=Reveals.MASKED_UPDATE):
+    """The answer to FetchPiece."""
+
+    words: Tensors
+
+
+class FetchPiece(Request[MaskedPiece], reveals=Reveals.NOTHING, task="send a slice"):
+    """Asks for the words of a slice from `start` to `stop`. The answer for a slice of a large sum has none itself."""
+
+    slice: Slice
+    start: int
+    stop: int
+
+    def __post_init__(self) -> None:
+        is_within = 0 <= self.slice.start <= self.start < self.stop <= self.slice.stop
+        if not is_within or self.stop - self.start > MOST_PIECE_WORDS:
+            raise ImpossibleValue(f"a piece must lie within its slice, and have at most {MOST_PIECE_WORDS} words")
 
 
 class SliceAdded(Message, reveals=Reveals.DIGESTS):

@@ -15,9 +15,10 @@ from p2pfl.offload import offload, on_thread_if
 from p2pfl.sums.sliced.checksums import KeptUpdate, SignedChecksums, addends_hash, adds_up, checksum, packed_cuts
 from p2pfl.sums.sliced.packing import empty_vector
 from p2pfl.sums.sliced.recipe import Addend, Slice
+from p2pfl.sums.sliced.space import WordSpace
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["CheckedSum", "SlicePart", "SumProof", "id_at", "is_intact", "signed_part"]
+__all__ = ["CheckedSum", "SlicePart", "SumProof", "id_at", "is_intact", "is_signed", "signed_part"]
 
 _LONG = 1 << 20  # entries of a slice whose checksum is made in a thread
 _CHECKSUMS_IN_A_PAGE = 1 << 17  # bytes, so that a page of a proof fits into a message
@@ -37,7 +38,7 @@ class SumProof:
             return False
         checked = {} if known is None else dict(zip(known.addends, known.checksums, strict=True))
         pairs = zip(self.addends, self.checksums, strict=True)
-        return all(checked.get(addend) == signed or _is_signed(node, addend, signed) for addend, signed in pairs)
+        return all(checked.get(addend) == signed or is_signed(node, addend, signed) for addend, signed in pairs)
 
     async def confirms(self, wanted: Slice, entries: Vector) -> bool:
         """Whether a slice of a sum matches these checksums, and they are of the updates that the leader names."""
@@ -71,6 +72,8 @@ class SlicePart(NamedTuple):
     proof: SumProof | None = None
     """For a slice of a sum that this peer has added or checked. Its signatures are checked."""
     seconds: float = 0.0
+    space: WordSpace | None = None
+    """For a slice of a sum that travels in pieces, the memory in which it has its place; see pieces.py."""
 
 
 class CheckedSum:
@@ -81,7 +84,8 @@ class CheckedSum:
         self.updates = {addend.hash for proof in set(self._proofs) if proof for addend in proof.addends}
         """The hashes of the updates in it."""
         self._slices = [part.entries for part in parts]
-        self._vector: Vector | None = None
+        self._space = parts[0].space
+        self._vector: Vector | None = None if self._space is None else self._space.words
         self._joining = asyncio.Lock()
 
     async def joined(self) -> Vector:
@@ -95,7 +99,7 @@ class CheckedSum:
     async def part(self, number: int, wanted: Slice) -> SlicePart:
         """The slice with this number, as its adder has given it."""
         entries = (await self.joined())[wanted.start : wanted.stop]
-        return SlicePart(entries, wanted.hash, addends=wanted.addends, proof=self._proofs[number])
+        return SlicePart(entries, wanted.hash, addends=wanted.addends, proof=self._proofs[number], space=self._space)
 
 
 def _joined(slices: list[Vector]) -> Vector:
@@ -126,7 +130,7 @@ async def signed_part(node: Node, update: KeptUpdate, wanted: Slice, cuts: Seque
 
 async def is_intact(node: Node, addend: Addend, wanted: Slice, part: SlicePart) -> bool:
     """Whether a slice of an update matches the checksum that its sender has signed."""
-    if part.checksums is None or not _is_signed(node, addend, part.checksums):
+    if part.checksums is None or not is_signed(node, addend, part.checksums):
         return False
     found = await on_thread_if(len(part.entries) >= _LONG, checksum, part.entries)
     return found == part.checksums.of(wanted.start, part.entries)
@@ -137,5 +141,6 @@ def _signer(node: Node) -> Signer:
     return node.transport.signer
 
 
-def _is_signed(node: Node, addend: Addend, signed: SignedChecksums) -> bool:
+def is_signed(node: Node, addend: Addend, signed: SignedChecksums) -> bool:
+    """Whether the sender of an update has signed these checksums."""
     return _signer(node).verifies(addend.sender, signed.statement(addend.hash), signed.signature)

@@ -24,14 +24,16 @@ from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
-from p2pfl.errors import LinkSilent, P2pflError, PeerUnreachable, RemoteProtocolError, RequestOutdated
+from p2pfl.errors import LinkError, P2pflError, PeerUnreachable, RemoteProtocolError, RequestOutdated
 from p2pfl.node.deadlines import meet_within
 from p2pfl.node.flow.handling import patiently
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.relinking import LastingAnswer, ask_across_links
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import Change, waiting_for_others
 from p2pfl.offload import offload
+from p2pfl.sums.named import named_tensors
 from p2pfl.sums.sliced.checksums import MOST_SLICES, KeptUpdate, SignedChecksums, addends_hash
 from p2pfl.sums.sliced.events import SliceWrong, UpdateDamaged
 from p2pfl.sums.sliced.head_start import HeadStart
@@ -90,6 +92,10 @@ def _checksums_of(part: SlicePart) -> list[SignedChecksums]:
     return [] if part.checksums is None else [part.checksums]
 
 
+def _named(entries: Tensors, part: SlicePart, place: SlicePlace) -> Tensors:
+    return named_tensors(entries, f"{part.hash}/{place.start}/{place.stop}")
+
+
 class Slicer:
     """A peer's role in sums by slices: it keeps its update, adds a slice of all, and collects the sum."""
 
@@ -122,13 +128,20 @@ class Slicer:
         self._asked = asyncio.Event()  # by a peer that does not lead
         self._whole: tuple[tuple[Slice, ...], asyncio.Task[CheckedSum | list[int]]] | None = None
         self._head_start: HeadStart | None = None
+        self._closed_session = ""  # a peer whose link has broken may still ask for a slice of it
         self._made: set[SlicePlace] = set()  # the slices of sums that were added since the head start began
+        self._adding: LastingAnswer[SliceAdded] = LastingAnswer()
+        self._answered: tuple[AddSlice, SliceAdded] | None = None
         self._change = Change()  # of the head start, the update or the sums
 
     @property
     def broken(self) -> set[int]:
         """The seats that have lately added a slice wrongly."""
         return {seat for seat, at in self._faults.items() if self._gathered < at + _SUMS_WITHOUT_A_SLICE}
+
+    @property
+    def _wants_sum(self) -> bool:
+        return True
 
     def withhold(self, vector: Vector, digest: str) -> Tensors:
         """Keep an update for the peers that add it up. Returns the tensors that the leader gets in its place."""
@@ -146,17 +159,22 @@ class Slicer:
         has_distinct_seats = len(set(adders)) == len(plan.sums) and len(set(plan.senders)) == len(plan.senders)
         if not has_distinct_seats or not self._fit(plan.sums):
             raise RemoteProtocolError("the slices of a sum do not fit together")
+        self._begin_session(plan.senders)
+        self._head_start = HeadStart(node, plan, self)
+
+    def _begin_session(self, senders: tuple[int, ...]) -> None:
         self.close_sum()
         self._whole = None
-        if all(member.seat in plan.senders for member in self.peers.members()):
+        if all(member.seat in senders for member in self.peers.members()):
             self._sums.clear()  # nobody is still in the round before
-        self._head_start = HeadStart(node, plan, self)
 
     def close_sum(self) -> None:
         """Free the update and end the head start, since no more slices are added."""
         if self._head_start is not None:
             self._head_start.close()
+            self._closed_session = self._head_start.session
         self._head_start = None
+        self._adding.close()
         self._update = None
         self._made.clear()
         self.absent.clear()
@@ -199,7 +217,7 @@ class Slicer:
     async def _once_made(self, node: Node, session: str, place: SlicePlace) -> SlicePart:
         with suppress(TimeoutError):
             async with asyncio.timeout(_PLAN_SECONDS):
-                while not self._is_in(session):
+                while not self._is_in(session) and session != self._closed_session:
                     await self._change.wait()
         while self._head_start is not None and self._is_in(session):
             if place in self._made:
@@ -242,10 +260,13 @@ class Slicer:
         total = await offload(len(entries) * len(entries[0]), self._sum, entries, request.addends)
         proof = SumProof(request.addends, [part.checksums for part in parts if part.checksums is not None])
         added = Slice(seat_of(node), await hash_of(total), request.start, request.stop, proof.name)
-        self._sums.append((added, SlicePart(total, added.hash, addends=proof.name, proof=proof)))
+        self._keep(added, SlicePart(total, added.hash, addends=proof.name, proof=proof))
+        return SliceAdded(seconds, added.hash)
+
+    def _keep(self, added: Slice, part: SlicePart) -> None:
+        self._sums.append((added, part))
         self._made.add(added.place)
         self._change.notify()
-        return SliceAdded(seconds, added.hash)
 
     def _sum(self, parts: list[Vector], addends: list[Addend]) -> Vector:
         """One slice of the sum."""
@@ -295,7 +316,7 @@ class Slicer:
     async def _gather(self, node: Node, slices: tuple[Slice, ...]) -> CheckedSum | list[int]:
         parts: list[SlicePart] = []
         failed = []
-        for wanted, came in zip(slices, await self._fetch_all(node, list(slices)), strict=True):
+        for wanted, came in zip(slices, await self._fetch_sum(node, slices), strict=True):
             if came is not None and (part := await self._accepted(node, wanted, came, parts)) is not None:
                 parts.append(part)
             else:
@@ -314,7 +335,7 @@ class Slicer:
         for wanted in slices:
             proof = None
             with suppress(P2pflError), waiting_for_others():
-                part = await self._received(source, FetchSlice(wanted), wanted.place)
+                part = await self._passed_on(source, wanted)
                 if part is not None and await hash_of(part.entries) == wanted.hash:
                     proof = await self._confirming(source.node, wanted, part, parts, source)
             if proof is None or part is None:
@@ -372,6 +393,12 @@ class Slicer:
 
     # -- fetching ----------------------------------------------------------------------------------------------------
 
+    async def _fetch_sum(self, node: Node, slices: tuple[Slice, ...]) -> list[SlicePart | None]:
+        return await self._fetch_all(node, list(slices))
+
+    async def _passed_on(self, source: Peer, wanted: Slice) -> SlicePart | None:
+        return await self._received(source, FetchSlice(wanted), wanted.place)
+
     async def _fetch_all(self, node: Node, wanted: list[Slice], cuts: tuple[int, ...] = ()) -> list[SlicePart | None]:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(self._fetch(node, each, cuts)) for each in wanted]
@@ -403,10 +430,10 @@ class Slicer:
         return peer
 
     async def ask(self, peer: Peer, request: Request[ReplyT]) -> ReplyT:
-        """`Peer.ask`. A peer whose link ends in silence has used up its time, and is `absent`."""
+        """`ask_across_links`. A peer that stays lost has used up its time, and is `absent`."""
         try:
-            return await peer.ask(request)
-        except LinkSilent:
+            return await ask_across_links(peer, request)
+        except LinkError:
             self.absent.add(seat_of(peer))
             raise
 
@@ -494,7 +521,7 @@ class Slicer:
         entries = await offload(len(part.entries) if self._dtype == "f32" else 0, packed, part.entries, self._dtype)
         await self._await_followers(peer)
         await self._await_turn(peer)
-        return kind(entries, _checksums_of(part), [])
+        return kind(_named(entries, part, request.slice.place), _checksums_of(part), [])
 
     @AwaitSlice.handler
     async def await_slice(self, request: AwaitSlice, peer: Peer) -> MaskedSlice:
@@ -505,15 +532,22 @@ class Slicer:
         part = await patiently(self._once_made(peer.node, request.session, request.place))
         waited = clock() - began
         await self._await_turn(peer)
-        return MaskedSlice(packed(part.entries, self._dtype), _checksums_of(part), [], part.hash, waited, part.addends)
+        entries = _named(packed(part.entries, self._dtype), part, request.place)
+        return MaskedSlice(entries, _checksums_of(part), [], part.hash, waited, part.addends)
 
     @AddSlice.handler
     async def add_slice(self, request: AddSlice, peer: Peer) -> SliceAdded:
         await self.peers.obey(peer)
-        return await self.answer(peer.node, request)
+        if self._answered is not None:  # a broken link may have lost the reply
+            asked, added = self._answered
+            if asked == request and any(kept.hash == added.hash for kept, _ in self._sums):
+                return added
+        added = await self._adding.to(request, peer.node, lambda: self.answer(peer.node, request))
+        self._answered = request, added
+        return added
 
     @SlicesAdded.handler
     def slices_added(self, news: SlicesAdded, peer: Peer) -> None:
         """Fetch the sum while the leader does. Without this message, it is fetched when the round is proposed."""
-        if self.peers.is_leader(peer) and self._fit(news.slices):
+        if self.peers.is_leader(peer) and self._wants_sum and self._fit(news.slices):
             self._begin(peer.node, news.slices)

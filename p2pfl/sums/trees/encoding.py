@@ -30,7 +30,7 @@ from p2pfl.sums.narrow import WIDE_BITS, NarrowGrid, fewest_bits, is_narrow
 from p2pfl.sums.protocols.ranges import Measurement, blur, norm_blur
 from p2pfl.sums.trees.digits import INTEGER_DIGITS, MOST_MEMBERS, real_total, write_reals
 from p2pfl.sums.trees.fragments import TreeFragment
-from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, chunks_of
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, chunks_of
 from p2pfl.sums.trees.leaves import (
     AnyLeaf,
     EqualLeaf,
@@ -241,7 +241,7 @@ class TreeEncoding:
     def ring(self, most_clients: int) -> Ring:
         return Ring(32)
 
-    def _leaves(self, content: Vector, base: Vector | None) -> Iterator[_Leaf]:
+    def _leaves(self, content: TreeBytes, base: Vector | None) -> Iterator[_Leaf]:
         befores = None if base is None else self.layout.views(base)
         for number, (spec, entries) in enumerate(self.layout.views(content)):
             before = None if befores is None else next(befores)[1]

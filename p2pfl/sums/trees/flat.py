@@ -40,6 +40,8 @@ class TreeLeaf(NamedTuple):
     like: Callable[[Vector], Any]
     """Makes a leaf of the same kind from bytes, which it may keep. It holds no reference to the first one."""
     shard: TensorPart | None = None
+    is_on_host: bool = True
+    """Whether `raw` needs no transfer from a device."""
 
     @property
     def whole_spec(self) -> TensorSpec:
@@ -54,17 +56,36 @@ class FlatTree(Generic[TreeT]):
     content: Vector
     _likes: Sequence[Callable[[Vector], Any]]
     _rebuild: Rebuild
+    lent: tuple[Vector, ...] = ()
+    """In place of `content`, the bytes of the tree's own leaves; see `borrowed`."""
 
     @classmethod
     def of(cls, tree: TreeT) -> FlatTree[TreeT]:
         """Raises InvalidTree for a part that is no tensor, array, number, dict, list, tuple or None."""
+        leaves, form = cls._whole_form(tree)
+        return form._with_copies(leaves)
+
+    @classmethod
+    def borrowed(cls, tree: TreeT) -> FlatTree[TreeT]:
+        """`of`, for a tree that does not change while it is read. A large one in host memory is not copied."""
+        leaves, form = cls._whole_form(tree)
+        if form.layout.nbytes < LARGE_BYTES or not all(leaf.is_on_host for leaf in leaves):
+            return form._with_copies(leaves)
+        return replace(form, lent=tuple(leaf.raw() for leaf in leaves))
+
+    @classmethod
+    def _whole_form(cls, tree: TreeT) -> tuple[list[TreeLeaf], FlatTree[TreeT]]:
         leaves, form = cls.form_of(tree)
-        content = form.layout.blank()
-        for leaf, (_, entries) in zip(leaves, form.layout.views(content), strict=True):
+        for leaf in leaves:
             if leaf.shard is not None and not leaf.shard.is_whole:
                 raise InvalidTree(leaf.shard.refusal(leaf.spec.name))
+        return leaves, form
+
+    def _with_copies(self, leaves: list[TreeLeaf]) -> FlatTree[TreeT]:
+        content = self.layout.blank()
+        for leaf, (_, entries) in zip(leaves, self.layout.views(content), strict=True):
             entries.view(np.uint8)[:] = leaf.raw()
-        return replace(form, content=content)
+        return replace(self, content=content)
 
     @classmethod
     def form_of(cls, tree: TreeT) -> tuple[list[TreeLeaf], FlatTree[TreeT]]:
@@ -86,7 +107,7 @@ class FlatTree(Generic[TreeT]):
 
     def without_content(self) -> FlatTree[TreeT]:
         """Only what `rebuilt` needs."""
-        return replace(self, content=np.empty(0, np.uint8))
+        return replace(self, content=np.empty(0, np.uint8), lent=())
 
     def rebuilt(self, content: Vector) -> TreeT:
         """A new tree with these numbers, and with the containers, types and devices of the first one."""
@@ -184,7 +205,9 @@ def _numpy_leaf(array: Vector, name: str, finish: Callable[[Vector], Any]) -> Tr
 def _torch_leaf(tensor: Any, name: str) -> TreeLeaf:
     spec = spec_of(name, tensor)
     device = tensor.device
-    return TreeLeaf(spec, lambda: bytes_of(tensor), lambda raw: to_torch(spec, raw.data).to(device))
+    return TreeLeaf(
+        spec, lambda: bytes_of(tensor), lambda raw: to_torch(spec, raw.data).to(device), None, device.type == "cpu"
+    )
 
 
 def _sharded_leaf(tensor: Any, name: str) -> TreeLeaf:
@@ -194,6 +217,6 @@ def _sharded_leaf(tensor: Any, name: str) -> TreeLeaf:
         shard = TensorPart.of(name, tensor)
     except ConfigError as error:
         raise InvalidTree(str(error)) from None
-    spec, raw, like, _ = _torch_leaf(shard.part, name)
+    spec, raw, like, _, is_on_host = _torch_leaf(shard.part, name)
     sharded = sharding_of(tensor)
-    return TreeLeaf(spec, raw, lambda entries: sharded(like(entries)), shard)
+    return TreeLeaf(spec, raw, lambda entries: sharded(like(entries)), shard, is_on_host)

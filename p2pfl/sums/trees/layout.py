@@ -13,13 +13,17 @@ import msgspec
 import numpy as np
 
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.sums.vectors import Vector
+from p2pfl.sums.vectors import Vector, chunks_hash, vector_hash
 from p2pfl.text import plain
 from p2pfl.wire.memory import allocate
 from p2pfl.wire.tensor import DType, Schema, TensorSpec, schema_bytes
 
-__all__ = ["ALIGNED", "CHUNK", "FLOATS", "TreeLayout", "chunks_of", "named_statistics", "stored", "values_of"]
+__all__ = [
+    "ALIGNED", "CHUNK", "FLOATS", "TreeBytes", "TreeLayout", "chunks_of", "named_statistics", "stored", "values_of",
+]  # fmt: skip
 
+TreeBytes = Vector | tuple[Vector, ...]
+"""A flat array, or the bytes of each leaf."""
 CHUNK = 1 << 16
 """Entries that are worked on at once, so that they stay in the cache."""
 FLOATS = frozenset({"f16", "bf16", "f32", "f64"})
@@ -77,8 +81,26 @@ class TreeLayout:
             content[end:start] = 0
         return content
 
-    def views(self, content: Vector) -> Iterator[tuple[TensorSpec, Vector]]:
-        """Each leaf with its entries in a flat array, as they are stored; see `values_of`."""
+    def joined(self, content: TreeBytes) -> Vector:
+        """The flat array itself, or a new one with these leaves."""
+        if not isinstance(content, tuple):
+            return content
+        flat = self.blank()
+        for raw, (_, entries) in zip(content, self.views(flat), strict=True):
+            entries.view(np.uint8)[:] = raw
+        return flat
+
+    def hash(self, content: TreeBytes) -> str:
+        """The `vector_hash` of the flat array."""
+        if not isinstance(content, tuple):
+            return vector_hash(content)
+        return chunks_hash(part for raw in content for part in (raw, np.zeros(-len(raw) % ALIGNED, np.uint8)))
+
+    def views(self, content: TreeBytes) -> Iterator[tuple[TensorSpec, Vector]]:
+        """Each leaf with its entries, as they are stored; see `values_of`."""
+        if isinstance(content, tuple):
+            yield from ((leaf, raw.view(_STORAGE[leaf.dtype])) for leaf, raw in zip(self.leaves, content, strict=True))
+            return
         start = 0
         for leaf in self.leaves:
             yield leaf, content[start : start + leaf.nbytes].view(_STORAGE[leaf.dtype])

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.errors import InvalidTree
-from p2pfl.sums.trees.layout import FLOATS, TreeLayout, chunks_of, values_of
+from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, chunks_of, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
 
@@ -25,7 +25,7 @@ _LOWEST = {"bf16": 2.0**120 - 2.0**128, "f32": 2.0**104 - 2.0**128, "f64": -sys.
 class TreeAddend(NamedTuple):
     """One member's flat tree, with its weight."""
 
-    content: Vector
+    content: TreeBytes
     weight: float
 
 

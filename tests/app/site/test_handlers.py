@@ -62,7 +62,6 @@ from p2pfl.node.spread import spreader
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import COORDINATED, GOSSIPING
 from p2pfl.rounds.election.exchange import FetchUpdate, UpdateExchange
-from p2pfl.rounds.election.sliced import SLICED_FROM
 from p2pfl.rounds.finish.agreeing import Agreeing, FetchAgreed, FetchLastModel, MeanOfModels
 from p2pfl.rounds.gossip.catch_up import Pull
 from p2pfl.rounds.gossip.node import Gossiping
@@ -84,8 +83,10 @@ from p2pfl.studies.training_jobs import TrainingJobs
 from p2pfl.studies.training_links import LinkCarrier
 from p2pfl.sums.masked.messages import MeasureExtents, Share
 from p2pfl.sums.sliced.messages import AwaitSlice, FetchSlice, MaskedSlice, PlainSlice
+from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.sums.sliced.recipe import Slice, SlicePlace
 from p2pfl.sums.sliced.slicer import Slicer
+from p2pfl.sums.sliced.slicing import SLICED_FROM
 from p2pfl.tables.sums.engine import TableNode
 from p2pfl.tables.vertical.parties import Match
 from p2pfl.tables.vertical.prediction import PredictingPassiveParty
@@ -114,7 +115,7 @@ OF_EVERY_HOST = (
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies
 # No course has these; see group/test_site.py.
-OF_A_GROUP = (Admitter, GroupAttendance, Departures, GroupCaller, GroupRollCall, StepLeader)
+OF_A_GROUP = (Admitter, GroupAttendance, Departures, GroupCaller, GroupRollCall, PieceSlicer, StepLeader)
 OF_A_VOTER = (Readmission, RunArchive)
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py

@@ -22,7 +22,7 @@ SHORT = {"bits": 16, "is_short": True}
 def ranges_of(encoding, addends):
     summands = []
     for number, addend in enumerate(addends):
-        extents, factors, _ = blurred(encoding, encoding.extents(addend), str(number).encode())
+        extents, factors, *_ = blurred(encoding, encoding.extents(addend), str(number).encode())
         summands.append(masked_extents(extents, "me", {}, b"", factors))
     return total_ranges(summands, encoding.range_count)
 

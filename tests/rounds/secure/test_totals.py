@@ -159,7 +159,7 @@ def test_a_second_total_without_a_member_does_not_show_its_bounds(members, monke
 
     async def twice(update, members):
         for totals in (firsts, seconds):
-            extents, factors, _ = found = await measurement(update, members)
+            extents, factors, *_ = found = await measurement(update, members)
             totals.append(masked_extents(extents, "me", {}, b"", factors))
         return found
 

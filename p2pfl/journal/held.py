@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -33,9 +34,10 @@ def _model_in(keys: Mapping[str, str]) -> str:
     return keys.get("params", "").partition(" ")[0]
 
 
-def _is_wanted(state: State, keys: Mapping[str, str], models: Collection[str]) -> bool:
+def _is_wanted(models: Collection[str] | None, read: tuple[str, tuple[State, dict[str, str]]]) -> bool:
     """A file of formats 1 to 4 has no keys."""
-    return not keys or nbytes(state) < HUGE_BYTES or _model_in(keys) in models
+    _, (state, keys) = read
+    return models is None or not keys or nbytes(state) < HUGE_BYTES or _model_in(keys) in models
 
 
 class _Content(NamedTuple):
@@ -64,7 +66,7 @@ class HeldFiles:
 
         `models`: the hashes of the arrays `params` that are wanted. Huge files of other states then take no memory.
         """
-        files = dict(filter(lambda read: models is None or _is_wanted(*read[1], models), self._read()))
+        files = dict(filter(partial(_is_wanted, models), self._read()))  # a loop would keep each file for too long
         arrays = {key: state[name] for state, keys in files.values() for name, key in keys.items() if name in state}
         stored = {key for content in self._contents.values() for key in content.stored}
         wanted = [keys for _, keys in files.values() if models is not None and _model_in(keys) in models]

@@ -42,8 +42,7 @@ IN_PIECES_FROM = 1 << 22
 _WORDS_UNDER_WAY = 6 << 20  # to one member, from all others
 _WINDOW = 4  # pieces that are asked of one peer at a time
 _FEWEST_ROWS = 16  # of a piece; its messages would otherwise cost more than its words
-_RING = Ring(32)
-_NO_WORDS = np.empty(0, _RING.dtype)
+_BITS = 32
 
 Remaking = Callable[[], Awaitable[tuple[Words, str]]]
 """Makes a masked update again, and gives it with its hash. Raises a P2pflError if its value is gone."""
@@ -95,7 +94,7 @@ class PieceSlicer(Slicer):
                         self.close_sum()
                         node.emit(UpdateDamaged())
                     raise RequestOutdated("this node's update has changed in memory")
-            return SlicePart(_NO_WORDS, update.hash, update.signed)
+            return SlicePart(_no_words(), update.hash, update.signed)
 
     def _named(self, wanted: Slice) -> KeptUpdate:
         if self._update is None or self._update.hash != wanted.hash:
@@ -153,7 +152,7 @@ class PieceSlicer(Slicer):
             return SliceAdded(seconds, "", tuple(garbled))
         proof = SumProof(request.addends, [part.checksums for part in parts if part.checksums is not None])
         added = Slice(seat_of(node), await hash_of(total), request.start, request.stop, proof.name)
-        self._keep(added, SlicePart(_NO_WORDS, added.hash, addends=proof.name, proof=proof, space=space))
+        self._keep(added, SlicePart(_no_words(), added.hash, addends=proof.name, proof=proof, space=space))
         return SliceAdded(seconds, added.hash)
 
     async def _space_to_add(self, own: Slice | None, span: Span) -> WordSpace:
@@ -162,7 +161,7 @@ class PieceSlicer(Slicer):
             source = None if own is None else await self._restore(own, span)
             space = source
             if space is None or self._remaking is None:
-                space = WordSpace(_RING.empty(self.size))
+                space = WordSpace(Ring(_BITS).empty(self.size))
                 space.words[slice(*span)] = 0 if source is None else source.words[slice(*span)]
             space.take([span])
             return space
@@ -216,7 +215,7 @@ class PieceSlicer(Slicer):
             space = next(iter(held.values()), None if self._remaking is None else self._space)
             spans = [(each.start, each.stop) for each in slices if each not in held]
             if space is None or len(space.words) != slices[-1].stop or not space.is_free(spans):
-                space = WordSpace(_RING.empty(slices[-1].stop))
+                space = WordSpace(Ring(_BITS).empty(slices[-1].stop))
                 spans = [(0, slices[-1].stop)]
             space.take(spans)
         self._room = slices, space
@@ -275,7 +274,7 @@ class PieceSlicer(Slicer):
     # -- fetching ----------------------------------------------------------------------------------------------------
 
     def _usable(self, tensors: Tensors, place: SlicePlace) -> Vector | None:
-        return _NO_WORDS if self._is_large else super()._usable(tensors, place)
+        return _no_words() if self._is_large else super()._usable(tensors, place)
 
     async def _has_come(self, node: Node, wanted: Slice, use: Callable[[int, Words], None], senders: int) -> bool:
         """`_stream` from the peer that keeps a slice, within the deadline."""
@@ -298,7 +297,7 @@ class PieceSlicer(Slicer):
             for start in starts:
                 stop = min(start + size, wanted.stop)
                 piece = await self.ask(peer, FetchPiece(wanted, start, stop))
-                use(start - wanted.start, words_of(piece.words, _RING, stop - start))
+                use(start - wanted.start, words_of(piece.words, Ring(_BITS), stop - start))
                 del piece  # it would stay while the next one comes
 
         try:
@@ -312,7 +311,7 @@ class PieceSlicer(Slicer):
 
     async def _gathered_part(self, wanted: Slice) -> SlicePart | None:
         part = await super()._gathered_part(wanted)
-        return part if part is None or part.space is None else part._replace(entries=_NO_WORDS)
+        return part if part is None or part.space is None else part._replace(entries=_no_words())
 
     @FetchPiece.handler
     async def fetch_piece(self, request: FetchPiece, peer: Peer) -> MaskedPiece:
@@ -328,6 +327,10 @@ class PieceSlicer(Slicer):
             raise RequestOutdated("this node does not give that slice in pieces")
         words = tensors_of(space.lend(request.start, request.stop))
         return MaskedPiece(named_tensors(words, f"{wanted.hash}/{request.start}/{request.stop}"))
+
+
+def _no_words() -> Words:
+    return np.empty(0, np.uint32)
 
 
 def _writer(words: Words) -> Callable[[int, Words], None]:

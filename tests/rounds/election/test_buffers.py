@@ -15,7 +15,6 @@ from p2pfl.group.agreement.replica import Fetch, Replica
 from p2pfl.journal import held
 from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.finishing import HoldingTrainer
 from p2pfl.rounds.election.torch_states import TorchArrays
 from p2pfl.rounds.election.training_peer import TrainingPeer
@@ -24,6 +23,7 @@ from p2pfl.rounds.server.server import Leader
 from p2pfl.rounds.server.strategy import Training
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sums import vectors
+from p2pfl.sums.sliced import slicing
 from tests.rounds.election.peers import peers
 
 MASKED = "secagg+consistency"
@@ -31,7 +31,7 @@ MASKED = "secagg+consistency"
 
 @pytest.fixture(autouse=True)
 def huge_models(monkeypatch):
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     monkeypatch.setattr(update_cache, "HUGE", 0)
     monkeypatch.setattr(replica, "_HUGE_BYTES", 0)
 
@@ -161,13 +161,13 @@ async def test_a_state_outlasts_the_next_commit_only_if_a_peer_has_begun_to_fetc
 
     first = await commit(1.0)
     if is_fetched:
-        await states.give(Fetch(first["params"]), None)
+        await states.give(Fetch(first["params"]), SimpleNamespace(id="late"))
     await commit(2.0)
     if is_fetched:
-        await states.give(Fetch(first["v"]), None)
+        await states.give(Fetch(first["v"]), SimpleNamespace(id="late"))
         await commit(3.0)
     with pytest.raises(RequestOutdated):
-        await states.give(Fetch(first["v"]), None)
+        await states.give(Fetch(first["v"]), SimpleNamespace(id="late"))
 
 
 def test_a_held_sum_is_freed_before_the_next_training(monkeypatch):

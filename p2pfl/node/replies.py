@@ -151,12 +151,16 @@ class Replies(Asking[ReplyT]):
     def _ask(self, peer: Peer, connection: Connection, body: Body) -> None:
         def sink(result: Message | P2pflError) -> None:
             del self._open[peer]
-            if self._rejoin_seconds and _may_come_back(result):
+            if self._rejoin_seconds and _may_come_back(result) and self._is_worth_waiting(peer, result):
                 self._later(self._ask_again(peer, result, self._until(peer), self._node.changes))
             else:
                 self._settle(peer, result)
 
         self._open[peer] = connection, connection.ask(body, self._kinds, sink)
+
+    def _is_worth_waiting(self, peer: Peer, error: P2pflError) -> bool:
+        """Whether a peer that may come back after this error is asked again."""
+        return True
 
     def _later(self, work: Coroutine[None, None, None]) -> None:
         task = asyncio.create_task(work)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from p2pfl.wire.memory import allocate
 from p2pfl.wire.packet import Packet
 
-__all__ = ["LARGE_PACKET", "IncomingPacket", "OutgoingPacket", "ReceivedPart", "SentPart", "TransferId"]
+__all__ = ["LARGE_PACKET", "IncomingPacket", "NamedContent", "OutgoingPacket", "ReceivedPart", "SentPart", "TransferId"]
 
 LARGE_PACKET = 1 << 20  # bytes of buffers; smaller packets are not continued
 
@@ -42,24 +42,47 @@ class ReceivedPart(NamedTuple):
         return tuple([buffer.nbytes for buffer in self.buffers])
 
 
+class NamedContent:
+    """A base for owners of memory. Their transfer continues from any view or copy with the same name and size."""
+
+    content_name = ""
+
+
+def _name_of(buffer: memoryview) -> str:
+    """The name of a buffer that is a whole view of a NamedContent; otherwise empty."""
+    owner: object = buffer
+    while getattr(owner, "nbytes", None) == buffer.nbytes:
+        if isinstance(owner, NamedContent):
+            return owner.content_name
+        owner = owner.obj if isinstance(owner, memoryview) else getattr(owner, "base", None)
+    return ""
+
+
+def _names_of(buffers: tuple[memoryview, ...]) -> list[tuple[str, int]]:
+    """The name and the size of each buffer; empty unless all have names."""
+    names = [(_name_of(buffer), buffer.nbytes) for buffer in buffers]
+    return names if all(name for name, _ in names) else []
+
+
 class SentPart:
     """A large packet that this node has started to send.
 
-    It has only weak references to its buffers, which identify it.
+    It has only weak references to its buffers, which identify it. If they have names, these do; see NamedContent.
     """
 
-    __slots__ = ("_buffers", "_size", "sent", "transfer")
+    __slots__ = ("_buffers", "_names", "_size", "sent", "transfer")
 
     def __init__(self, transfer: TransferId, buffers: tuple[memoryview, ...]) -> None:
         self.transfer = transfer
         self.sent = 0  # bytes of the buffers, on all links
         self._buffers = [weakref.ref(buffer) for buffer in buffers]
+        self._names = _names_of(buffers)
         self._size = sum([buffer.nbytes for buffer in buffers])
 
     @property
     def alive(self) -> bool:
-        """Whether its buffers still exist."""
-        return all(buffer() is not None for buffer in self._buffers)
+        """Whether its buffers still exist, or can be made again."""
+        return bool(self._names) or all(buffer() is not None for buffer in self._buffers)
 
     def note(self, left: int) -> None:
         """Note that `left` bytes of the payload have not been sent yet."""
@@ -67,6 +90,8 @@ class SentPart:
 
     def has(self, buffers: tuple[memoryview, ...]) -> bool:
         """Whether these are its buffers: the same objects, whose content must not change after sending."""
+        if self._names:
+            return self._names == _names_of(buffers)
         return len(buffers) == len(self._buffers) and all(
             known() is buffer for known, buffer in zip(self._buffers, buffers, strict=True)
         )

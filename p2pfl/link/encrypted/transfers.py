@@ -1,7 +1,7 @@
 """Keeps interrupted transfers of large packets, so that they continue on the next link to the same peer.
 
 The received part of a packet is kept for two minutes, until the peer continues it, and only in memory that nothing else
-needs. For a packet that was being sent, its transfer id is kept as long as its buffers exist.
+needs. For a packet that was being sent, its transfer id is kept as long as its buffers exist, or have names.
 """
 
 from __future__ import annotations

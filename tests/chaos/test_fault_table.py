@@ -14,7 +14,6 @@ from typing import Any, Literal
 import pytest
 
 from p2pfl import Node
-from p2pfl.rounds.election import sliced
 from p2pfl.sums.sliced import slicing
 from tests.chaos.federations import LATENCY_SECONDS, CoursePeers, Federation, GroupMembers
 
@@ -202,7 +201,6 @@ def federation_of(monkeypatch, tmp_path):
     def make(subject: Subject, rounds: int, size: int = SIZE, **course: Any) -> Federation:
         monkeypatch.setattr(Node, "pauses", subject.pauses)
         if subject.is_sliced:
-            monkeypatch.setattr(sliced, "SLICED_FROM", 1)
             monkeypatch.setattr(slicing, "SLICED_FROM", 1)
         if subject.name == "group":
             return GroupMembers(size, rounds, tmp_path)

@@ -96,6 +96,8 @@ class BeginSum(Request[MemberKeys], tag="group/begin", reveals=Reveals.NOTHING, 
     session: str
     ticket: str
     version: int
+    is_sliced: bool = False
+    """Whether the members add the sum by slices."""
 
 
 class PlainTree(Message, tag="group/plain", reveals=Reveals.UPDATE):

@@ -1,7 +1,7 @@
 """Large updates that are compressed so well that each peer gets all of them, and takes their mean itself.
 
 The mean of compressed updates is dense, so slices of it would cost more than the updates do. The leader collects the
-updates as a server does, and names them in its step. The others fetch each from its sender.
+updates as a server does, and names them in its step. The others fetch each from its sender, as soon as that has it.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from p2pfl.errors import P2pflError, RequestOutdated
 from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.relinking import ask_across_links
+from p2pfl.node.seats import seat_of
 from p2pfl.offload import offload
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Train, Update
@@ -26,10 +28,10 @@ from p2pfl.rounds.server.clients import Cohort
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.sliced.recipe import Addend, Recipe
-from p2pfl.wire.message import Request
+from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["ExchangedMean", "FetchUpdate", "UpdateExchange", "is_cheaper_than_slices"]
+__all__ = ["ExchangedMean", "FetchUpdate", "UpdateExchange", "UpdateOffered", "is_cheaper_than_slices"]
 
 _FLOAT_BYTES = 4
 _WAIT_SECONDS = 5.0  # for the senders, besides the time for their bytes
@@ -43,6 +45,12 @@ def is_cheaper_than_slices(up: Payload, peers: int) -> bool:
 
 class FetchUpdate(Request[Update], reveals=Reveals.NOTHING, task="send its update"):
     """Asks for the update that the receiver has sent to the leader in this round."""
+
+    round: int
+
+
+class UpdateOffered(Message, reveals=Reveals.NOTHING):
+    """The sender has its update of this round. So the receiver fetches it while the leader does."""
 
     round: int
 
@@ -68,18 +76,37 @@ class UpdateExchange:
     accompanies = True  # another role ends the node
 
     def __init__(self, consensus: ConsensusDriver, up: Payload, learner: Learner) -> None:
-        self.sent: Update | None = None
-        """This peer's last update."""
+        self._sent: Update | None = None
+        self._coming: dict[int, tuple[int, asyncio.Task[Update | None]]] = {}  # by seat, with the round
         self._consensus = consensus
         self._up = up
         self._learner = learner
 
+    def offer(self, update: Update) -> None:
+        """Keep this peer's update for the others, and tell them of it."""
+        self._sent = update
+        node = self._consensus.node
+        own = seat_of(node)
+        # Each peer begins with the seats above its own, so that no downlink gets all updates at once.
+        members = sorted(self._consensus.members(), key=lambda peer: (seat_of(peer) < own, seat_of(peer)))
+        node.spawn(node.tell_all(members, UpdateOffered(update.round)))
+
+    @UpdateOffered.handler
+    def take_offer(self, offer: UpdateOffered, peer: Peer) -> None:
+        if self._consensus.leads or peer.seat is None or peer not in self._consensus.members():
+            return
+        if (earlier := self._coming.get(peer.seat)) is not None:
+            if earlier[0] == offer.round:
+                return
+            earlier[1].cancel()
+        self._coming[peer.seat] = offer.round, peer.node.spawn(self._asked(peer, offer.round))
+
     @FetchUpdate.handler
     async def give(self, request: FetchUpdate, peer: Peer) -> Update:
         await self._consensus.asker(peer)
-        if self.sent is None or self.sent.round != request.round:
+        if self._sent is None or self._sent.round != request.round:
             raise RequestOutdated("this node does not have an update of that round")
-        return self.sent
+        return self._sent
 
     async def mean(self, node: Node, round: int, addends: Sequence[Addend]) -> Tensor | None:
         """The mean of these updates; None if one does not come, or differs from the leader's."""
@@ -100,9 +127,22 @@ class UpdateExchange:
 
     async def _fetch(self, node: Node, seat: int, round: int, seconds: float) -> Update | None:
         if seat == node.seat:
-            return self.sent
-        if (peer := node.at(seat)) is not None:
-            with suppress(P2pflError, TimeoutError):
-                async with asyncio.timeout(seconds):
-                    return await peer.ask(FetchUpdate(round))
+            return self._sent
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                update = await self._offered(seat, round)
+                if update is None and (peer := node.at(seat)) is not None:
+                    return await self._asked(peer, round)
+                return update
+        return None
+
+    async def _offered(self, seat: int, round: int) -> Update | None:
+        if seat not in self._coming or self._coming[seat][0] != round:
+            return None
+        _, coming = self._coming.pop(seat)
+        return await coming
+
+    async def _asked(self, peer: Peer, round: int) -> Update | None:
+        with suppress(P2pflError):
+            return await ask_across_links(peer, FetchUpdate(round))
         return None

@@ -23,10 +23,10 @@ from p2pfl.rounds.server.strategy import SingleUpdate, mean_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicer import Addend, Slicer
-from p2pfl.sums.sliced.slicing import SLICED_FROM, Slicing
+from p2pfl.sums.sliced.slicing import Slicing
 from p2pfl.sums.vectors import Vector, hash_in
 
-__all__ = ["SLICED_FROM", "SlicedMasks", "SlicedMean", "mean_of_slices"]
+__all__ = ["SlicedMasks", "SlicedMean", "mean_of_slices"]
 
 
 def mean_of_slices(parts: list[Vector], addends: list[Addend]) -> Vector:

@@ -72,17 +72,19 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.wrappers.compressed import Coded
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sliced.slicer import Slicer
-from p2pfl.sums.sliced.slicing import Slicing
+from p2pfl.sums.sliced.slicing import Slicing, is_worth_slicing
 from p2pfl.sums.vectors import Vector, hash_in
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
-from p2pfl.wire.tensor import Tensors
+from p2pfl.wire.tensor import Tensors, schema_bytes
 
 __all__ = ["ROLES", "TrainingPeer"]
 
 _VOTE = "vote"
 _FEWEST_IN_A_SUM = 3
 _MODELS_IN_A_TENSOR = 64  # the most that a peer's manifest can make this node accept
+_FLOAT_BYTES = 4
+_OPEN_MEMBERS = 8  # assumed for an open course, since its peers choose their way to add before they know each other
 _LINGER_SECONDS = 5.0
 _RESTART_SECONDS = 60.0  # for nodes that have said goodbye only to start again
 
@@ -173,7 +175,10 @@ class TrainingPeer:
     def _has_large_means(self) -> bool:
         """Whether updates are large, and only their mean is needed."""
         settings = self._settings
-        is_large = self._parts.strategy.up.numel >= sliced.SLICED_FROM or self._context.always_slices
+        secrecy = self._parts.secrecy
+        nbytes = _FLOAT_BYTES * self._parts.strategy.up.numel if secrecy is None else schema_bytes(secrecy.schema)
+        members = self._context.topology.n if self._parts.opening is None else _OPEN_MEMBERS
+        is_large = is_worth_slicing(members, nbytes) or self._context.always_slices
         return is_large and settings.robust.plain and not settings.diagnose
 
     def _make_exchange(self) -> UpdateExchange | None:
@@ -498,7 +503,7 @@ class TrainingPeer:
 
     def note_sent(self, update: Update) -> None:
         if self._exchange is not None:
-            self._exchange.sent = update
+            self._exchange.offer(update)
 
     def withhold(self, vector: Vector, digest: str) -> Tensors:
         assert self._slicer is not None, "only sums by slices leave an update at its client"

@@ -13,6 +13,7 @@ from statistics import median
 from p2pfl.errors import P2pflError
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
+from p2pfl.node.relinking import await_relinks
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import waiting_for_others
 from p2pfl.sums.sliced.checksums import MOST_SLICES, addends_hash
@@ -22,15 +23,28 @@ from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan, cuts_
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["SLICED_FROM", "Slicing"]
+__all__ = ["SLICED_FROM", "Slicing", "is_worth_slicing"]
 
-SLICED_FROM = 1 << 18
-"""Updates with so many numbers are added by slices. For smaller ones, further messages cost more than the bytes."""
+SLICED_FROM = 1 << 16
+"""A sum is added by slices if its leader would otherwise receive so many bytes. They take 50 ms at 10 Mbit/s."""
+_COUNTED_SENDERS = 6  # beyond these, the messages of slices grow as fast as the bytes that they save
+_FEW_MEMBERS = 16  # beyond these, a vector has to grow with the members, or its slices would be mostly headers
 _ALIGNED = 64  # slices begin at multiples of this, so that vectorised sums round as they do over a whole update
 _LEAST_SHARE = 1 / 16  # of a usual slice; a slow peer keeps so much, so that its speed is still measured
 _LOST = "its slices did not reach the peers that add them"
 _REST = 20  # times the wait in vain, for which an adder that has hung gets no slice
 _WITNESSES = 2  # adders that get garbled slices of a sender; with one, the fault may be the adder's own
+
+
+def is_worth_slicing(members: int, nbytes: int) -> bool:
+    """Whether so many members add vectors of so many bytes sooner by slices than through their leader.
+
+    >>> [is_worth_slicing(members, 16_000) for members in (3, 8, 100)]
+    [False, True, False]
+    """
+    senders = min(max(1, members - 1), _COUNTED_SENDERS)
+    crowding = max(1.0, members / _FEW_MEMBERS)
+    return senders * nbytes >= crowding * SLICED_FROM
 
 
 class Slicing:
@@ -58,6 +72,8 @@ class Slicing:
         After a failure, the same updates are added again without the peer at fault. At last the leader adds alone.
         """
         own = seat_of(node)
+        senders = filter(None, (node.members.at(each.seat) for each in addends if each.seat != own))
+        await await_relinks(node, [node.peer(member.id) for member in senders])
         addends = [replace(each, sender=id_at(node, each.seat)) for each in addends]
         unfit = self._resting()
         garbled: set[tuple[int, int]] = set()  # owners and senders

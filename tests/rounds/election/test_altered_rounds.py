@@ -14,12 +14,12 @@ from p2pfl.group.agreement.objections import LeaderRefused, StateDiffers
 from p2pfl.group.agreement.replica import Replica
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import AggregationFailed, RoundEnded
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.term_leader import TermLeader
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.secure.masked_client import PledgedUpdate
 from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.sim.disk import SimulatedDisk
+from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import peers
 
@@ -29,7 +29,7 @@ WAYS = {"plain": ("plain", 1 << 30), "sliced": ("plain", 1), "masked": ("secagg"
 @pytest.fixture
 def course(monkeypatch, way):
     privacy, sliced_from = WAYS[way]
-    monkeypatch.setattr(sliced, "SLICED_FROM", sliced_from)
+    monkeypatch.setattr(slicing, "SLICED_FROM", sliced_from)
     return lambda n, **more: peers(n=n, privacy=privacy, **{"rounds": 2, "evaluate": "none", **more})
 
 

@@ -6,11 +6,12 @@ import torch
 from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.group.agreement.objections import LeaderRefused, StateDiffers, StateRepaired, StateTaken
 from p2pfl.node.events import RoundEnded
-from p2pfl.rounds.election import sliced, torch_states
+from p2pfl.rounds.election import torch_states
 from p2pfl.rounds.election.term_leader import TermLeader
 from p2pfl.rounds.election.torch_states import TorchArrays
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.server.collector import UpdateCollector
+from p2pfl.sums.sliced import slicing
 from tests.rounds.election.peers import peers
 
 
@@ -42,7 +43,7 @@ def leaders(run):
 @pytest.mark.parametrize("change", [lambda params: params * 1.01, with_nan], ids=["scaled", "NaN"])
 @pytest.mark.parametrize("sliced_from", [1, 1 << 30], ids=["sliced", "whole"])
 def test_a_leader_whose_state_does_not_follow_from_the_mean_is_refused_and_replaced(monkeypatch, change, sliced_from):
-    monkeypatch.setattr(sliced, "SLICED_FROM", sliced_from)
+    monkeypatch.setattr(slicing, "SLICED_FROM", sliced_from)
     honest = peers("fedopt", rounds=2).run()
     miscompute(monkeypatch, 0, change)
     run = peers("fedopt", rounds=2).run()

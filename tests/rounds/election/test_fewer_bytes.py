@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 
 from p2pfl.node.dispatch import Dispatch
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.exchange import UpdateExchange
+from p2pfl.sums.sliced import slicing
 from tests.rounds.election.peers import peers
 
 MODEL = {"name": "mlp", "hidden": [256]}
@@ -21,7 +21,7 @@ FEWER = {
 
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch):
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
 
 
 def course(more, **settings):

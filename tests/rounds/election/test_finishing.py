@@ -6,9 +6,9 @@ import pytest
 
 from p2pfl.group.agreement.held_sums import FinishableSum
 from p2pfl.node.events import RoundEnded, UpdateMissing
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.finishing import SumTakenOver
 from p2pfl.rounds.secure.masked_server import ModelShifted
+from p2pfl.sums.sliced import slicing
 from tests.rounds.election.peers import peers
 
 MASKED = "secagg+consistency"
@@ -36,7 +36,7 @@ def dies_while_revealing(monkeypatch, run, reached):
 )
 def test_the_model_is_the_same_as_if_the_leader_had_lived(monkeypatch, n, reached, privacy, is_sliced):
     if is_sliced:
-        monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+        monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     undisturbed = peers(n=n, privacy=privacy, rounds=2).run()
     run = dies_while_revealing(monkeypatch, peers(n=n, privacy=privacy, rounds=2), reached).run()
     assert [event.round for event in run.told(SumTakenOver)] == [2]

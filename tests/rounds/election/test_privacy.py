@@ -15,7 +15,6 @@ from p2pfl.errors import NoUpdates
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.settings import NodeSettings
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.server.client_sampling import ClientRecord
 from p2pfl.rounds.server.clients import Clients
@@ -28,6 +27,7 @@ from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.masked.messages import Share
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
+from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.messages import PlainSlice
 from p2pfl.wire.codec import unpack
 from p2pfl.wire.message import Message, reveals_of
@@ -79,7 +79,7 @@ def committed(run):
 @pytest.mark.parametrize("protection", mostly_slow(PROTECTIONS, ("plain", "masks", "ddp")))
 def test_peers_send_only_the_kinds_that_the_terms_list(protection, by_slices, monkeypatch):
     if by_slices:
-        monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+        monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     setup, tags = prepared(protection), set()
     run = peers(setup)
     run.world.memory.watch = lambda link, packet: tags.add(unpack(packet)[2].tag)
@@ -93,7 +93,7 @@ def test_peers_send_only_the_kinds_that_the_terms_list(protection, by_slices, mo
 
 
 def test_without_masks_a_peer_that_never_leads_gets_slices_of_all_updates(monkeypatch):
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     run = peers(prepared("plain"))
     run.world.memory.watch = tap = Wiretap(run.world.peer_id(1), PlainSlice)
     run.run()

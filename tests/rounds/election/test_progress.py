@@ -12,12 +12,12 @@ from p2pfl.group.agreement.events import LeaderElected, LeaderStalled
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.pace import PeerPaceChanged
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.term_leader import TermLeader
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.learner import Learner
 from p2pfl.sim.faults.nemesis import Partition
 from p2pfl.sim.loop import run_virtual
+from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import Peers, peers
 from tests.sweeps import slow
@@ -121,7 +121,7 @@ def test_a_hung_adder_of_a_slice_is_passed_over(course, monkeypatch):
             await asyncio.sleep(HOURS)
         return await add(slicer, node, request)
 
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     monkeypatch.setattr(Slicer, "add", hanging)
     run = course()
     assert 120 < sum(gaps(run.run())) < 130

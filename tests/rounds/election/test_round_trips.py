@@ -7,8 +7,8 @@ import pytest
 
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import RoundEnded
-from p2pfl.rounds.election import sliced
 from p2pfl.sim.network import NetworkSpec
+from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import peers
 from tests.rounds.election.test_sliced import spy
@@ -18,7 +18,7 @@ MASKED = {"privacy": "secagg+consistency", "evaluate": "none"}
 
 @pytest.fixture
 def by_slices(monkeypatch):
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def round_trips(**course):
 
 @pytest.mark.parametrize("sliced_from", [1, 1 << 30], ids=["sliced", "whole"])
 def test_a_round_takes_seven_round_trips(monkeypatch, sliced_from):
-    monkeypatch.setattr(sliced, "SLICED_FROM", sliced_from)
+    monkeypatch.setattr(slicing, "SLICED_FROM", sliced_from)
     assert round_trips(**MASKED) == pytest.approx(7, abs=0.1)
 
 
@@ -49,7 +49,7 @@ def test_a_round_of_a_fixed_server_takes_five():
 
 @pytest.mark.parametrize("sliced_from", [1, 1 << 30], ids=["sliced", "whole"])
 def test_a_healthy_round_asks_for_nothing_that_was_sent_ahead(monkeypatch, tags, sliced_from):
-    monkeypatch.setattr(sliced, "SLICED_FROM", sliced_from)
+    monkeypatch.setattr(slicing, "SLICED_FROM", sliced_from)
     peers(n=4, **MASKED).run()
     assert not tags.keys() & {"MeasureExtents", "FetchSlice", "DescribeState", "Fetch"}
     assert tags["Confirm"] == 3 * 3

@@ -10,7 +10,7 @@ from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.group.agreement.replica import Replica, StateDiffers
 from p2pfl.node.events import AggregationFailed, PeerMisbehaved, RoundEnded, UpdateMissing
 from p2pfl.rounds.election import sliced
-from p2pfl.sums.sliced import parts, slicer
+from p2pfl.sums.sliced import parts, slicer, slicing
 from p2pfl.sums.sliced.checksums import KeptUpdate, SignedChecksums, addends_hash, checksum, packed_cuts
 from p2pfl.sums.sliced.events import SliceWrong, UpdateDamaged
 from p2pfl.sums.sliced.parts import SumProof, signed_part
@@ -24,7 +24,7 @@ both = pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
 
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch):
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
 
 
 def spy(monkeypatch, owner, name, before):
@@ -67,7 +67,7 @@ def test_all_peers_add_and_nobody_fetches_from_the_leader(monkeypatch, course):
         raise AssertionError("a follower has fetched a whole tensor")
 
     with monkeypatch.context() as whole:
-        whole.setattr(sliced, "SLICED_FROM", 1 << 30)
+        whole.setattr(slicing, "SLICED_FROM", 1 << 30)
         unsliced = peers("fedopt", 5, **course).run()
     spy(monkeypatch, Replica, "fetch", refuse)
     sizes = sizes_by_seat(monkeypatch)

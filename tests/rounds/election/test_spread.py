@@ -16,10 +16,10 @@ from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.spread import spreader
 from p2pfl.node.spread.pieces import FetchPieces, RequestPiece, piece_body
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.finishing import SumTakenOver
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.secure.masked_server import ModelShifted
+from p2pfl.sums.sliced import slicing
 from p2pfl.wire.codec import decode, encode
 from tests.rounds.election.peers import peers
 
@@ -62,7 +62,7 @@ def participants(run):
 def test_the_model_is_the_same_and_nothing_is_fetched_from_the_leader(monkeypatch, privacy, is_sliced):
     expected = direct_model(privacy)
     if is_sliced:
-        monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+        monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     tags = spreading(monkeypatch)
     run = course(privacy).run()
     assert {run.model(seat) for seat in range(N)} == {expected}

@@ -25,7 +25,6 @@ from p2pfl.errors import AggregationAborted, ConfigError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundEnded, Trouble
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.messages import Rating, Score, Update
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure import masked_client
@@ -39,6 +38,7 @@ from p2pfl.sums.masked import pledges
 from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import SumWords
+from p2pfl.sums.sliced import slicing
 from p2pfl.wire.codec import decode, unpack
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port, places
@@ -107,7 +107,7 @@ def test_every_protocol_adds_further_parts(privacy: str) -> None:
 
 
 def test_peers_add_further_parts_by_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     compared("scaffold", **ELECTED)
 
 

@@ -12,7 +12,6 @@ from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.node.events import RoundEnded
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure.cuts import SumDominated
 from p2pfl.rounds.secure.masked_client import SecretTrainer
@@ -23,6 +22,7 @@ from p2pfl.rounds.server.wrappers.noisy import check_model
 from p2pfl.sums.encoding import TensorSpan
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.masked.messages import Mask, MaskedExtents, MeasureExtents, Share, Shares
+from p2pfl.sums.sliced import slicing
 from tests.rounds.secure.test_combinations import tapped
 from tests.rounds.secure.test_masked_server import failing, fedavg, plain
 
@@ -80,7 +80,7 @@ def assert_sound(state):
 )
 def test_fine_tuning_under_masks_gives_the_plain_model(course, monkeypatch):
     if course.pop("sliced", False):
-        monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+        monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     first, masked, unmasked = network().state_dict(), fine_tuned(**course), fine_tuned(**course | {"privacy": "plain"})
     assert_sound(masked)
     for name in ("0.weight", "1.weight", "1.running_mean", "1.running_var", "3.weight"):

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from p2pfl.group.agreement.replica import StateDiffers
-from p2pfl.rounds.election import sliced
 from p2pfl.rounds.server.summed_state import ClientsForgotten, Contributors
+from p2pfl.sums.sliced import slicing
 from tests.rounds.planes import ELECTED, Planes
 from tests.sweeps import sweep
 
@@ -50,7 +50,7 @@ def test_a_forgotten_client_is_taken_in_again(tmp_path, case):
 @pytest.mark.slow
 @pytest.mark.parametrize("place", sweep(["elected", "elected, masked"], ["elected"]))
 def test_a_dead_leader_is_forgotten_in_sums_by_slices(tmp_path, place, monkeypatch):
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
     planes = Planes(tmp_path)
     assert_ends_at(planes, planes.run(COURSE | SCAFFOLD | PLACES[place], {0: [6.5]}), [1, 2, 3, 4])
 

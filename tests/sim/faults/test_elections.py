@@ -33,6 +33,7 @@ from p2pfl.sums.masked import member, pledges
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import Revealed
+from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.topology.families import build
 from tests.sweeps import full
@@ -63,7 +64,7 @@ def settled() -> Iterator[None]:
 
 @pytest.fixture
 def slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1)
 
 
 def trial_of(*invariants: str, name: str = "fedavg", is_open: bool = False, **settings: Any) -> Trial:

@@ -112,6 +112,25 @@ def sites_train_as_by_fedavg():
     torch.testing.assert_close(whole(model), fedavg(3), atol=1e-5, rtol=0)
 
 
+def overlapped_rounds_give_each_rank_its_share():
+    def values(model):
+        return torch.cat([whole(model)[name].flatten() for name in ("1.weight", "1.bias", "3.bias", "4.bias")])
+
+    for run, stop, moves in (("overlap", None, {4, 5}), ("overlap and break", 5, {1, 2, 3, 4})):
+        model = parallel(network())
+        first = values(model)
+        with group_of(run) as group:
+            for each in group.rounds(model, 6 if stop is None else 9, overlap=True, bits=8):
+                if each.number == stop:
+                    break
+                for tensor in filter(lambda tensor: tensor.requires_grad, model.parameters()):
+                    tensor.detach().add_(SITE)
+                each.average()
+            moved = values(model) - first
+            assert (group.average(moved) - moved).abs().max() < 1e-5
+        assert set(moved.round().tolist()) == moves, moved
+
+
 def a_restart_loads_the_finished_model():
     model = parallel(network())
     with group_of("fedavg") as group:
@@ -242,6 +261,7 @@ if __name__ == "__main__":
     for part in (
         sites_train_as_by_fedavg,
         a_restart_loads_the_finished_model,
+        overlapped_rounds_give_each_rank_its_share,
         trees_keep_their_kinds,
         a_lost_mean_gives_each_rank_its_own_weights_back,
         ranks_that_train_apart_are_warned,

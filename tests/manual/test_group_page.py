@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any
 
 import aiohttp
+import numpy as np
 import pytest
 import torch
 
@@ -26,7 +27,8 @@ from tests.node.test_mounting import served
 @cache
 def page() -> dict[str, Any]:
     names: dict[str, Any] = {}
-    others = [*blocks("docs/how-to/rounds.md", "python"), *blocks("docs/how-to/group-service.md", "python")]
+    pages = ("rounds", "group-service", "slow-links")
+    others = [block for name in pages for block in blocks(f"docs/how-to/{name}.md", "python")]
     exec(compile("\n".join([*DEFINITIONS, *others]), "group.md", "exec", dont_inherit=True), names)
     return names
 
@@ -87,6 +89,19 @@ def test_a_tree_is_trained_by_assignment(monkeypatch: pytest.MonkeyPatch) -> Non
             return page()["train_tree"](group, (0.0,), lambda params: (params[0] + 1,))
 
     assert on_this_host(monkeypatch, script, count=1) == [(100.0,)]
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+def test_the_loops_for_slow_links_train(monkeypatch: pytest.MonkeyPatch) -> None:
+    def script(number: int) -> Any:
+        narrow, overlapped = tied_model(), tied_model()
+        with p2pfl.Group() as group:
+            page()["train_narrow"](group, narrow, adding(1.0))
+            page()["train_overlapped"](group, overlapped, adding(1.0))
+        return narrow[0].weight[0, 0].item(), overlapped[0].weight[0, 0].item()
+
+    assert np.allclose(on_this_host(monkeypatch, script), (100, 75), atol=1.01)
 
 
 def test_the_group_without_two_hosts_can_be_made() -> None:

@@ -34,7 +34,7 @@ def narrow_words(size: int, bits: int) -> int:
 def norm_of_change(entries: Vector, before: Vector, leaf: TensorSpec) -> float:
     """See `TensorPiece.norm`. It is infinite if the leaf has changed, and holds -inf now or before."""
     found = 0.0
-    for piece, values, base in _taken(entries, before):
+    for piece, (values, base) in _taken(entries, before):
         with np.errstate(invalid="ignore", over="ignore"):
             norm = piece.norm(_difference(values, base, leaf))
         if not norm <= LARGEST_CHANGE:
@@ -61,7 +61,7 @@ class NarrowLeaf:
         step = self._step(self.rounded)
         share = own.weight / self.rounded.scale
         done = 0
-        for piece, values, base in _taken(entries, self.before):
+        for piece, (values, base) in _taken(entries, self.before):
             yield done
             if leaf.dtype in HALVES or own.copied or _largest_unit(base, leaf) > step / 2:
                 changes, factor = self.rounded.rounded_change(values, base, own), 1 / step
@@ -79,7 +79,7 @@ class NarrowLeaf:
             return
         dtype = self.rounded.leaf.dtype
         step = self._step(self.rounded)
-        for piece, base in _taken(self.before):
+        for piece, (base,) in _taken(self.before):
             stop = start + piece.words(self.grid.bits)
             if dtype in HALVES:
                 shares = self.grid.read(total[start:stop], piece, step)
@@ -98,15 +98,15 @@ class NarrowLeaf:
         return self.grid.step(math.sqrt(norms * norms + variance))
 
 
-def _taken(*tensors: Vector) -> Iterator[tuple[TensorPiece, *tuple[Vector, ...]]]:
-    """Each piece, with its entries in each of the tensors. They may be overwritten, and last until the next piece."""
+def _taken(*tensors: Vector) -> Iterator[tuple[TensorPiece, Vector]]:
+    """Each piece, with a row of entries for each tensor. They may be overwritten, and last until the next piece."""
     pieces = pieces_of(len(tensors[0]))
     spaces = np.empty((len(tensors), pieces[0].size), tensors[0].dtype)
     for piece in pieces:
         taken = spaces[:, : piece.size]
         for tensor, out in zip(tensors, taken, strict=True):
             piece.take(tensor, out)
-        yield piece, *taken
+        yield piece, taken
 
 
 def _difference(values: Vector, base: Vector, leaf: TensorSpec) -> Vector:

@@ -572,6 +572,7 @@ def course_text(config: Config[Any]) -> str:
     <BLANKLINE>
     """
     usual = every_setting(Config(ALGORITHMS[config.course.name].settings()))
+    own = every_setting(config)  # `to_mapping` leaves newer settings out of inner tables
     scalars, tables = [], []
     for section, value in to_mapping(config).items():
         if not isinstance(value, Mapping):
@@ -580,7 +581,9 @@ def course_text(config: Config[Any]) -> str:
         lines = [
             f"{name if name in usual[section] else toml_value(name)} = {toml_value(each)}"
             for name, each in value.items()
-            if name not in usual[section] or each != usual[section][name] or (section, name) == ("course", "name")
+            if name not in usual[section]
+            or own[section][name] != usual[section][name]
+            or (section, name) == ("course", "name")
         ]
         tables += ["", f"[{section}]", *lines] if lines else []
     return "\n".join([*scalars, *tables]).lstrip("\n") + "\n"

@@ -8,8 +8,8 @@ from p2pfl.group.calls.results import KEPT_RESULTS
 from p2pfl.node.events import Trouble
 
 __all__ = [
-    "MeanLost", "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten", "RoundsAbandoned", "RunFinished",
-    "RunJoined", "StartReplaced", "StepsMissed", "UnequalWeights", "WeightsDiscarded", "ZeroUpdate",
+    "FragmentsDropped", "MeanLost", "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten", "RoundsAbandoned",
+    "RunFinished", "RunJoined", "StartReplaced", "StepsMissed", "UnequalWeights", "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
 
 
@@ -100,6 +100,17 @@ class MeanLost(Trouble):
 
     def __str__(self) -> str:
         return f"WARNING: the mean of round {self.round} is lost; if the loop goes on, this member repeats that round"
+
+
+@dataclass(frozen=True, slots=True)
+class FragmentsDropped(Trouble):
+    """A loop with overlap is left before a mean of the whole model."""
+
+    def __str__(self) -> str:
+        return (
+            "WARNING: this loop with overlap was left early, so parts of the model lack up to four rounds of training; "
+            "to stop early and keep them, call group.finish() in place of break"
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,15 @@ from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
 from p2pfl.group.loop_settings import LoopSettings
 from p2pfl.group.models import frozen_digest, shared_model
-from p2pfl.group.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded, ZeroUpdate
+from p2pfl.group.notices import (
+    FragmentsDropped,
+    MeanLost,
+    RoundsAbandoned,
+    RunFinished,
+    RunJoined,
+    WeightsDiscarded,
+    ZeroUpdate,
+)
 from p2pfl.group.overlap import TravellingMean
 from p2pfl.group.program import Program, checked_weight
 from p2pfl.offload import offload
@@ -250,6 +258,8 @@ class GroupRounds(Generic[ModelT]):
         self._program.member.program.has_ended_loop = True
         if not self._program.history.is_loop_abandoned:
             self._program.ended_loops[self._stage] = LoopEnd(self._common.rounds, self._count)
+        if self._due is not None or self._travelling is not None:
+            self._program.member.node.emit(FragmentsDropped())
         self._due = None
         if self._drop_travelling():  # it may have reached some members, and not yet others that leave at the same line
             self._load(self._taken)

@@ -8,7 +8,7 @@ import pytest
 from p2pfl import InvalidTree, MemoryNetwork, run_virtual
 from p2pfl.errors import AggregationAborted
 from p2pfl.group.agreement.held_sums import FinishableSum
-from p2pfl.group.notices import MeanLost
+from p2pfl.group.notices import FragmentsDropped, MeanLost
 from tests.group.members import Hosts, once, until
 
 SIZE = 64
@@ -124,8 +124,9 @@ def test_finish_averages_the_whole_model(finishers):
         if round.number == 5 and member in finishers:
             await group.finish()
 
-    models = run_virtual(Hosts(3, latency=0.01).run(program_with(20, after=finish)))
-    assert_one_model(models, streamed(3, 6))
+    hosts = Hosts(3, latency=0.01)
+    assert_one_model(run_virtual(hosts.run(program_with(20, after=finish))), streamed(3, 6))
+    assert not hosts.told(FragmentsDropped)
 
 
 def test_break_leaves_all_with_the_fragments_that_have_arrived():
@@ -136,9 +137,10 @@ def test_break_leaves_all_with_the_fragments_that_have_arrived():
         await asyncio.sleep(member)
         return round.number == 5
 
-    assert_one_model(run_virtual(Hosts(3).run(program_with(20, after=stop))), streamed(3, 5, ends_whole=False))
-    models = run_virtual(Hosts(4, latency=0.15).run(program_with(20, during=stop_in_turn)))
-    assert_one_model(models, streamed(4, 4, ends_whole=False))
+    three, four = Hosts(3), Hosts(4, latency=0.15)
+    assert_one_model(run_virtual(three.run(program_with(20, after=stop))), streamed(3, 5, ends_whole=False))
+    assert_one_model(run_virtual(four.run(program_with(20, during=stop_in_turn))), streamed(4, 4, ends_whole=False))
+    assert [len(hosts.told(FragmentsDropped)) for hosts in (three, four)] == [3, 4]
 
 
 @pytest.mark.parametrize(("victim", "seconds"), [("leader", 0.03), ("leader", 0.09), ("follower", 0.05), ("all", 0.09)])

@@ -235,6 +235,7 @@ def _meet(name: str, options: argparse.Namespace) -> None:
 
 def _hivemind(options: argparse.Namespace) -> None:
     import hivemind
+    from hivemind.compression import NoCompression, Uniform8BitQuantization
 
     peers = len(options.addresses)
     first = Path.cwd().parent / "first-address"
@@ -248,7 +249,7 @@ def _hivemind(options: argparse.Namespace) -> None:
     torch.manual_seed(0)
     tensors = list(Layers(options.weights, options.layers).state_dict().values())
     before = _first(tensors)
-    compression = {8: hivemind.Uniform8BitQuantization, 32: hivemind.NoCompression}[options.bits]()
+    compression = {8: Uniform8BitQuantization, 32: NoCompression}[options.bits]()
     averager = hivemind.DecentralizedAverager(
         tensors, dht, start=True, prefix="round", target_group_size=peers, min_group_size=peers, compression=compression
     )

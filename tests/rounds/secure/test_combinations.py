@@ -96,7 +96,8 @@ def compared(name: str, privacy: str = "secagg", tables: Any = None, **course: A
 @pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 @pytest.mark.parametrize("name", ["scaffold", "feddyn", "fednova", "qfedavg"])
-def test_further_parts_and_differences_are_masked(name: str, course: Any) -> None:
+def test_further_parts_and_differences_are_masked(name: str, course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slicing, "SLICED_FROM", 1 << 30)  # so all words are in one message
     for masked in compared(name, **course).sent(Masked):
         assert np.unpackbits(np.frombuffer(masked.words["words"], "u1")).mean() == pytest.approx(0.5, abs=0.02)
 

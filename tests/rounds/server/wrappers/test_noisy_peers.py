@@ -112,7 +112,8 @@ def test_the_noise_is_enough_after_the_author_has_died(server_trains: bool, vari
 @pytest.mark.parametrize(
     ("mode", "unit", "tag", "updates", "charged"),
     [
-        ("ldp", "node", "Endorse", [5, 4, 4, 4], [0, 1, 2, 3]),
+        ("ldp", "node", "Update", [5, 4, 4, 4], [0, 1, 2, 3]),
+        ("ldp", "node", "Endorse", [5, 5, 4, 4], [0, 1, 2, 3]),  # the peers hold the slices of the sum
         ("ldp", "example", "Train", [5, 4, 4, 4], [0, 1, 2, 3]),
         ("ddp", "node", "Enlist", [5, 4, 4, 4], [0, 1, 2, 3]),
         ("ddp", "example", "Share", [5, 4, 4, 4], [0, 1, 2, 3]),

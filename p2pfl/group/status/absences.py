@@ -35,8 +35,8 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
     ),
     "tree": AbsenceWords(
         "its tree is refused",
-        "its model or tree differs from the others', or has a number that cannot be added",
-        "its own error names the tensor",
+        "its model, its tree or an argument of its call does not fit the run, or it has a number that cannot be added",
+        "its own error names the cause",
     ),
     "policy": AbsenceWords("its policy refuses", "its policy refuses the sums of this group", "ask its operator"),
     "disk": AbsenceWords("cannot save", "it cannot write to its folder", "check its disk"),

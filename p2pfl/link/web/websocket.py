@@ -230,6 +230,8 @@ class WebSocketTransport:
         """A route handler for an aiohttp application: `app.router.add_get("/p2pfl/v1", transport.handler(accept))`."""
 
         async def answer(request: web.BaseRequest) -> web.StreamResponse:
+            if request.get_extra_info("peername") is None:  # it has hung up, and would be taken for a Unix socket
+                return refusal(HTTPStatus.BAD_REQUEST)
             visitor = _Request(request, self._established, self._buffers)
             with ExitStack() as until_it_ends:
 

@@ -214,6 +214,8 @@ class Traits:
     """Requirements for a course file that are not in compatibility.TABLE, because only this algorithm has them."""
     invariants: tuple[str, ...] | None = None
     """Those of docs/explanation/faults.md that hold besides I3, I7, I8, I11 and I16. None: the usual ones."""
+    weighs: bool = False
+    """Whether course.weights can weigh models by their rows; only for algorithms without a server."""
 
 
 @formerly(part="party_model")

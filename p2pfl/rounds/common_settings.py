@@ -176,6 +176,11 @@ class CommonSettings:
         return value_at(self.tables, "server_trains") is not None
 
     @property
+    def gossips_by_rows(self) -> bool:
+        """Whether nodes without a server weigh their models by their rows. Only they have `evaluators`."""
+        return value_at(self.tables, "evaluators") is not None and value_at(self.tables, "weights") == "examples"
+
+    @property
     def never_evaluates(self) -> bool:
         """Whether evaluation is turned off. An algorithm without that setting evaluates in its own way."""
         return bool(value_at(self.tables, "evaluate") == "none")

@@ -37,6 +37,7 @@ _OPEN_SERVER = {"topology.open": SET, **_SERVER}
 _ENDLESS = {"course.endless": SET}
 _ELECTS = {"course.coordinator": only("elect")}
 _TRAINS = {"course.server_trains": SET}
+_BY_ROWS = {"course.weights": only("examples"), **_GOSSIP}
 _OPEN_PEERS = {"topology.open": SET, **_GOSSIP}
 _FEDGCN = {"partition.scheme": only("own"), "partition.edges": only("sums", "neighbours")}
 _HOSTS_SET = {"course.hosts_may_set": SET}
@@ -268,6 +269,12 @@ TABLE = (
     ),
     Requirement({"course.robust.groups": SET}, {"course.privacy": _SECRET}, "groups are for hidden updates only"),
     Requirement({"attack.lies": SET}, _GOSSIP, "only nodes in gossip ask each other where they are"),
+    # Gossip that weighs sites by their rows
+    Requirement(_BY_ROWS, {"algorithm.weighs": SET}, "it has weights of its own"),
+    Requirement(_BY_ROWS, {"course.robust": UNSET}, "a liar could claim any number of rows"),
+    Requirement(_BY_ROWS, {"course.privacy": only("plain")}, "its sums are safe only with the graph's own weights"),
+    Requirement(_BY_ROWS, {"privacy.mode": only("plain")}, "the noise would not hide a site's rows", unless=_DP_SGD),
+    Requirement(_BY_ROWS, {"course.lazy": only(True)}, "the nodes may diverge with these weights"),
     # Diagnostics of updates
     Requirement(
         {"course.diagnose": SET}, {"algorithm.comparable_updates": SET}, "its clients send updates of different things"

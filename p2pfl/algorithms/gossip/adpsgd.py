@@ -111,10 +111,17 @@ class AdpsgdNode(AsyncGossip):
         except (LinkError, RemoteError, RemoteProtocolError, TimeoutError) as error:
             node.emit(UpdateMissing.because(round + 1, peer.name, error))
             return None
-        await self._move(lambda now: now + (towards - sent) / 2)
+        await self._move(lambda now: now + (towards - sent) * self._share(peer))
         self.exchanges += 1
         due = self._settings.is_due(self._learner.seat, round)
         return await offload(len(sent), consensus_distance, sent, [theirs]) if due else None
+
+    def _share(self, peer: Peer) -> float:
+        """The weight of a neighbour's model in the mean with ours."""
+        counts = self.row_counts
+        if counts is None or peer.seat is None:
+            return 0.5
+        return counts.of(peer.seat) / (counts.rows + counts.of(peer.seat))
 
     async def _judged(self, peer: Peer, own: Tensor, theirs: Tensor) -> Tensor:
         """The model to average with when a neighbour has sent this one. Our own, if a robust rule leaves it out."""
@@ -134,10 +141,10 @@ class AdpsgdNode(AsyncGossip):
     async def swap(self, request: Swap, peer: Peer) -> Swapped:
         self._neighbor(peer)
         theirs = await self._judged(peer, self.params, await self._learner.decoded(request.params))
-        mine = await self._move(lambda now: now + (theirs - now) / 2)
+        mine = await self._move(lambda now: now + (theirs - now) * self._share(peer))
         return Swapped(await self._learner.encoded(mine))
 
 
-_TRAITS = Traits(opens=True, invariants=("I12 in sum",))
+_TRAITS = Traits(opens=True, weighs=True, invariants=("I12 in sum",))
 ADPSGD = async_gossip_algorithm("adpsgd", AdpsgdSettings, AdpsgdNode, "ring", _TRAITS)
 """Asynchronous: nodes average in pairs. For devices of different speed. https://arxiv.org/abs/1710.06952"""

@@ -31,7 +31,9 @@ from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.node import finite_models
 from p2pfl.rounds.gossip.settings import DefendedSettings
+from p2pfl.rounds.gossip.strategy import averaged
 from p2pfl.rounds.gossip.synchronous import Model
+from p2pfl.topology.weights import own_weight
 
 __all__ = ["EPIDEMIC", "EpidemicNode", "EpidemicSettings"]
 
@@ -81,8 +83,12 @@ class EpidemicNode(AsyncGossip):
     async def _mean(self, node: Node, round: int, trained: Tensor, heard: dict[int, Tensor]) -> Tensor:
         """The mean of our own model and all finite ones that pass a robust rule, added in the order of seats."""
         sound = await finite_models(node, round, heard)
+        passed = await self._screened(node, trained, sound)
+        if self.row_counts is not None:
+            row = self._weighted(dict.fromkeys(passed, 1 / (1 + len(passed))))
+            return await offload(len(trained), averaged, trained, own_weight(row), row, passed)
         mean, count = await offload(len(trained), trained.clone), 1
-        for model in (await self._screened(node, trained, sound)).values():
+        for model in passed.values():
             mean, count = await offload(len(model), mean.add_, model), count + 1
         return await offload(len(mean), mean.div_, count)
 
@@ -101,6 +107,6 @@ class EpidemicNode(AsyncGossip):
                 peer.node.notify_change()
 
 
-_TRAITS = Traits(opens=True, invariants=("I12",))
+_TRAITS = Traits(opens=True, weighs=True, invariants=("I12",))
 EPIDEMIC = async_gossip_algorithm("epidemic", EpidemicSettings, EpidemicNode, traits=_TRAITS)
 """In each round, a node sends its model to a few random others. https://arxiv.org/abs/2310.01972"""

@@ -25,7 +25,7 @@ Deviation: a difference of zero gives no basis, so a new one is drawn. The paper
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -42,8 +42,6 @@ from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
-from p2pfl.topology.graph import Topology
-from p2pfl.topology.weights import topology_weights
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["POWERGOSSIP", "Iterated", "PowerGossipSettings"]
@@ -110,9 +108,9 @@ class Iterated(Adapt):
         flag = torch.tensor([float(seat in self._learned)])
         return torch.cat([*(product.reshape(-1) for product in products), self._trained[self._sent.others], flag])
 
-    def row(self, graph: Topology, seat: int) -> dict[int, float]:
+    def received(self, row: Mapping[int, float], heard: Collection[int]) -> dict[int, float]:
         """Return no weights, because received vectors are not mixed directly. `take` uses the weights."""
-        self._weights = topology_weights(graph, seat)
+        self._weights = row
         return {}
 
     def take(self, params: Tensor, trained: Tensor, mixed: Tensor, heard: Mapping[int, Tensor]) -> Tensor:

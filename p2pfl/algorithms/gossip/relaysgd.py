@@ -37,6 +37,7 @@ from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.topology.graph import Topology
 
 __all__ = ["RELAYSGD", "Relayed", "RelaysgdSettings", "slowness"]
@@ -136,5 +137,7 @@ def _needs(topology: Topology) -> str | None:
     return None if topology.is_tree else "the graph must be a tree, such as a chain, a star or a hierarchy"
 
 
-RELAYSGD = gossip_algorithm("relaysgd", RelaysgdSettings, _steps, _needs, _FAMILY, traits=Traits(splits=False))
+_ALIKE = Requirement({}, {"course.weights": only("equal")}, "its sums count each model once")
+_TRAITS = Traits(splits=False, requires=(_ALIKE,))
+RELAYSGD = gossip_algorithm("relaysgd", RelaysgdSettings, _steps, _needs, _FAMILY, traits=_TRAITS)
 """Passes models on along a tree, so each node's data count alike. https://arxiv.org/abs/2110.04175"""

@@ -116,7 +116,8 @@ class SwiftNode(AsyncGossip):
 
     def _average(self, own: Tensor, round: int, letters: Mapping[int, Letter]) -> Tensor:
         """The weighted mean of our own model and these models, by seat."""
-        weights = {seat: self._row[seat] * self._staleness(round - letter.round) for seat, letter in letters.items()}
+        row = self._weighted(self._row)
+        weights = {seat: row[seat] * self._staleness(round - letter.round) for seat, letter in letters.items()}
         mean = own * own_weight(weights)
         for seat, weight in weights.items():
             mean.add_(letters[seat].params, alpha=weight)
@@ -152,7 +153,7 @@ def _roles_of(context: SeatContext) -> tuple[object, ...]:
     return (SwiftNode(context.learner, context.settings, row, context.stop, context.journal),)
 
 
-_TRAITS = Traits(server=False, rounds=False)  # no I12: it averages models of different rounds
+_TRAITS = Traits(server=False, rounds=False, weighs=True)  # no I12: it averages models of different rounds
 SWIFT = Algorithm(
     "swift",
     SwiftSettings,

@@ -114,6 +114,10 @@ def _profile(terms: Terms) -> str:
     return "" if hidden else " and ".join(name for name in ("examples", "speed") if name in terms.settings.ask)
 
 
+def _row_counts(terms: Terms) -> str:
+    return "yes" if terms.settings.gossips_by_rows else ""
+
+
 def _digests(terms: Terms) -> str:
     certified = terms.settings.is_elected or terms.settings.signed
     return ("only the hash of the masked update" if terms.sums else "yes") if certified else ""
@@ -215,6 +219,13 @@ DISCLOSURES = (
         "the server",
         (Reveals.PROFILE,),
         _profile,
+    ),
+    Disclosure(
+        "The number of its rows, and a mean of its neighbours' numbers",
+        "trainer",
+        "its neighbours",
+        (Reveals.PROFILE,),
+        _row_counts,
     ),
     Disclosure("The embeddings of single rows", "trainer", "the server and all other clients", (), _embeddings),
     Disclosure("Its model's summaries of public texts", "trainer", "the server and other clients", (), _summaries),

@@ -33,6 +33,7 @@ from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
 from p2pfl.rounds.finish.plausibility import Plausibility
 from p2pfl.rounds.finish.wave import MAX_COUNT, Rank, Stance, Wave, WaveTree
 from p2pfl.rounds.gossip.node import awaited_until
+from p2pfl.rounds.gossip.row_counts import MOST_ROWS
 from p2pfl.rounds.payload import Payload
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -55,8 +56,12 @@ class MeanOfModels(Message, reveals=Reveals.OWN_MODEL):
 
     members: int = 1
     params: Tensors | None = None
+    rows: int = 0
+    """Of these nodes together, if the course weighs by them."""
 
     def __post_init__(self) -> None:
+        if not 0 <= self.rows <= MOST_ROWS:
+            raise ImpossibleValue(f"rows is {self.rows}; it must lie in 0 to {MOST_ROWS}")
         if not 0 < self.members <= MAX_COUNT:
             raise ImpossibleValue(f"members is {self.members}; it must lie in 1 to {MAX_COUNT}")
 
@@ -85,6 +90,7 @@ class FetchLastModel(Request[MeanOfModels], reveals=Reveals.NOTHING):
 class _Mean:
     vector: Tensor
     members: int
+    rows: int = 0
 
 
 class Agreeing:
@@ -110,10 +116,13 @@ class Agreeing:
         self._refused: set[Peer] = set()
         self._judge: Plausibility | None = None
 
-    async def agree(self, node: Node, own: Tensor, loss: Callable[[Tensor], Awaitable[float]]) -> Tensor:
-        """The model to end with: the agreed one, or else `own`, which is reported. `loss`: see Plausibility."""
+    async def agree(self, node: Node, own: Tensor, loss: Callable[[Tensor], Awaitable[float]], rows: int = 0) -> Tensor:
+        """The model to end with: the agreed one, or else `own`, which is reported.
+
+        `loss`: see Plausibility. `rows`: the weight of `own`, if the course weighs by rows.
+        """
         node.agree(self._parts.schema)
-        self._own = _Mean(own, 1) if await offload(len(own), is_finite, own) else None
+        self._own = _Mean(own, 1, rows) if await offload(len(own), is_finite, own) else None
         self._judge = None if self._own is None else Plausibility(own, self._robust.byzantine, loss)
         self._tree = WaveTree(node.id)
         journal = self._durable.journal
@@ -336,7 +345,8 @@ class Agreeing:
             async with asyncio.timeout(self._settings.finish_seconds * (0.5 + longer)):
                 answer = await peer.ask(request)
             if answer.params is not None:
-                return _Mean(await offload(self._parts.numel, self._parts.vector, answer.params), answer.members)
+                vector = await offload(self._parts.numel, self._parts.vector, answer.params)
+                return _Mean(vector, answer.members, answer.rows if self._settings.weights == "examples" else 0)
         except (RemoteError, RemoteProtocolError, TimeoutError) as error:
             self._refuse(peer, str(error) or "it does not answer in time; for slow links, raise course.finish_seconds")
         except LinkError:
@@ -347,7 +357,7 @@ class Agreeing:
         """Only neighbours get a model. Others break no rule by asking: the neighbours of an open course change."""
         if mean is None or peer not in self._linked(peer.node):
             return MeanOfModels()
-        return MeanOfModels(mean.members, await offload(self._parts.numel, self._parts.tensors, mean.vector))
+        return MeanOfModels(mean.members, await offload(self._parts.numel, self._parts.tensors, mean.vector), mean.rows)
 
     def _refuse(self, peer: Peer, reason: str) -> None:
         self._refused.add(peer)
@@ -361,12 +371,16 @@ def _going(stances: Mapping[Peer, Stance]) -> dict[str, Stance]:
 
 
 def _mean_of(means: Iterable[_Mean]) -> _Mean | None:
-    """The mean of means, weighted by their members. Equal vectors stay exactly equal."""
+    """The mean of means, weighted by their rows, or else by their members. Equal vectors stay exactly equal."""
     total = None
     for each in means:
         if total is None:
             total = each
         else:
             members = total.members + each.members
-            total = _Mean(torch.lerp(total.vector, each.vector, each.members / members), min(members, MAX_COUNT))
+            share, rows = each.members / members, 0
+            if total.rows:
+                rows = min(total.rows + each.rows, MOST_ROWS)
+                share = each.rows / rows
+            total = _Mean(torch.lerp(total.vector, each.vector, share), min(members, MAX_COUNT), rows)
     return total

@@ -48,7 +48,9 @@ class FinalModel:
         settings, gossip = self._settings, self._gossip
         params = gossip.kept if isinstance(gossip, Stepping) else gossip.params
         if self.agreeing is not None:
-            params = self._shared.put(params, await self.agreeing.agree(node, self._shared.take(params), self._loss))
+            rows = 0 if gossip.row_counts is None else gossip.row_counts.rows
+            agreed = await self.agreeing.agree(node, self._shared.take(params), self._loss, rows)
+            params = self._shared.put(params, agreed)
         personal, last = gossip.personal if isinstance(gossip, Stepping) else None, settings.rounds - 1
         self._final = await settings.finetuned(self._learner.at(last), params if personal is None else personal)
         node.emit(FinalModelMeasured(await settings.measure(self._learner, params, last, None, None, personal)))

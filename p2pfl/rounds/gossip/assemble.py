@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from p2pfl.errors import require
+from p2pfl.errors import ConfigError, require
 from p2pfl.learn.model import Model
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.compatibility import check_seat
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "OWN_FORMAT", "WITH_FEEDBACK", "connected", "everybody", "gossip_algorithm", "mixer_of", "require_fixed",
-    "symmetric", "traits_of",
+    "symmetric", "traits_of", "weighing",
 ]  # fmt: skip
 
 OWN_FORMAT = Requirement({}, {"model.wire": only("float32")}, "it compresses models in its own way")
@@ -54,7 +54,7 @@ def mixer_of(context: SeatContext) -> type[Mixer]:
 def traits_of(steps: Adapt, model: Model, declared: Traits | None) -> Traits:
     """The traits of an algorithm once its strategy is known, which may give other things than was declared."""
     plain = type(steps.parts) is Payload and set(steps.parts.sizes.values()) == {model.layout.numel}
-    return replace(declared or Traits(server=False), splits=plain and not steps.apart)
+    return replace(declared or Traits(server=False), splits=plain and not steps.apart, weighs=steps.averages)
 
 
 def connected(topology: Topology) -> str | None:
@@ -106,7 +106,7 @@ def gossip_algorithm(
             ),
         )
 
-    declared = replace(traits or Traits(), server=False)
+    declared = replace(traits or Traits(), server=False, weighs=True)
     if declared.invariants is None:
         declared = replace(declared, invariants=("I10", "I12 in sum") if needs is symmetric else ("I10",))
     algorithm = Algorithm(
@@ -122,6 +122,16 @@ def gossip_algorithm(
         check=strategy,
     )
     return algorithm
+
+
+def weighing(roles: tuple[object, ...], context: SeatContext) -> tuple[object, ...]:
+    """The roles of a seat, and the one by which they weigh models by their rows. Raises ConfigError if they cannot."""
+    from p2pfl.rounds.gossip.node import Gossiping  # noqa: PLC0415 - see gossip_algorithm
+
+    gossip = next((role for role in roles if isinstance(role, Gossiping)), None)
+    if gossip is None:
+        raise ConfigError("course.weights is given, but the algorithm has no role derived from Gossiping; leave it out")
+    return *roles, gossip.weigh_by_rows(context)
 
 
 def everybody(topology: Topology) -> Sequence[int]:

@@ -23,9 +23,11 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
 from p2pfl.privacy.account import PlanUsed
+from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import CatchUp, Lead, NeighbourRounds, Pull, Pulled, WentOnAlone, links
+from p2pfl.rounds.gossip.row_counts import RowCounts
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.topology.schedule import Schedule
@@ -54,6 +56,8 @@ class GossipTraining:
         """The number of repeated rounds so far. Each repetition draws new batches."""
         self.fails = False
         """Whether the last training failed."""
+        self.row_counts: RowCounts | None = None
+        """Gets the rows of each training, if the course weighs by them."""
         self._succeeded = False
         self._failure: ComputeError | PlanUsed | None = None
 
@@ -75,6 +79,8 @@ class GossipTraining:
                 node.emit(UpdateMissing.because(round + 1, node.name, error))
             return None
         self._succeeded, self.fails = True, False
+        if self.row_counts is not None:
+            await self.row_counts.count(node, fitted.num_examples)
         return fitted
 
     def check(self) -> None:
@@ -139,6 +145,8 @@ class Gossiping:
     """Whether neighbours may still need its answers after its last round. It then stays until they have
     finished, too.
     """
+    _mixes_in_step = False
+    """Whether each round waits for the models of all neighbours, and mixes them by the weights of the graph."""
     _when_alone = "trained alone"
     """Words for a round that brought nothing from the neighbours."""
     finale: Callable[[Node], Awaitable[None]] | None = None
@@ -179,6 +187,20 @@ class Gossiping:
         """Take the neighbours from an overlay, as in an open course. Call this before `run`."""
         self._overlay, overlay.forgotten = overlay, self._forget
         self._pace.by_majority = True
+
+    def weigh_by_rows(self, context: SeatContext) -> RowCounts:
+        """Weigh models by the rows of their sites. Call this before `run`, and add the returned role to the node."""
+        self._training.row_counts = RowCounts(context, lambda: self._neighbors, in_step=self._mixes_in_step)
+        return self._training.row_counts
+
+    @property
+    def row_counts(self) -> RowCounts | None:
+        """The rows of this site and of its neighbours; None if all sites count the same."""
+        return self._training.row_counts
+
+    def _weighted(self, row: dict[int, float]) -> dict[int, float]:
+        """The weights of the neighbours' models, by seat, from those that they have if all sites count the same."""
+        return row if self.row_counts is None else self.row_counts.weighted(row)
 
     @property
     def _neighbors(self) -> tuple[int, ...]:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
@@ -257,7 +257,7 @@ class Sampled(Gossiping, ABC):
             for seat in self._givers(node, round, box.position):
                 if seat not in box.models:
                     node.emit(UpdateMissing(round + 1, f"seat {seat}", "its model did not arrive in time", "late"))
-            mean = _mean(node, round, box.models)
+            mean = _mean(node, round, box.models, self._rows_of)
             params = self.params if mean is None else mean
             params = self._learner.parts.rounded(params)  # as the others get it
             self._made = max(self._made, round + 1)
@@ -271,6 +271,10 @@ class Sampled(Gossiping, ABC):
             else:
                 await self._finish(node, params)
         box.over.set()
+
+    def _rows_of(self, seat: int) -> int:
+        """The weight of a seat's model in a mean."""
+        return 1 if self.row_counts is None else self.row_counts.of(seat)
 
     async def _measure(self, params: Tensor, round: int, box: Box) -> dict[str, float]:
         losses = [loss for _, loss in box.models.values() if loss is not None]
@@ -461,12 +465,14 @@ class Sampled(Gossiping, ABC):
             self._follow(lead)
 
 
-def _mean(node: Node, round: int, models: dict[int, Trained]) -> Tensor | None:
-    """The mean of all finite models, added in the order of seats. None if there is none."""
+def _mean(node: Node, round: int, models: dict[int, Trained], weight_of: Callable[[int], int]) -> Tensor | None:
+    """The weighted mean of all finite models, added in the order of seats. None if there is none."""
     total, count = None, 0
     for seat, (model, _) in sorted(models.items()):
         if is_finite(model):
-            total, count = model.clone() if total is None else total.add_(model), count + 1
+            weight = weight_of(seat)
+            total = model * weight if total is None else total.add_(model, alpha=weight)
+            count += weight
         else:
             reason = "its model has NaN or infinite numbers"
             node.emit(UpdateMissing(round + 1, f"seat {seat}", reason, "unusable"))
@@ -480,7 +486,7 @@ def sampled_gossip_algorithm(name: str, settings: type[SamplingSettings], role: 
         neighbors = context.topology.union.neighbors(context.seat)
         return (role(context.learner, context.settings, neighbors, context.stop, context.journal),)
 
-    traits = Traits(server=False, invariants=("I10", "I12"))
+    traits = Traits(server=False, weighs=True, invariants=("I10", "I12"))
     return Algorithm(name, settings, (role,), roles_of, everybody, "full", _needs, rotates=True, traits=traits)
 
 

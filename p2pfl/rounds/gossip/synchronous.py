@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import NamedTuple
 
 from torch import Tensor
@@ -73,6 +74,7 @@ class Mixer(Stepping):
     """A node that exchanges models with its neighbours in each round."""
 
     _settings: MixingSettings
+    _mixes_in_step = True
 
     def __init__(
         self,
@@ -122,6 +124,7 @@ class Mixer(Stepping):
     async def _exchange(self, node: Node, round: int, shared: Tensor) -> dict[int, Tensor]:
         """Send our model to this round's neighbours, and return their models, by seat."""
         graph, box = self._graph(round), self._mailbox[round]
+        await self._settle_rows(node, round)
         ours = await self._ours(node, round, shared)
         await self._hear_in_time(node, graph, box, ours)
         del self._mailbox[round]
@@ -145,6 +148,18 @@ class Mixer(Stepping):
             except RemoteProtocolError as error:
                 node.emit(UpdateMissing.because(round + 1, f"seat {seat}", error))
         return heard
+
+    async def _settle_rows(self, node: Node, round: int) -> None:
+        """Wait for the rows of new neighbours. That takes half of a deadline at most, so our model is still in time."""
+        if self.row_counts is None:
+            return
+        seconds = self._settings.deadline_seconds or self._clock.deadline
+        with node.waiting("the neighbours' numbers of rows", kind="models"), suppress(TimeoutError):
+            async with asyncio.timeout(seconds and seconds / 2):
+                await self.row_counts.settle(node, lambda seat: self._is_due(seat, round, audible=node.hears(seat)))
+
+    def _weights(self, graph: Topology) -> dict[int, float]:
+        return self._weighted(super()._weights(graph))
 
     async def _hear_in_time(self, node: Node, graph: Topology, box: dict[int, Mail], ours: Model | RoundsDone) -> None:
         """`_hear`, until the course's deadline or the default one."""

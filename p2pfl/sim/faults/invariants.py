@@ -35,6 +35,7 @@ def checked(
     - Compression and a server optimizer change these weights.
     - Nodes that stream train with the changes that have arrived, so the result depends on timing.
     - The result of a robust rule is not the mean of the updates.
+    - Gossip that weighs sites by their rows keeps another mean than the plain one.
     """
     settings, compress = settings or algorithm.settings(), compress or CompressSpec()
     declared = (
@@ -45,6 +46,8 @@ def checked(
         names -= {"I9", "I12"}
     if not CommonSettings(settings).takes_plain_mean:
         names -= {"I1", "I2", "I12", "I12 in sum"}
+    if CommonSettings(settings).gossips_by_rows:
+        names -= {"I12 in sum"}
     if not compress.plain or (isinstance(settings, FedAvgSettings) and settings.server_optimizer != "none"):
         names -= {"I12"}
     if privacy is not None and not privacy.plain:

@@ -44,6 +44,9 @@ def build_topology(config: Config[Any]) -> Schedule:
         topology = build(spec.family or course.family, spec.n, **spec.parameters)
     if problem := course.needs(topology.union):
         raise ConfigError(f"topology: {course.name} cannot run on {topology!r}: {problem}")
+    if config.shape.settings.gossips_by_rows:
+        sentence = f"course.weights is 'examples', but {topology!r} has one-way links; take a family such as ring"
+        require(topology.at(0).is_symmetric, sentence)
     sentence = f"topology.n is {topology.n}, which leaves {course.name} without a node that has examples; raise it"
     require(len(course.learners(topology.union)) > 0, sentence)
     return topology

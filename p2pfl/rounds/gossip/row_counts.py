@@ -1,0 +1,123 @@
+"""Weighs the sites of a gossip course by their rows, as `course.weights = "examples"` asks.
+
+Neighbours tell each other their numbers of rows, n. The weight w_ij of a neighbour's model then becomes
+
+    w_ij n_j / max(m_i, m_j)        m_i = sum over k of w_ik n_k, the mean of the rows around i
+
+So n_i w_ij = n_j w_ji, and mixing keeps the mean of all models weighted by their rows. No row of weights exceeds one,
+and sites of one size keep their weights. On a full graph, each node gets the mean that a server would take.
+
+A node has no m while its neighbours change, or one of them has never told its rows. It uses max(n_i, n_j) instead, as
+in W. K. Hastings: "Monte Carlo sampling methods using Markov chains and their applications", Biometrika 57, 1970.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+
+from p2pfl.errors import ImpossibleValue
+from p2pfl.node.connection import Connection
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.rounds.durable import RoundStore
+from p2pfl.rounds.gossip.catch_up import links
+from p2pfl.topology.weights import own_weight, topology_weights
+from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
+
+__all__ = ["MOST_ROWS", "RowCount", "RowCounts"]
+
+MOST_ROWS = 1 << 53
+"""A float holds every count up to this."""
+_KEPT = "rows"  # the name under which the journal keeps the own count; only a training tells it
+
+
+class RowCount(Message, reveals=Reveals.PROFILE):
+    """The sender's number of rows, and the mean of the rows around it; 0 if it has no such mean."""
+
+    rows: int
+    around: float
+
+    def __post_init__(self) -> None:
+        if not (0 < self.rows <= MOST_ROWS and 0 <= self.around <= MOST_ROWS):
+            raise ImpossibleValue(f"a site cannot have {self.rows} rows, with a mean of {self.around} around it")
+
+
+class RowCounts:
+    """The role that exchanges numbers of rows with the neighbours."""
+
+    def __init__(self, context: SeatContext, neighbors: Callable[[], Collection[int]], *, in_step: bool) -> None:
+        """`neighbors` gives the seats of the present neighbours. `in_step`: the node mixes all of them in a round."""
+        kept = None if context.journal is None else context.journal.kept(_KEPT)
+        self.rows = max(1, len(context.learner.training_shard)) if kept is None else int(kept["rows"])
+        """Of this node, as its last training has counted them."""
+        self._durable = RoundStore(context.journal)
+        self._neighbors = neighbors
+        self._is_counted = kept is not None
+        self._heard: dict[int, RowCount] = {}  # by seat
+        self._told: dict[int, tuple[Connection, RowCount]] = {}  # by seat
+        self._fixed_row: dict[int, float] = {}
+        if in_step and context.topology.period == 1 and not context.least:
+            self._fixed_row = topology_weights(context.topology.at(0), context.seat)
+
+    def of(self, seat: int) -> int:
+        """The rows of a seat. One that has not told them counts as much as this node."""
+        return self._heard[seat].rows if seat in self._heard else self.rows
+
+    def weighted(self, row: Mapping[int, float]) -> dict[int, float]:
+        """The mixing weights of the neighbours, by seat, from those that they would have with equal rows."""
+        own = self._own_count()
+        found = {}
+        for seat, weight in row.items():
+            theirs = self._heard.get(seat) or RowCount(self.rows, 0.0)
+            larger = max(own.rows, theirs.rows)
+            found[seat] = weight * theirs.rows / max(own.around or larger, theirs.around or larger)
+        return found
+
+    async def count(self, node: Node, rows: int) -> None:
+        """Take the rows of a training, and tell the neighbours that do not know them."""
+        rows = min(max(1, rows), MOST_ROWS)
+        if rows != self.rows or not self._is_counted:
+            self.rows, self._is_counted = rows, True
+            await self._durable.keep(node, _KEPT, {"rows": rows})
+        await self._tell(node)
+
+    async def settle(self, node: Node, is_awaited: Callable[[int], bool]) -> None:
+        """Wait for the rows of the awaited neighbours, and tell their mean. Both ends of a link then weigh alike."""
+        while True:
+            looked = node.changes
+            await self._tell(node)
+            if not any(is_awaited(seat) for seat in self._fixed_row if seat not in self._heard):
+                await self._tell(node)  # the last rows may have come while it was telling
+                return
+            await node.change(looked)
+
+    def _own_count(self) -> RowCount:
+        row = self._fixed_row
+        if not row or not row.keys() <= self._heard.keys():
+            return RowCount(self.rows, 0.0)
+        others = math.fsum(weight * self.of(seat) for seat, weight in row.items())
+        return RowCount(self.rows, min(max(0.0, own_weight(row)) * self.rows + others, float(MOST_ROWS)))
+
+    async def _tell(self, node: Node) -> None:
+        """Send the own count to each neighbour that does not have it over its present link."""
+        count, before = self._own_count(), self._told
+        self._told = {seat: (link, count) for seat, link in links(node, self._neighbors()).items()}
+        fresh = [link for seat, (link, _) in self._told.items() if before.get(seat) != (link, count)]
+        await node.tell_all([node.peer(link.link.remote) for link in fresh], count)
+
+    @RowCount.handler
+    async def row_count(self, message: RowCount, peer: Peer) -> None:
+        """Note a count. In an open course, its sender may become a neighbour only in a moment."""
+        node = peer.node
+        if peer.seat is None:
+            return
+        if peer.seat not in self._heard:
+            present = self._neighbors()
+            self._heard = {seat: each for seat, each in self._heard.items() if seat in present or node.hears(seat)}
+        self._heard[peer.seat] = message
+        node.notify_change()
+        if self._is_counted:  # the sender may have restarted, and waits for the answer
+            await self._tell(node)

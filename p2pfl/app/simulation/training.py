@@ -85,6 +85,9 @@ class SimulatedTraining:
             return variants.general.variety.shared.put(self._setup.model.initial, mean)
         if self._setup.parts:
             return torch.cat(held)
+        if self._setup.config.shape.settings.gossips_by_rows:
+            rows = torch.tensor([len(self._setup.shards[seat]) for seat in by_seat], dtype=held[0].dtype)
+            return held[0] + (rows / rows.sum()) @ (torch.stack(held) - held[0])
         if self._setup.config.shape.settings.finish == "agree":  # equal numbers stay exactly equal
             return held[0] + (torch.stack(held) - held[0]).mean(0)
         return held[0] if self._setup.has_server else torch.stack(held).mean(0)

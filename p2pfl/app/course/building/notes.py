@@ -76,5 +76,6 @@ def data_notes(setup: Setup) -> list[str]:
 def notes_on_data(setup: Setup) -> list[str]:
     """The `data_notes` of a course that trains."""
     from p2pfl.app.course.building.model_notes import example_notes  # noqa: PLC0415 - loads torch
+    from p2pfl.app.course.building.site_sizes import objective_notes  # noqa: PLC0415 - the same
 
-    return example_notes(setup, setup.record)
+    return [*example_notes(setup, setup.record), *objective_notes(setup)]

@@ -1,0 +1,151 @@
+"""With course.weights = "examples", gossip among unequal sites aims at the fit of the pooled rows."""
+
+import logging
+
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl.app.course.config import to_mapping
+from p2pfl.app.site.disclosures import barred
+from p2pfl.app.site.terms import Terms
+from p2pfl.errors import ConfigError, ImpossibleValue
+from p2pfl.privacy.policy import Policy
+from p2pfl.rounds.gossip.row_counts import RowCount
+from p2pfl.wire.reveals import Reveals
+
+SIZES = (300, 20, 10, 100, 10, 20)
+SLOPES = (1.0, -1.0, -1.0, 0.5, -1.0, -1.0)
+POOLED = sum(size * slope for size, slope in zip(SIZES, SLOPES, strict=True)) / sum(SIZES)  # 0.63; unweighted -0.42
+BY_ROWS = {"course.weights": "examples"}
+
+
+def rows(count, slope):
+    x = torch.tensor([1.0, -1.0]).repeat(count // 2).view(-1, 1)
+    return x, slope * x
+
+
+def line():
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    return model
+
+
+def arguments(settings, sizes=SIZES, rounds=30):
+    data = {seat: (*rows(size, SLOPES[seat]), *rows(4, SLOPES[seat])) for seat, size in enumerate(sizes)}
+    usual = {"data.task": "regression", "data.standardise": False, "partition.scheme": "own", "topology.n": 6}
+    usual |= {"train.batch_size": 300, "train.lr": 0.1, "course.evaluate": "none"}
+    return {"model": line(), "data": data, "rounds": rounds, "settings": usual | settings}
+
+
+def trained(name, settings, **more):
+    return p2pfl.simulate(algorithm=name, **arguments(BY_ROWS | settings, **more))
+
+
+def slopes(outcome):
+    return [outcome.module(seat=seat).weight.item() for seat in range(6)]
+
+
+def test_on_a_full_graph_every_node_has_the_model_of_a_server():
+    served = trained("fedavg", {"course.server_trains": True}, rounds=3).params.item()
+    assert slopes(trained("dpsgd", {"topology.family": "full"}, rounds=3)) == pytest.approx([served] * 6, abs=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("dpsgd", {}),
+        ("dpsgd", {"topology.family": "random-matching"}),
+        ("dpsgd", {"topology.family": "star", "course.signed": True}),
+        ("dpsgd", {"topology.open": True, "topology.least": 6}),
+        ("choco", {}),
+        ("deepsqueeze", {}),
+        ("powergossip", {}),
+        ("plexus", {"course.sample": 6}),
+        ("teleportation", {"course.sample": 6, "course.degree": 6}),
+    ],
+)
+def test_the_weighted_mean_of_all_models_descends_on_the_pooled_rows(name, settings):
+    """All losses have the same curvature, so that mean is where gradient descent is, however the nodes differ."""
+    expected = POOLED * (1 - 0.8**6)
+    assert trained(name, settings, rounds=6).params.item() == pytest.approx(expected, abs=1e-5)
+    agreed = slopes(trained(name, settings | {"course.finish": "agree"}, rounds=6))
+    assert agreed == pytest.approx([expected] * 6, abs=1e-5)
+
+
+@pytest.mark.parametrize("name", ["d2", "gradtrack", "led"])
+def test_every_node_of_an_exact_method_reaches_the_pooled_fit(name):
+    assert slopes(trained(name, {"topology.family": "star"}, rounds=50)) == pytest.approx([POOLED] * 6, abs=0.01)
+
+
+@pytest.mark.parametrize("name", ["adpsgd", "swift", "epidemic", "gossip-diloco"])
+def test_other_methods_come_near_the_pooled_fit(name):
+    assert trained(name, {}).params.item() == pytest.approx(POOLED, abs=0.25)
+
+
+def test_sites_of_one_size_keep_their_weights():
+    weighted, plain = (trained("dpsgd", {"course.weights": each}, sizes=[20] * 6) for each in ("examples", "equal"))
+    assert slopes(weighted) == pytest.approx(slopes(plain), abs=1e-6)
+
+
+def test_a_ring_goes_on_without_a_site_that_never_tells_its_rows(tmp_path):
+    trace = tmp_path / "away.csv"
+    trace.write_text("seat,seconds,online\n4,0,0\n4,200,1\n")
+    outcome = trained("dpsgd", {"availability.trace": str(trace)})
+    assert all(-1 <= slope <= 1 for slope in slopes(outcome))
+    assert outcome.params.item() == pytest.approx(POOLED, abs=0.05)
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("dpsgd", {"course.robust.rule": "median", "topology.family": "full"}),
+        ("dpsgd", {"course.privacy": "secagg-hood", "topology.family": "full"}),
+        ("dpsgd", {"privacy.mode": "ldp", "privacy.noise_multiplier": 1.0, "privacy.unit": "node"}),
+        ("dpsgd", {"topology.family": "exponential"}),
+        ("d2", {"course.lazy": False, "topology.family": "full"}),
+        ("gossip-diloco", {"course.fragments": 2}),
+        *((name, {}) for name in ("relaysgd", "pushsum", "gossip-learning", "pens")),
+    ],
+)
+def test_a_course_that_cannot_weigh_by_rows_says_so(name, settings):
+    with pytest.raises(ConfigError, match=r"course\.weights"):
+        trained(name, settings)
+
+
+@pytest.mark.parametrize(("count", "around"), [(0, 1.0), (5, -1.0), (5, float("nan")), (1 << 60, 1.0)])
+def test_an_impossible_count_is_refused(count, around):
+    with pytest.raises(ImpossibleValue):
+        RowCount(count, around)
+
+
+@pytest.mark.parametrize(("weights", "is_barred"), [("equal", True), ("examples", False)])
+def test_a_host_tells_its_rows_only_if_the_terms_say_so(weights, is_barred):
+    config = p2pfl.from_mapping({"course": {"name": "dpsgd", "weights": weights}})
+    assert (Reveals.PROFILE in barred(Policy(), Terms(to_mapping(config)))) is is_barred
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "sizes", "noted", "advised"),
+    [
+        ("dpsgd", {}, SIZES, True, True),
+        ("pushsum", {}, SIZES, True, False),
+        ("dpsgd", BY_ROWS, SIZES, False, False),
+        ("dpsgd", {}, (20, 30, 20, 40, 20, 30), False, False),
+        ("fedavg", {"course.server_trains": True}, SIZES, False, False),
+        ("fedavg", {"course.server_trains": True, "course.weights": "equal"}, SIZES, False, False),
+    ],
+)
+def test_a_note_names_the_objective_where_sizes_differ_much(name, settings, sizes, noted, advised, caplog):
+    with caplog.at_level(logging.WARNING, "p2pfl"):
+        p2pfl.simulate(algorithm=name, **arguments(settings, sizes, rounds=1))
+    assert ("10 to 300 rows" in caplog.text, 'course.weights = "examples"' in caplog.text) == (noted, advised)
+
+
+def test_a_sweep_gives_gossip_the_objective_of_the_server(caplog):
+    with caplog.at_level(logging.WARNING, "p2pfl"):
+        found = p2pfl.sweep(algorithms=["fedavg", "dpsgd", "pushsum"], seeds=[0], **arguments({}, rounds=6)).outcomes
+    assert found["dpsgd"][0].params.item() == pytest.approx(found["fedavg"][0].params.item(), abs=1e-5)
+    assert "sets course.weights = examples for dpsgd" in caplog.text
+    assert "pushsum does not weigh them by their rows" in caplog.text

@@ -20,6 +20,7 @@ StrategyT = TypeVar("StrategyT")
 class Layer(IntEnum):
     """The layers, from the algorithm to the wire."""
 
+    RUNNING_STATISTICS = 0  # the other layers leave them as they are
     SERVER_OPTIMIZER = 1  # steps towards the algorithm's next model
     FINE_TUNING = 2
     SHARED_SELECTION = 3  # before the clipping, which then bounds all that is sent

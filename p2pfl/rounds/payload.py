@@ -79,6 +79,10 @@ class Payload:
         found._tensor_names = names
         return found
 
+    def has_tensor(self, name: str) -> bool:
+        """Whether `of_tensors` has named this tensor of the model, or was not called."""
+        return self._tensor_names is None or name in self._tensor_names
+
     def laid_out(self, spans: tuple[TensorSpan, ...]) -> Self:
         """A copy with these `spans`."""
         found = copy(self)
@@ -95,7 +99,7 @@ class Payload:
         tensors = [
             (TensorSpan.of(entry.shape, is_statistic=number >= layout.trainable), number < layout.trainable)
             for number, entry in enumerate(layout.entries)
-            if self._tensor_names is None or entry.name in self._tensor_names
+            if self.has_tensor(entry.name)
         ]
         for spans in ([span for span, _ in tensors], [span for span, is_trained in tensors if is_trained]):
             length = sum(span.size for span in spans)

@@ -52,6 +52,7 @@ class Balance:
     """Checks all nodes of a run, through all its simulated worlds."""
 
     def __init__(self, schedule: Schedule, numel: int, told: Observer) -> None:
+        """`numel`: the number of trained parameters. The running statistics after them need not keep their sum."""
         self.moved = 0.0
         """The change of the mean of all models by averaging, in the checked rounds, relative to the size of the
         models."""
@@ -66,6 +67,7 @@ class Balance:
         self._seconds = 0.0  # of the last event
         self._in_rounds = False  # whether all nodes average once between two trainings
         self._probe = torch.randn(min(numel, _LOOKED_AT), generator=torch.Generator().manual_seed(0))
+        self._probed = slice(numel - len(self._probe), numel)
         self._largest = 0.0  # norm of any model so far: rounding errors are relative to it
         self._roles: dict[int, Sequence[object]] = {}  # of this world, by seat
         self._rounds: defaultdict[int, _Round] = defaultdict(_Round)  # unfinished rounds; without common rounds, only 0
@@ -153,7 +155,7 @@ class Balance:
 
     def _weigh(self, vectors: Sequence[Tensor]) -> Tensor:
         """Compute the number that represents each vector, with shape (vectors,)."""
-        table = torch.stack([vector[-len(self._probe) :] for vector in vectors])
+        table = torch.stack([vector[self._probed] for vector in vectors])
         self._largest = max(self._largest, float(torch.linalg.vector_norm(table, dim=1).max()))
         return (table @ self._probe).double()
 

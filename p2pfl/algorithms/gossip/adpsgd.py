@@ -33,6 +33,7 @@ from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
 from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.learner import seed_of
+from p2pfl.rounds.running_statistics import with_statistics
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -82,7 +83,8 @@ class AdpsgdNode(AsyncGossip):
         fitted = await self._training.fit(node, self._learner, before, round)
         if fitted is not None:
             # keep what neighbours have changed during the training
-            await self._move(lambda now: now + (fitted.params - before))
+            layout, trained = self._learner.model.layout, fitted.params
+            await self._move(lambda now: with_statistics(layout, now + (trained - before), trained))
         distance = await self._average(node, round)
         if not await self._repeats(node, round):
             await self._end_round(node, round, fitted, distance, 2)
@@ -111,7 +113,8 @@ class AdpsgdNode(AsyncGossip):
         except (LinkError, RemoteError, RemoteProtocolError, TimeoutError) as error:
             node.emit(UpdateMissing.because(round + 1, peer.name, error))
             return None
-        await self._move(lambda now: now + (towards - sent) * self._share(peer))
+        layout = self._learner.model.layout
+        await self._move(lambda now: now + (towards - with_statistics(layout, sent, now)) * self._share(peer))
         self.exchanges += 1
         due = self._settings.is_due(self._learner.seat, round)
         return await offload(len(sent), consensus_distance, sent, [theirs]) if due else None
@@ -137,9 +140,18 @@ class AdpsgdNode(AsyncGossip):
             self.params = await offload(len(before), change, before)
         return before
 
+    def _count_request(self, seat: int) -> None:
+        """Estimate a neighbour's rounds, in each of which it asks one of about as many neighbours as we have.
+
+        Only half of them count, so that chance does not end the wait for a lost neighbour too early.
+        """
+        rounds = self._pace.run_by(seat) + max(1, len(self._neighbors) // 2)
+        if rounds < self._stop:
+            self._pace.note_run(seat, rounds)
+
     @Swap.handler
     async def swap(self, request: Swap, peer: Peer) -> Swapped:
-        self._neighbor(peer)
+        self._count_request(self._neighbor(peer))
         theirs = await self._judged(peer, self.params, await self._learner.decoded(request.params))
         mine = await self._move(lambda now: now + (theirs - now) * self._share(peer))
         return Swapped(await self._learner.encoded(mine))

@@ -211,7 +211,11 @@ class PushSumNode(OwnPace):
         if fitted is None:
             return None
         step = fitted.params - before
-        self.purse.move(step if self._settings.pace == "rounds" else step * min(1.0, self.purse.weight))
+        if self._settings.pace != "rounds":
+            step *= min(1.0, self.purse.weight)
+        count = self._learner.model.layout.trainable_numel  # running statistics take no step: the trained ones count
+        step[count:] = fitted.params[count:] * self.purse.weight - self.purse.value[count:]
+        self.purse.move(step)
         return fitted
 
     async def _give(self, node: Node, group: asyncio.TaskGroup, round: int, receivers: Collection[int]) -> None:

@@ -41,6 +41,7 @@ from p2pfl.rounds.gossip.robust import check_robust_gossip
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.running_statistics import with_statistics
 from p2pfl.rounds.staleness import Discount, Staleness
 from p2pfl.topology.weights import own_weight, topology_weights
 
@@ -108,9 +109,11 @@ class SwiftNode(AsyncGossip):
         letters = {seat: self._mail[seat] for seat in there}
         passed = await self._screened(node, before, {seat: letter.params for seat, letter in letters.items()})
         letters = {seat: letters[seat]._replace(params=model) for seat, model in passed.items()}
-        averaged = await offload(len(before), self._average, before, self._rounds_run, letters)
+        trained = before if fitted is None else fitted.params
+        start = await offload(len(before), with_statistics, self._learner.model.layout, before, trained)
+        averaged = await offload(len(before), self._average, start, self._rounds_run, letters)
         if fitted is not None:
-            await offload(len(before), lambda: averaged.add_(fitted.params).sub_(before))
+            await offload(len(before), lambda: averaged.add_(trained).sub_(start))
         self.params = averaged
         await self._close(node, round, fitted, before, [letter.params for letter in letters.values()])
 

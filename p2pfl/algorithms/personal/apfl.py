@@ -31,6 +31,7 @@ from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import BY_BATCH, by_batch, step_on_a_batch
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.running_statistics import with_statistics
 from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
@@ -71,11 +72,11 @@ class ApflClient(Training):
         losses: list[Tensor] = []
         sizes: list[int] = []
         for number, batch in enumerate(by_batch(learner, round)):
-            mixed = torch.lerp(copy, own, alpha)
+            mixed = _mixture(learner, copy, own, alpha)
             found = await batch.fit(copy, round, train=self._train, use=f"batch {number}")
             stepped = await batch.fit(mixed, round, train=self._train, use=f"personal batch {number}")
             step = mixed - stepped.params  # lr gradient(m)
-            own_after = torch.sub(own, step, alpha=alpha)
+            own_after = with_statistics(learner.model.layout, torch.sub(own, step, alpha=alpha), stepped.params)
             if self._adapt is True or (self._adapt == "round" and number == 0):
                 slope = torch.dot(step[: self._size], (own - copy)[: self._size])
                 alpha = min(max(alpha - float(slope), 0.0), 1.0)
@@ -86,7 +87,7 @@ class ApflClient(Training):
         return Trained(copy, len(learner.training_shard), mean_loss(losses, sizes))
 
     async def personal(self, learner: Learner, served: Tensor) -> Tensor:
-        return served if self._own is None else torch.lerp(served, self._own, self._alpha)
+        return served if self._own is None else _mixture(learner, served, self._own, self._alpha)
 
     def state(self) -> RoleState:
         return {} if self._own is None else {"own": self._own, "alpha": self._alpha}
@@ -94,6 +95,14 @@ class ApflClient(Training):
     def resume(self, state: RoleState) -> None:
         if "own" in state:
             self._own, self._alpha = as_tensor(state["own"]), float(state["alpha"])
+
+
+def _mixture(learner: Learner, common: Tensor, own: Tensor, alpha: float) -> Tensor:
+    """The mixed model. Its running statistics stay local, in `own`, unless it is the common model."""
+    mixed = torch.lerp(common, own, alpha)
+    if not alpha:
+        return mixed
+    return with_statistics(learner.model.layout, mixed, own)
 
 
 def _apfl(learner: Learner, settings: ApflSettings) -> Strategy:

@@ -190,12 +190,12 @@ class StagedTraining(Partial):
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         params, summaries = received.tensor_split((self._shared.numel,))
         found = await learner.fit(self._whole(learner, params), round, task=self._task(learner, summaries, round))
-        parts = [self._shared.take(found.params)]
+        summary: list[Tensor] = []
         if self._texts is not None:
             job = CallJob(partial(_summaries, found.params, learner.model, self._texts), len(self._texts) // 3)
-            parts.append(await learner.compute.run(job))
-        self._kept = self._private.take(found.params)
-        return Trained(torch.cat(parts), found.num_examples, found.loss)
+            summary.append(await learner.compute.run(job))
+        shared = self._keep(learner, found.params, params)
+        return Trained(torch.cat((shared, *summary)), found.num_examples, found.loss)
 
     def _task(self, learner: Learner, summaries: Tensor, round: int) -> Task | None:
         """The task of a round; None: the model's own."""

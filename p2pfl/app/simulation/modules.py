@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.model_inputs import WHOLE
 from p2pfl.app.inference.tokenizer_batches import with_tokenizer_padding
-from p2pfl.app.inference.trained_model import inputs_of, trains_in_part, with_scaling
+from p2pfl.app.inference.trained_model import has_only_personal_models, inputs_of, trains_in_part, with_scaling
 from p2pfl.compute.modes import default_modes
 from p2pfl.errors import require
 from p2pfl.learn.params import attach
@@ -28,6 +28,7 @@ class ModuleMaker:
         views = {name: setup.at(None if name == WHOLE else int(name)) for name in self._inputs}
         self._models = {name: (each.model, each.config.data) for name, each in views.items()}
         self._in_part = trains_in_part(setup.config) or (setup.variants is not None and not setup.has_server)
+        self._is_personal = has_only_personal_models(setup.config)
 
     @default_modes()
     def module(self, params: Tensor, own: Mapping[int, Tensor], seat: int | None) -> nn.Module:
@@ -35,6 +36,8 @@ class ModuleMaker:
         require(seat is None or seat in own or seat in self._seats, f"seat is {seat!r}; give 0 to {self._seats[-1]}")
         mend = f"choose a client's, as in module(seat={min(own, default=1)})"
         require(seat in own or not self._in_part, f"the common model is trained only in part; {mend}")
+        choose = "each node has a personal model, and there is no common one; choose one, as in module(seat=0)"
+        require(seat is not None or not self._is_personal, choose)
         name = str(seat) if str(seat) in self._models else WHOLE
         model, data = self._models[name]
         module, flat = model.copy().module, params if seat is None else own.get(seat, params)

@@ -101,8 +101,7 @@ class SimulatedTraining:
         losses = LossHistory()
         losses.add(done.metrics for done in rounds)
         models: dict[int | None, Tensor] = {None: params}
-        if self.soundness.is_personal:
-            models |= {seat: each for seat, each in own.items() if seat in self._setup.shards}
+        models |= {seat: each for seat, each in own.items() if seat in self._setup.shards}
         found = run_virtual(self.soundness.examine(models, losses, self._compute))
         if found is None:
             return FinalModels(params, own)
@@ -137,7 +136,7 @@ def _balance(setup: Setup, told: Observer, before: RunTotals) -> Balance | None:
         return None  # without common rounds, senders do not keep their rounding errors
     from p2pfl.sim.balance import Balance  # noqa: PLC0415 - loads courses of gossip
 
-    balance = Balance(setup.topology, setup.model.layout.numel, told)
+    balance = Balance(setup.topology, setup.model.layout.trainable_numel, told)
     if settings.pace == "free":
         balance.excuse = "with course.pace = free nodes add less than they have learned"
     elif before.missing:  # D² and other algorithms carry the gap into later rounds

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.build import Setup
+from p2pfl.app.inference.trained_model import has_only_personal_models
 from p2pfl.app.runs.divergence import LOSSES, LossHistory, TrainingWatch, explosion, failure_sentence
 from p2pfl.compute.around import Watched
 from p2pfl.compute.job import Compute, EvaluateJob, FitJob, Job
@@ -34,10 +35,10 @@ log = logging.getLogger("p2pfl.app")
 _PROBED = 1024  # the last weights, which are compared first
 _BATCHES = 4  # a model is broken if it fails on so many, so that one extreme row does not condemn it
 _MAX_ROWS = 32  # of a batch
-_MAX_MODELS = 100  # that are examined, if each seat has its own
+_MAX_MODELS = 100  # of seats that are run on rows; of further ones, only the numbers are examined
 
 Models = Mapping[int | None, Tensor]
-"""Personal models by seat. The key None has the common model or, on a host, the only one."""
+"""The models of single seats, by seat. The key None has the common model or, on a host, the only one."""
 
 
 class Divergence(NamedTuple):
@@ -56,7 +57,8 @@ class Soundness:
         self._seat = seat
         self._shape = setup.config.shape
         self.watch = self._new_watch(seat)
-        self.is_personal = seat is None and (self._shape.has_personal_models or setup.variants is not None)
+        is_personal = self._shape.has_personal_models or has_only_personal_models(setup.config)
+        self.is_personal = seat is None and (is_personal or setup.variants is not None)
         """Whether the result is a model for each seat."""
         self._personal: dict[int, TrainingWatch] = {}
         self._has_warned = False  # of an update that is zero
@@ -78,13 +80,13 @@ class Soundness:
             return None
         owners: Sequence[int | None] = [*models]
         if self.is_personal:  # the common model may be trained only in part
-            owners = [owner for owner in owners if owner is not None][:_MAX_MODELS]
+            owners = [owner for owner in owners if owner is not None]
         evidence = ""
-        for owner in owners:
-            if flaw := await self._flaw(owner, models[owner], compute):
+        for number, owner in enumerate(owners):
+            if flaw := await self._flaw(owner, models[owner], compute, on_rows=number < _MAX_MODELS):
                 evidence = flaw if owner is None else f"at seat {owner}, {flaw}"
                 break
-        is_tested = any(map(self._batches, owners))
+        is_tested = any(map(self._batches, owners[:_MAX_MODELS]))
         evidence = evidence or self.watch.broken_loss() or losses.growth(self._shape, reported=not is_tested)
         if evidence:
             return await self._rolled_back(evidence, models, compute)
@@ -149,15 +151,20 @@ class Soundness:
                 watch.offer(job.round, job.params.numpy(), loss)
 
     def _watch_of(self, owner: int | None) -> TrainingWatch:
-        return self.watch if owner is None else self._personal.get(owner) or self._new_watch(owner)
+        if owner is None or not self.is_personal:
+            return self.watch
+        return self._personal.get(owner) or self._new_watch(owner)
 
     async def _rolled_back(self, evidence: str, models: Models, compute: Compute) -> Divergence:
-        """Replace each model by the last sound one, or else by the first."""
+        """Replace each model by the last sound one, or else by the first. Without personal models, all get one."""
         if self._setup.parts:  # the parts of a vertical model only fit together if they are of one round
             return Divergence(self._sentence(evidence), models)
         kept: dict[int | None, Tensor] = {}
         rounds = []
-        for owner in models:
+        owners: Sequence[int | None] = [None]
+        if self.is_personal:
+            owners = [*models]
+        for owner in owners:
             sound = self._watch_of(owner).sound
             params = None if sound is None else torch.from_numpy(sound.params)
             if sound is None or params is None or await self._flaw(owner, params, compute):
@@ -170,12 +177,14 @@ class Soundness:
     def _seat_of(self, owner: int | None) -> int | None:
         return self._seat if owner is None else owner
 
-    async def _flaw(self, owner: int | None, params: Tensor, compute: Compute) -> str:
+    async def _flaw(self, owner: int | None, params: Tensor, compute: Compute, *, on_rows: bool = True) -> str:
         """Words for what is wrong with a model; empty if it works on some rows."""
         if self._setup.parts:
             return "" if bool(params.isfinite().all()) else "the model has NaN or infinite numbers"
         if flaw := await offload(len(params), self._watch_of(owner).flaw, params.numpy()):
             return flaw
+        if not on_rows:
+            return ""
         flaw = ""
         for rows in self._batches(owner):
             flaw = await self._flaw_on(rows, owner, params, compute)

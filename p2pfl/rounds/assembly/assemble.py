@@ -32,6 +32,7 @@ from p2pfl.rounds.server.wrappers.compressed import compressed
 from p2pfl.rounds.server.wrappers.finetuned import tuned
 from p2pfl.rounds.server.wrappers.optimized import optimized
 from p2pfl.rounds.server.wrappers.selected import selected
+from p2pfl.rounds.server.wrappers.statistics import averaging_statistics
 from p2pfl.topology.graph import Topology
 
 __all__ = ["WRAPPERS", "check_robust", "clients_of", "other_roles", "server_algorithm", "sleepers_of", "star_needed"]
@@ -99,6 +100,7 @@ def _noised(plain: Strategy, context: SeatContext) -> Strategy:
 
 
 WRAPPERS: dict[Layer, Callable[[Strategy, SeatContext], Strategy]] = {
+    Layer.RUNNING_STATISTICS: averaging_statistics,
     Layer.SERVER_OPTIMIZER: optimized,
     Layer.FINE_TUNING: lambda strategy, context: tuned(strategy, context.learner, context.settings),
     Layer.SHARED_SELECTION: _selected,

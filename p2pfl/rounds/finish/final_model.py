@@ -49,18 +49,31 @@ class FinalModel:
         params = gossip.kept if isinstance(gossip, Stepping) else gossip.params
         if self.agreeing is not None:
             rows = 0 if gossip.row_counts is None else gossip.row_counts.rows
-            agreed = await self.agreeing.agree(node, self._shared.take(params), self._loss, rows)
-            params = self._shared.put(params, agreed)
+            agreed = await self.agreeing.agree(node, self._sent(params), self._loss, rows)
+            params = self._whole(params, agreed)
         personal, last = gossip.personal if isinstance(gossip, Stepping) else None, settings.rounds - 1
         self._final = await settings.finetuned(self._learner.at(last), params if personal is None else personal)
         node.emit(FinalModelMeasured(await settings.measure(self._learner, params, last, None, None, personal)))
+
+    def _sent(self, params: Tensor) -> Tensor:
+        """The part of a model that nodes agree on."""
+        if isinstance(self._gossip, Stepping):
+            params = self._gossip.statistics.hidden(params)
+        return self._shared.take(params)
+
+    def _whole(self, params: Tensor, shared: Tensor) -> Tensor:
+        """Our model with these shared tensors. It keeps the running statistics that stay local."""
+        whole = self._shared.put(params, shared)
+        if isinstance(self._gossip, Stepping):
+            return self._gossip.statistics.restored(whole, params)
+        return whole
 
     async def _loss(self, shared: Tensor) -> float:
         """The loss of a model with these shared tensors on the examples that this node trains on; NaN if unknown."""
         if not self._reads_examples:  # with DP-SGD, only training may read them
             return math.nan
         learner = self._learner.at(self._settings.rounds - 1)
-        metrics = await learner.figures(self._shared.put(self._gossip.params, shared), learner.training_shard)
+        metrics = await learner.figures(self._whole(self._gossip.params, shared), learner.training_shard)
         return metrics.get("loss", math.nan)
 
 

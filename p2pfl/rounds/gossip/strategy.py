@@ -7,6 +7,7 @@ The roles `Stepping` and `Mixer` are the same for all these algorithms. In each 
     mixed   = own weight * shared + the sum over j of w_ij * what j has given
     params  = steps.take(params, trained, mixed, heard)
 
+Running statistics are only averaged, whatever `give` and `take` do; see rounds/running_statistics.py.
 A strategy can have a state. It is committed with the round, and survives a restart.
 """
 
@@ -33,6 +34,7 @@ from p2pfl.rounds.gossip.node import Gossiping, consensus_distance, neighborhood
 from p2pfl.rounds.gossip.settings import GossipSettings, MixingSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.running_statistics import GossipStatistics
 from p2pfl.rounds.server.server import Best
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import diagnosed
@@ -171,6 +173,7 @@ class Stepping(Gossiping, ABC):
         super().__init__(learner, settings, neighborhood(schedule, learner.seat), stop, journal)
         self._schedule = schedule
         self._steps = steps
+        self.statistics = GossipStatistics(learner.model, steps.parts, is_mean=steps.averages and not steps.apart)
         # for the last graph, which is often used again
         self._row: tuple[Topology | None, dict[int, float]] = (None, {})
         self._node: Node | None = None
@@ -220,19 +223,20 @@ class Stepping(Gossiping, ABC):
         self._steps.resume(state)
 
     def _public(self) -> Tensor:
-        return self._steps.public(self.params)
+        return self._steps.public(self.statistics.hidden(self.params))
 
     async def _run_round(self, node: Node, round: int) -> None:
         node.emit(RoundStarted(round + 1, 1))
         steps, before = self._steps, self.params
         fitted = await self._training.attempt(node, round, steps.fit(self._learner, before, round))
         trained = before if fitted is None else fitted.params
-        shared = await offload(len(before), steps.give, before, trained)
+        given = await offload(len(before), steps.give, before, trained)
+        shared = await offload(len(given), self.statistics.into, given, trained)
         mix = self._rounded_mixture if steps.parts.halved and steps.averages else self._mixture
         mixture = await mix(node, round, shared)
         heard, expected = mixture.heard, len(self._graph(round).senders(self._learner.seat))
         self._lone += mixture.members == 1 and bool(expected or self._overlay)
-        self.params = await offload(len(shared), steps.take, before, trained, mixture.params, heard)
+        self.params = await offload(len(shared), self._next_model, before, trained, given, mixture)
         due = self._settings.is_due(self._learner.seat, round)
         distance = await offload(len(shared), steps.distance, shared, heard) if due else None
         metrics = await self._settings.measure(self._learner, self.params, round, fitted, distance, self.personal)
@@ -246,6 +250,12 @@ class Stepping(Gossiping, ABC):
         node.emit(RoundEnded(round + 1, mixture.members, metrics))
         if self._stopped:
             node.emit(StoppedEarly(self._round))
+
+    def _next_model(self, before: Tensor, trained: Tensor, given: Tensor, mixture: MixedModel) -> Tensor:
+        """The strategy's next model, with the running statistics that their rule gives."""
+        mean = self.statistics.out_of(mixture.params, given)
+        taken = self._steps.take(before, trained, mixture.params, mixture.heard)
+        return self.statistics.settled(taken, trained, mean)
 
     def _steer(self, metrics: Mapping[str, float], *, due: bool, is_deserted: bool) -> None:
         """Note the best model, and stop if the goal is met, or if neighbours have ended and most models are missing."""
@@ -271,7 +281,8 @@ class Stepping(Gossiping, ABC):
         return self._schedule.union.senders(self._learner.seat)
 
     def _follow(self, lead: Lead) -> None:
-        self._round, self.params = lead.round, self._steps.adopt(self.params, lead.params)
+        self._round = lead.round
+        self.params = self.statistics.restored(self._steps.adopt(self.params, lead.params), self.params)
         self._steps.restart()
 
     def mixing_weights(self) -> dict[int, float]:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 from torch import Tensor
 
+from p2pfl.aggregators.ranked import Ranked
 from p2pfl.bounds import bounded
 from p2pfl.errors import P2pflError
 from p2pfl.node.events import RoundStarted
@@ -19,8 +21,9 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
 from p2pfl.offload import offload
-from p2pfl.rounds.messages import Train, Update
+from p2pfl.rounds.messages import MODEL, Train, Update
 from p2pfl.rounds.requirement import Requirement, only
+from p2pfl.rounds.running_statistics import SentStatistics
 from p2pfl.rounds.server.clients import LATE, Clients, Cohort
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
 from p2pfl.rounds.server.server import Server
@@ -159,13 +162,35 @@ class AtWork:
         return asking.failed[peer]
 
 
+class _StaleCollector(UpdateCollector):
+    """Collects differences to older models. Those of running statistics become differences to the newest model."""
+
+    def rebase(self, sent: SentStatistics, shifts: Mapping[int, Tensor]) -> None:
+        """`shifts`: by version, its statistics minus those of the newest model."""
+        self._sent = sent
+        self._shifts = shifts
+
+    async def _read(self, seat: int, update: Update) -> tuple[Tensor, str]:
+        vector, digest = await super()._read(seat, update)
+        change = vector[self._sent.place] + self._shifts[update.round]
+        return await offload(len(vector), self._sent.into_vector, vector, change), digest
+
+
 class AsyncServer(Server, ABC):
     """A server that makes the next version of the model while clients still train from earlier ones."""
 
     _settings: AsyncSettings
     _at_work: AtWork
 
+    @cached_property
+    def _statistics(self) -> SentStatistics | None:
+        """The place of the running statistics in the updates, if these are differences and have any."""
+        sent = SentStatistics(self._learner.model.layout, self._learner.parts)
+        is_whole = self._strategy.up.sizes[MODEL] == self._learner.model.layout.numel
+        return sent if sent and is_whole and self._strategy.relative else None
+
     async def lead(self, node: Node) -> str:
+        self._versions: dict[int, Tensor] = {}  # the running statistics of the models from which clients train
         async with asyncio.TaskGroup() as group:
             self._at_work = AtWork(node, self._clients, group)
             reason = await super().lead(node)
@@ -190,6 +215,8 @@ class AsyncServer(Server, ABC):
         if collected.mean is not None:
             share = await self._share(collected)
             step = await offload(len(self.params), self._step, collected.mean, collected.discount, share)
+            if (sent := self._statistics) is not None:
+                step = sent.into_model(step, self._versions[round] + collected.mean[sent.place])
             self.params = await offload(len(step), self._central.absorb, self.params, step, share, round)
         return collected
 
@@ -199,7 +226,7 @@ class AsyncServer(Server, ABC):
         pace, request = self._settings.pace, await self._ask(round)
         until = asyncio.get_running_loop().time() + pace.seconds
         reducer = reducer_of(self._clients, range(pace.goal), request)
-        collector = UpdateCollector(node, self._clients, reducer, round, self._diagnosis(request))
+        collector = self._collector(node, reducer, request)
         await self._ask_more(node, request, heard)
         node.emit(RoundStarted(round + 1, len(self._at_work)))
         while self._at_work and collector.reducer.count < pace.goal:
@@ -214,6 +241,18 @@ class AsyncServer(Server, ABC):
                 await self._ask_more(node, request, heard)
         ages = [age for age in heard.values() if age is not None]
         return await collector.collected(**({"staleness": sum(ages) / len(ages)} if ages else {}))
+
+    def _collector(self, node: Node, reducer: Ranked, request: Train) -> UpdateCollector:
+        round, diagnosis = request.round, self._diagnosis(request)
+        if self._statistics is None:
+            return UpdateCollector(node, self._clients, reducer, round, diagnosis)
+        newest = self._versions[round] = self._statistics.in_model.take(self.params)
+        oldest = round - self._settings.staleness_tolerance
+        self._versions = {version: each for version, each in self._versions.items() if version >= oldest}
+        shifts = {version: each - newest for version, each in self._versions.items()}
+        collector = _StaleCollector(node, self._clients, reducer, round, diagnosis)
+        collector.rebase(self._statistics, shifts)
+        return collector
 
     async def _ask_more(self, node: Node, request: Train, heard: _Heard) -> None:
         """Ask more clients, up to the allowed number, but none that has answered in this round.

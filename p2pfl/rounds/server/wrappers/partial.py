@@ -14,6 +14,7 @@ from p2pfl.learn.subset import Pieces
 from p2pfl.rounds.algorithm import RoleState, below, prefixed
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.running_statistics import local_statistics
 from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import (
     Averaging,
@@ -79,11 +80,15 @@ def _sharing(shared: Pieces, inner: Averaging) -> Sharing:
 
 
 class Partial(Training):
-    """Wraps a client's half, which trains whole models. The private part is kept between rounds."""
+    """Wraps a client's half, which trains whole models. The private part is kept between rounds.
+
+    So are the statistics of normalisation layers. In their place, the client sends back those that it has received.
+    """
 
     stateful = True
-    _remembered = ("_kept",)
+    _remembered = ("_kept", "_statistics")
     _kept: Tensor | None = None  # None before the first round: the initial values
+    _statistics: Tensor | None = None  # None: the received ones
 
     def __init__(self, shared: Pieces, private: Pieces, inner: Training) -> None:
         self._shared = shared
@@ -92,8 +97,7 @@ class Partial(Training):
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         trained = await self._inner.train(learner, self._whole(learner, received), round)
-        self._kept = self._private.take(trained.vector)
-        return trained._replace(vector=self._shared.take(trained.vector))
+        return trained._replace(vector=self._keep(learner, trained.vector, received))
 
     async def personal(self, learner: Learner, served: Tensor) -> Tensor:
         return await self._inner.personal(learner, await self._own(learner, served))
@@ -116,7 +120,19 @@ class Partial(Training):
     def _whole(self, learner: Learner, received: Tensor) -> Tensor:
         """Join the received part and the client's private part to a whole model."""
         start = learner.model.initial
-        return self._shared.put(start if self._kept is None else self._private.put(start, self._kept), received)
+        whole = self._shared.put(start if self._kept is None else self._private.put(start, self._kept), received)
+        if self._statistics is None:
+            return whole
+        return local_statistics(learner.model.layout, self._shared.names).put(whole, self._statistics)
+
+    def _keep(self, learner: Learner, trained: Tensor, received: Tensor) -> Tensor:
+        """Keep what stays of a trained model, and return the part to send."""
+        self._kept = self._private.take(trained)
+        local = local_statistics(learner.model.layout, self._shared.names)
+        if local.numel:
+            self._statistics = local.take(trained)
+            trained = local.put(trained, local.take(self._shared.put(trained, received)))
+        return self._shared.take(trained)
 
 
 def shared(

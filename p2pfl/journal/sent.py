@@ -24,7 +24,7 @@ def kind_of(body: Body) -> str:
     """Say in words what a message reveals. Empty for one that tells nothing of data."""
     if body.reveals is None:
         return f"message {body.tag}"
-    empty = body.reveals in (Reveals.MIXED_MODEL, Reveals.UPDATE) and not body.buffers
+    empty = body.reveals in (Reveals.MIXED_MODEL, Reveals.UPDATE) and not (body.buffers or body.is_own)
     return "" if empty or body.reveals in (Reveals.NOTHING, Reveals.NODE) else body.reveals.value
 
 

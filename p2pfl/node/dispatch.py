@@ -96,6 +96,7 @@ class Dispatch:
         self.expecting = False  # more roles will be added, so messages without a handler are no violation yet
         self.tap: MessageTap | None = None
         self.barred: Collection[Reveals | None] = ()  # kinds of messages that must not leave; None: undeclared ones
+        self.allows_own_types = False  # whether the program's own message types may leave, whatever they reveal
         # errors of which peers get only the kind, because their text may quote data or name files
         self.private: tuple[type[Exception], ...] = (ComputeError, JournalError, PrivacySpent)
         self.aborts: Callable[[Exception], bool] | None = None  # may end a simulation with the error of a handler
@@ -126,7 +127,7 @@ class Dispatch:
 
     def release(self, peer: str, body: Body) -> None:
         """Let a message leave this node. All messages pass here first. Raises MessageError for a barred one."""
-        if body.reveals in self.barred:
+        if body.reveals in self.barred and not (body.is_own and self.allows_own_types):
             what = "declares nothing that it reveals" if body.reveals is None else f"reveals {body.reveals.value!r}"
             raise MessageError(f"{body.tag} {what}, which the course and the policy of this site do not allow")
         if self.tap is not None:

@@ -33,6 +33,7 @@ from p2pfl.node.membership import MAX_CHARACTERS, Member, Membership
 from p2pfl.node.membership_gossip import Gossip
 from p2pfl.node.naming import known_address
 from p2pfl.node.own_addresses import OwnAddresses
+from p2pfl.node.own_roles import run_beside
 from p2pfl.node.peer import Peer, tell_all
 from p2pfl.node.peers import Peers
 from p2pfl.node.ports import Ports, address_tuple, check_addresses
@@ -84,6 +85,7 @@ class Node:
     guard: Guard | None = None  # an AccessGuard enters itself here
     caller: Caller | None = None  # a simulated world enters one here
     is_port_pending = False  # set while the web application on which it is mounted starts, and so accepts no link
+    _beside: tuple[Runs, ...] = ()  # see `add_beside`
     _identity: FolderIdentity | None = None  # unless it was given a transport
     _held: ExitStack | None = None  # the lock of that identity, or the entry in a simulated network
 
@@ -197,6 +199,14 @@ class Node:
         """
         self.dispatch.add(roles)
         self._roles.extend(roles)
+
+    def add_beside(self, *roles: object) -> None:
+        """Add roles as `add` does, but let `run` cancel their tasks when those of the other roles have ended.
+
+        They are not among `roles`. A LinkError or a RemoteError in such a task ends only that task, with a warning.
+        """
+        self.dispatch.add(roles)
+        self._beside += tuple(role for role in roles if isinstance(role, Runs))
 
     def remove(self, *roles: object) -> None:
         """Remove roles, so that their handlers get no further messages. Their own tasks go on."""
@@ -325,7 +335,8 @@ class Node:
             return
         runners = [cast("Runs", role) for role in self._roles if _runs(type(role))]  # type: ignore[arg-type]  # a class
         works = {f"run {type(role).__name__} {index}": role.run(self) for index, role in enumerate(runners)}
-        await self._role_tasks.run(works or {"serve": self._stopping.wait()})
+        beside = {f"run beside {index}": run_beside(role, self) for index, role in enumerate(self._beside)}
+        await self._role_tasks.run(works or {"serve": self._stopping.wait()}, beside)
 
     async def stop(self) -> None:
         """Let running handlers end, say goodbye to all peers, and close everything. Takes at most about 5 s.

@@ -18,7 +18,7 @@ import dataclasses
 import enum
 import functools
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -36,7 +36,7 @@ from p2pfl.wire.arrays import (
     named_arrays,
 )
 from p2pfl.wire.fields import WIRE_TYPES, has_arrays, is_fixed, is_recursive
-from p2pfl.wire.message import Message, reveals_of, task_in
+from p2pfl.wire.message import Message, is_own_type, reveals_of, task_in
 from p2pfl.wire.packet import Body, Incoming, Packet
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, describe, parse, schema_bytes
 
@@ -89,10 +89,13 @@ def encode(message: Message) -> Body:
         raise MessageError(f"{message.tag} is nested too deeply: {error}") from error
     reveals = reveals_of(type(message))
     task = task_in(type(message))
+    long: Sequence[int] = ()
     if bytes in map(type, buffers):
         long = [at for at, buffer in enumerate(buffers) if type(buffer) is bytes]
-        return Body(message.tag, json, tuple(map(memoryview, buffers)), long, reveals, task)
-    return Body(message.tag, json, tuple(buffers), (), reveals, task)  # type: ignore[arg-type]  # it has no bytes
+        buffers = [*map(memoryview, buffers)]
+    body = Body(message.tag, json, tuple(buffers), long, reveals, task)  # type: ignore[arg-type]  # it has no bytes
+    body.is_own = is_own_type(type(message))
+    return body
 
 
 def decode(kind: type[MessageT], incoming: Incoming) -> MessageT:

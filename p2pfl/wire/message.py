@@ -48,7 +48,7 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "Message", "ReplyTypes", "Request", "Statement", "Stream", "Vocabulary", "answer_of", "handled_by",
-    "handlers_of", "replies_to", "reveals_of", "statement", "task_in",
+    "handlers_of", "is_own_type", "replies_to", "reveals_of", "statement", "task_in",
 ]  # fmt: skip
 
 RoleT = TypeVar("RoleT")
@@ -75,6 +75,7 @@ class Message:
     tag: ClassVar[str]
     _reveals: ClassVar[Reveals | None] = None
     _task: ClassVar[str] = ""
+    _is_own: ClassVar[bool] = False
     _is_asked: ClassVar[Literal[False]]  # only for type checkers: see Statement
 
     def __init_subclass__(cls, *, tag: str | None = None, reveals: Reveals | None = None, task: str = "") -> None:
@@ -84,6 +85,7 @@ class Message:
         cls.tag = tag or cls.__name__
         cls._reveals = reveals  # not inherited, because a subclass may have more fields
         is_internal = cls.__module__.startswith("p2pfl.")  # its name would tell a user nothing
+        cls._is_own = not is_internal
         cls._task = task or ("answer" if is_internal else "")
         own = set(vars(cls))
         dataclass(frozen=True)(cls)
@@ -197,6 +199,11 @@ class Request(Message, Generic[ReplyT]):
 def reveals_of(kind: type[Message]) -> Reveals | None:
     """The declaration of a message type; None if it has none."""
     return kind._reveals
+
+
+def is_own_type(kind: type[Message]) -> bool:
+    """Whether a program has defined this message type, and not p2pfl."""
+    return kind._is_own
 
 
 def task_in(kind: type[Message]) -> str:

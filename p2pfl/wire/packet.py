@@ -33,7 +33,7 @@ class Incoming:
 class Body:
     """An encoded message. It can be sent to any number of peers."""
 
-    __slots__ = ("_content", "_tail", "buffers", "bulk", "json", "long", "reveals", "tag", "task")
+    __slots__ = ("_content", "_tail", "buffers", "bulk", "is_own", "json", "long", "reveals", "tag", "task")
 
     def __init__(
         self,
@@ -47,6 +47,7 @@ class Body:
         """`long`: as for Incoming. `reveals`, `task`: the declarations of its type, which are not sent."""
         self.reveals = reveals
         self.task = task
+        self.is_own = False  # whether a program has defined its type, and not p2pfl
         self.tag = tag
         self.json = json
         self.buffers = buffers
@@ -56,6 +57,12 @@ class Body:
         end = b",%b]" % orjson.dumps(long) if long else b"]"
         self._tail = b",%b,%b%b" % (orjson.dumps(tag), json, end)  # the same for every head
         self._content: Incoming | None = None
+
+    def reworded(self, tag: str, json: bytes) -> Body:
+        """A message that contains this one. It has the same buffers, and reveals the same."""
+        body = Body(tag, json, self.buffers, self.long, self.reveals)
+        body.is_own = self.is_own
+        return body
 
     def packet(self, kind: str, number: int) -> Packet:
         """Create a packet with the session's `kind` and id in its head."""

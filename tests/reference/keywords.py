@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
@@ -11,7 +12,7 @@ from tests.reference.fields import ROOT
 STUB = ROOT / "p2pfl" / "app" / "client" / "node_keywords.pyi"
 _HEAD = """\
 # `python -m tests.reference` writes this file from the fields of SiteOptions. `p2pfl client --help all` explains them.
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Literal, TypedDict
 
@@ -30,6 +31,8 @@ def _accepted(hint: Any) -> str:
         return f"Literal{list(inner)}".replace("'", '"')
     if origin is tuple:
         return f"{_accepted(inner[0])} | Sequence[{_accepted(inner[0])}]"
+    if origin is Callable:
+        return "Callable[[int], Sequence[object]]"
     if origin is not None:
         return " | ".join(map(_accepted, inner))
     return "str | Path" if hint is Path else hint.__name__.removesuffix("Type")

@@ -45,6 +45,7 @@ from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.state_entries import StateEntry
+from p2pfl.node.own_roles import SeatRoles, roles_at
 from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.rounds.secure_settings import plain_notes
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
@@ -85,6 +86,8 @@ class Script:
     file: Path | None = None
     nodes: int = 0
     """For both, see `script_course`."""
+    roles: SeatRoles | None = None
+    """See `p2pfl.join`."""
 
 
 class ArrayClient:
@@ -114,10 +117,13 @@ class ArrayClient:
         self._code = OwnCode(
             fit=fit, score=score, check=self._check_model, entered=self._enter, first=first, hooks=hooks, path=path
         )
+        if script is not None:
+            self._code = replace(self._code, roles=script.roles)
         self._process = NodeProcess(options, bar=False)  # the user's functions may print
         self.node, self._display = self._process.node, self._process.display
         self.node.announce_pauses()  # they may hold the GIL
         self._policy = PolicyCheck(self.node, options, self._display, self._process.board.sent)
+        self._policy.has_own_roles = self._code.roles is not None
         self._joiner = Joiner(self._policy)
 
     async def preview(self) -> None:
@@ -142,6 +148,7 @@ class ArrayClient:
                 if (ready := await self._conclude() or await self._join()) is None:
                     return await (await self._with_roles(left)).run(up.pop_all())
                 course, kept = ready.courier.course, ready.kept
+                node.add_beside(*roles_at(self._code.roles, kept.mark.seat))
                 held.enter_context(tracked(kept.folder.path, self._options.track, self._display.line))
                 trainer = self.trainer = self._trainer(course, kept)
                 self._display.line(f"seat {kept.mark.seat}")

@@ -22,7 +22,7 @@ __all__ = ["as_keywords", "process_options"]
 
 
 def process_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> SiteOptions:
-    """Convert the keywords, except `course`. `peers`: addresses, an invitation, or the path of a file with one.
+    """Convert the keywords, except `course` and `roles`. `peers`: addresses, an invitation, or a file with one.
 
     Raises ConfigError for an unknown name and for a value of the wrong type, IdentityError if an invitation cannot be
     stored.

@@ -1,10 +1,11 @@
 # `python -m tests.reference` writes this file from the fields of SiteOptions. `p2pfl client --help all` explains them.
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Literal, TypedDict
 
 class NodeKeywords(TypedDict, total=False):
     course: str | Path | None
+    roles: Callable[[int], Sequence[object]] | None
     require: Literal["secure-sum", "noise"] | None
     min_rows: int | None
     person: str

@@ -27,6 +27,7 @@ from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.link.address import parse_address
 from p2pfl.modules.launch import has_other_ranks
+from p2pfl.node.own_roles import check_seat_roles
 
 if TYPE_CHECKING:
     from torch import nn
@@ -63,11 +64,13 @@ def join(
     `options`: those of `p2pfl client`, such as `network_key="network.key"`. With `course="course.toml"` and `listen`,
     but no other peers, this script starts the course. With peers, it takes part only in the course of that file. If
     they include its own address, all sites can run the same script: they agree on which of them starts the course.
+    `roles=lambda seat: [MyRole()]` adds roles of your own, as in `simulate`. They run on the client's thread.
 
     Raises ConfigError for invalid options. The block raises P2pflError if the client cannot take part or continue.
     """
     if model is None:
         raise ConfigError("model is missing; give your torch module, as in p2pfl.join(peers, model) or model=model")
+    check_seat_roles(roles := options.get("roles"))
     own, launched, keywords = OwnModel(model), Launched.here(), dict(options)
     if launched is not None:
         peers, keywords = launched.peers, keywords | launched.keywords
@@ -84,7 +87,7 @@ def join(
     )
     require(has_peers or bool(process.listen), "course is given without peers or listen; add listen=':7700'")
     nodes = 0 if launched is None else launched.size
-    script = Script(first=own.first, hooks=own.hooks, has_course=has_course, file=file, nodes=nodes)
+    script = Script(first=own.first, hooks=own.hooks, has_course=has_course, file=file, nodes=nodes, roles=roles)
     client = ClientThread(process, own.weights, script, evaluates=evaluate is not None)
     return Rounds(client, own, None if evaluate is None else partial(_evaluated, evaluate, model))
 

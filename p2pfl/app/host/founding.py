@@ -20,6 +20,7 @@ from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import draft_of
 from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.first_model import first_of_client, stored_first
+from p2pfl.app.host.joining.listed_seats import ListedSeats
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, store_course
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, JointPreparation, Offer
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun, left_behind
@@ -89,10 +90,11 @@ class Founder:
         return enrolled
 
     def first_seat(self, config: Config[Any]) -> int:
-        """The seat of the hub, from its options or the topology file."""
+        """The seat of the hub, from its options, the topology file or its place in the list of peers."""
         kept = _kept_seats(config)
         ours = [member.seat for member in kept if member.id == self.node.id or member.name == self.options.name]
-        seat = self.options.seat if self.options.seat is not None else next(iter(ours), 0)
+        choices = (self.options.seat, *ours, ListedSeats(self.node, self.options, config.shape).own, 0)
+        seat = next(each for each in choices if each is not None)
         owner = next((member.id for member in kept if member.seat == seat), None)
         require(
             owner in (None, self.node.id),
@@ -204,6 +206,7 @@ class Founder:
         return make(
             course.hash, n, mark.seat, named, node.members, opened.journal, ids=ids, run_name=course.run,
             signer=signing, linked=lambda peer_id: node.peer(peer_id).connected, is_open=config.topology.open,
+            listed=ListedSeats(node, self.options, config.shape).count,
         )  # fmt: skip
 
     async def _receive(self, config: Config[Any], course: CourseText, opened: OpenRun) -> SeatAllocator:

@@ -12,6 +12,7 @@ from typing import Any
 from p2pfl.app.course.config import Config, to_mapping
 from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.host.joining.driver import Joiner
+from p2pfl.app.host.joining.listed_seats import host_list
 from p2pfl.app.host.joining.offers import stored_text
 from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.host.joining.steps import Offered
@@ -19,7 +20,6 @@ from p2pfl.app.host.voters.stored_runs import has_rounds
 from p2pfl.app.runs.run_folder import reported_runs
 from p2pfl.errors import ConfigError, RunReplaced, require
 from p2pfl.group.agreement.founding import SETTLE_SECONDS, Founding
-from p2pfl.group.agreement.host_list import HostList
 from p2pfl.host.own_port import listen_as_listed
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.owned import make_owned_folder
@@ -43,9 +43,7 @@ class ListedHosts:
         self._disk = Folder(joiner.options.runs)
         # A script votes before it knows which course it runs, and comes here again with that course.
         self._founding = next((role for role in self._node.roles if isinstance(role, Founding)), None)
-        relays = self._options.relays
-        listed = HostList(self._node, (address for address in self._options.peers if address not in relays))
-        self._hosts = listed if self._founding is None else self._founding.hosts
+        self._hosts = host_list(self._node, self._options)
         self._has_sought_port = False
 
     async def listen(self) -> None:
@@ -125,7 +123,7 @@ class ListedHosts:
             raise ConfigError(f"--runs: {options.runs} cannot be written ({error}); name another folder") from error
         if options.fresh:
             await self.forget_vote()
-        priority = {0: 0, None: 1}.get(options.seat, 2)  # the founder takes seat 0, unless it asks for another
+        priority = {0: 0, None: 1}.get(options.seat, 2)  # the host that will have seat 0 is preferred
         self._founding = Founding(self._hosts, agreed_settings(to_mapping(self._config)), self._disk, priority)
         self._node.add(self._founding)
         return self._founding

@@ -35,6 +35,7 @@ from p2pfl.app.simulation.run import simulate as simulate_setup
 from p2pfl.compute.modes import default_modes
 from p2pfl.errors import CourseError, require
 from p2pfl.node.events import Event
+from p2pfl.node.own_roles import SeatRoles, check_seat_roles
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
 from p2pfl.tables.results.method_result import data_frame
@@ -71,6 +72,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     model: ModelChoice = None,
     algorithm: AlgorithmChoice | None = None,
     rounds: int | None = None,
+    roles: SeatRoles | None = None,
     **more: Any,
 ) -> Outcome:
     """Simulate a course in this process, on virtual time.
@@ -86,18 +88,20 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     examples, such as `(x, y)`, a data frame or a torch `Dataset`; see `prepare`. `ended`: is called after each round.
     `model`: a name, a class, a function that makes a module, or a module, of which a copy is trained. `algorithm`: a
     name, an `Algorithm`, a settings object, which replaces the table [course], or a pair of the last two.
+    `roles`: a function such as `lambda seat: [MyRole()]`, which adds roles of your own to each node, as in `join`.
     Other arguments are those of p2pfl.app.simulation.run.simulate.
 
     The notes that the command line prints are warnings of the logger `p2pfl.app`. Raises ConfigError for a course that
     cannot be run, and Diverged if its training has diverged.
     """
+    check_seat_roles(roles)
     context, changes = copy_context(), changes_of(data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)
     if not names_data(course, data, changes):
         context.run(_note_default_data, config)
     if not (isinstance(course, Setup) and course.config is config and data is None):
         course = context.run(setup_from, config, model, data)
-    work = partial(context.run, _sound_outcome, course, compute=compute, told=told, start=start, **more)
+    work = partial(context.run, _sound_outcome, course, compute=compute, told=told, start=start, roles=roles, **more)
     return _run(work, ended, config.course.rounds)
 
 

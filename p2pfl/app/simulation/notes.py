@@ -17,6 +17,7 @@ from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.terms import Terms
 from p2pfl.learn.import_path import names_object
 from p2pfl.node.events import Event, UpdateMissing
+from p2pfl.node.own_roles import RoleStopped
 from p2pfl.rounds.finish.events import ModelRefused, NotAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted, SumDominated
 from p2pfl.sim.report import Round, Unbalanced
@@ -94,7 +95,7 @@ class NoteLog:
 
     def notice(self, seat: int, event: Event, run: str = "") -> None:
         """Log the first event of each kind that the command line warns of. There may be a million more."""
-        if not isinstance(event, (*SHOWN, SumDistorted, Unbalanced)):
+        if not isinstance(event, (*SHOWN, SumDistorted, Unbalanced, RoleStopped)):
             return
         kind = (run, type(event), event.setting if isinstance(event, SumDistorted) else "")
         if kind not in self._kinds:

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import check_end, seat_tables
+from p2pfl.app.simulation.added_roles import AddedRoles
 from p2pfl.app.simulation.checkpoint import Checkpoint
 from p2pfl.app.simulation.notebook import plot_rounds, round_rows, rounds_table
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.modes import default_modes
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import Event
+from p2pfl.node.own_roles import SeatRoles
 from p2pfl.rounds.algorithm import HoldsModel, Resumes
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.open_world import OpenWorld
@@ -137,6 +139,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     until: int = 0,
     learned: Callable[[int, Tensor], None] | None = None,
     made: Callable[[Seat], None] | None = None,
+    roles: SeatRoles | None = None,
 ) -> Outcome:
     """Simulate a prepared course. `ended` is called after each round, `told` for every other event.
 
@@ -146,6 +149,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     - `until`: stop at the checkpoint after this round, as if the process were interrupted there; 0: run to the end.
     - `learned`: is called after each round, counted from 1, with the model that the nodes have then.
     - `made`: is called for each new node, before it starts.
+    - `roles`: makes further roles for each new node; see `p2pfl.simulate`.
 
     Raises Stalled, which names what the nodes wait for, and any error that a role raises.
     """
@@ -157,7 +161,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         from p2pfl.app.simulation.training import SimulatedTraining  # noqa: PLC0415 - loads torch
 
         training = SimulatedTraining(setup, compute, told, reached.standing)
-    stretch, rounds, skipped = _Stretch(setup, training, ended, told, learned, made), list[Round](), 0
+    stretch, rounds, skipped = _Stretch(setup, training, ended, told, learned, made, roles), list[Round](), 0
     while True:
         with nullcontext() if training is None else training.soundness.explaining():
             recorder, vectors, reached = stretch.run(reached)
@@ -210,6 +214,7 @@ class _Stretch:
     told: Observer
     learned: Callable[[int, Tensor], None] | None
     made: Callable[[Seat], None] | None
+    own_roles: SeatRoles | None
 
     @property
     def balance(self) -> Balance | None:
@@ -288,6 +293,10 @@ class _Stretch:
                 self.balance.begin(seat, made)
             return made
 
+        sleepers, on_made = setup.sleepers, self.made
+        if self.own_roles is not None:
+            added = AddedRoles(self.own_roles, sleepers, on_made)
+            sleepers, on_made = added.sleepers, added.add_to
         elects = config.shape.settings.is_elected
         changes = setup.has_overlay or (elects and config.topology.open)
         kind = partial(OpenWorld, rounds=config.course.rounds) if changes else World
@@ -298,10 +307,10 @@ class _Stretch:
             config.network,
             config.devices,
             config.seed,
-            setup.sleepers,
+            sleepers,
             config.availability,
             setup.servers,
-            made=self.made,
+            made=on_made,
             only_asked=training is not None and training.only_asked,
             elects=elects,
             strict=True,

@@ -232,4 +232,4 @@ def _wrapped(body: Body, stream: int, number: int) -> Body:
     """Wrap a message as a part of a stream."""
     tag = orjson.dumps(body.tag)
     json = b'{"stream":%d,"number":%d,"tag":%b,"part":%b}' % (stream, number, tag, body.json)
-    return Body(_PART, json, body.buffers, body.long, body.reveals)
+    return body.reworded(_PART, json)

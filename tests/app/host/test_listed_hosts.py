@@ -203,12 +203,32 @@ async def test_listed_clients_wait_for_a_hub_that_is_still_loading(tmp_path: Pat
         assert await sites.one_run("a", "b") == run
 
 
+@pytest.mark.parametrize("kind", ["server", "elected", "gossip"])
+async def test_the_list_decides_the_seats_whatever_the_order_of_starting(tmp_path: Path, kind: str) -> None:
+    async with equal_sites(tmp_path, small(**COURSES[kind])) as sites:
+        sites.start("d", "c", "b", peers=tuple("abcd"))
+        await sites.one_run(*"bcd")
+        sites.start("a", peers=tuple("abcd"))
+        await sites.one_run(*"abcd")
+        assert [sites.marks[name].seat for name in "abcd"] == [0, 1, 2, 3]
+
+
+async def test_a_host_that_is_not_listed_leaves_the_listed_ones_their_seats(tmp_path: Path) -> None:
+    async with equal_sites(tmp_path) as sites:
+        sites.start("b", "c")
+        await sites.one_run("b", "c")
+        sites.start("guest", peers=("b",))
+        await sites.one_run("guest")
+        assert sites.marks["guest"].seat == 3
+
+
 async def test_the_host_that_asks_for_seat_0_is_the_founder(tmp_path: Path) -> None:
     async with equal_sites(tmp_path) as sites:
         sites.start("a", "b")
         sites.start("c", seat=0)
         await sites.one_run(*LISTED)
         assert sites.marks["c"].is_first
+        assert any(line.startswith("note:") and "--peers" in line for line in sites.lines["a"]), "it has lost its seat"
 
 
 @pytest.mark.slow

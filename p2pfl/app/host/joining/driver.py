@@ -9,15 +9,18 @@ from typing import Any, Protocol, TypeVar
 
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import host_trains, store_host_train
+from p2pfl.app.host.joining.listed_seats import ListedSeats
 from p2pfl.app.host.joining.offers import CourseText, ask_hub, ask_member, contacts, fetch_offer, store_course
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun, RunFiles, StoredRun, begin, begun, forget_votes, resume_run
+from p2pfl.app.host.joining.seats import Join, SeatAnswer
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.site.rules import Breach
 from p2pfl.errors import CourseError, PolicyError, require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import HostTrain, as_options
+from p2pfl.node.own_roles import SeatRoles
 
 __all__ = ["Joiner", "JoiningSite", "OwnCode"]
 
@@ -40,6 +43,8 @@ class OwnCode:
     """Whether `fit` applies the corrections of gradients; see ArrayFunctions."""
     path: str = ""
     """The import path of `fit`, if it has one."""
+    roles: SeatRoles | None = None
+    """Makes the roles that the program adds to the course."""
 
 
 class JoiningSite(Protocol[ReadyT_co]):
@@ -127,8 +132,23 @@ class Joiner:
         if course.terms.all_give_seats and not course.draft:
             answer = await ask_member(node, course.run, lambda peer: peer.ask(request))
         else:
-            answer = await ask_hub(node, course.hub, request)
+            answer = await self._ask_hub(course, request)
         return accepted.seated(answer, node.transport.signer)
+
+    async def _ask_hub(self, course: CourseText, request: Join) -> SeatAnswer:
+        """Ask for the seat that the user wants, or else for this host's place in the list, or else for any."""
+        node = self.node
+        if request.seat is not None or (listed := await ListedSeats(node, self.options, course.terms).wanted()) is None:
+            return await ask_hub(node, course.hub, request)
+        answer = await ask_hub(node, course.hub, replace(request, seat=listed))
+        if answer.seat is None:
+            answer = await ask_hub(node, course.hub, request)
+        if answer.seat not in (None, listed):
+            self.display.line(
+                f"note: this host has seat {answer.seat}, although its place in --peers is that of seat {listed}; the "
+                "list decides the seats of a new run if all hosts have the same one, and none has --seat"
+            )
+        return answer
 
     async def open(self, seated: Seated, tables: Mapping[str, Any], *, sealed: bool = False) -> OpenRun:
         """Open the folder of a resumed run, or make one for the course with these tables, unless that is done.

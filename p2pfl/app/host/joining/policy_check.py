@@ -47,6 +47,8 @@ class PolicyCheck:
     """The values of [train] that this host sets for itself. The policy judges a course with them."""
     trial: AnnouncedTrial | None = None
     """The trial that the node runs, if the course is one of a search."""
+    has_own_roles: bool = False
+    """Whether the program of this host adds roles to the course."""
 
     def review(self, terms: Terms, site: SiteFacts, offered: CourseText | None = None) -> list[Breach]:
         """The rules that a course breaks. Those that only warn count once the seat is known.
@@ -59,7 +61,12 @@ class PolicyCheck:
             self.trial = offered.trial
         found = breaches(self.options, terms.with_train(self.own_train), site)
         if not any(breach.binding for breach in found):
-            self.node.dispatch.barred = barred(self.options, terms, trains=site.trains)
+            kinds = self.node.dispatch.barred = barred(self.options, terms, trains=site.trains)
+            requires_protection = None in kinds
+            # The types of a course's own algorithm could not be told from those of the roles.
+            self.node.dispatch.allows_own_types = (
+                self.has_own_roles and not requires_protection and terms.family != "own"
+            )
         return [breach for breach in found if breach.binding or site.seat is not None]
 
     def check(self, terms: Terms, site: SiteFacts) -> None:

@@ -135,6 +135,7 @@ class SeatAllocator:
     removed: Callable[[str], bool] = lambda peer_id: False  # such a node keeps its seat only until another needs it
     may_set: tuple[str, ...] = ()  # course.hosts_may_set
     record: Callable[[int, HostTrain], None] = lambda seat, own: None  # stores the settings of a seat's host
+    listed: int = 0  # so many first seats belong to the hosts of --peers; other nodes get them last
 
     def __post_init__(self) -> None:
         self.n = max(self.n, _OPEN_SEATS * self.is_open)
@@ -258,7 +259,7 @@ class SeatAllocator:
         if request.name in self.named:
             return self.named[request.name]
         kept = set(filter(self._holder, self._holders)) | set(self.named.values())
-        free = (seat for seat in range(self.n) if seat not in kept)
+        free = (seat for seat in chain(range(self.listed, self.n), range(self.listed)) if seat not in kept)
         # Another node may have given seats before us. Members' own claims only set the order: else one could claim all.
         first = next(free, None)
         return first if first is None else next((at for at in chain((first,), free) if not self.members.at(at)), first)

@@ -459,7 +459,8 @@ class PartitionSpec:
     min_examples: int = bounded(1, least=0)
     """The smallest number of training examples that a client may get."""
     holdout: float = bounded(0.0, least=0, below=1)
-    """Share of its examples that each client keeps for its own evaluation, and does not train on."""
+    """Share of its examples that each client keeps for its own evaluation, and does not train on. With 0, clients
+    evaluate on test examples: their own, or a share of the course's with their proportions of classes."""
     consistent: bool = False
     """Deal the test part to the clients too. Each client then has about the same proportions of classes in its
     training, holdout and test examples; with `natural`, its test part has its own ids. Clients then evaluate on their

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeVar
@@ -27,6 +28,7 @@ from p2pfl.learn.training.private import PrivateSteps, check_private
 from p2pfl.learn.training.train import FitResult
 from p2pfl.offload import offload, on_thread_if
 from p2pfl.privacy.account import Account
+from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.private_training import PrivateTraining, SealedShard, refuse_read, sealed, unsealed
 from p2pfl.rounds.seeds import seed_of
@@ -88,6 +90,8 @@ class Learner:
     public: Shard | None = field(default=None, kw_only=True)  # the examples of data.public; their labels mean nothing
     private: PrivateTraining | None = field(default=None, kw_only=True)  # makes every training DP-SGD
     by_step_length: bool = field(default=False, kw_only=True)  # see `Fit.by_step_length`
+    more_tests: tuple[Shard, ...] = field(default=(), kw_only=True)  # of other sites, if they cannot be part of `test`
+    is_judged_by_clients: bool = field(default=False, kw_only=True)  # see `Goal.of_clients`
     parts: Payload = field(init=False)
     """Converts between a flat vector and the tensors of a message."""
 
@@ -104,11 +108,13 @@ class Learner:
     def measured(self) -> Shard:
         """The examples that this seat evaluates on.
 
-        These are its share of the test, else its held-out examples, else all of its examples.
+        These are its share of the test, else its held-out examples. They may be empty. A course in which clients
+        evaluate gives them one of the two, unless a site's own code chooses the examples.
         """
-        shard = self.own_test or self.validation or self.shard
-        assert shard is not None, "this seat has no examples to evaluate on"
-        return shard
+        held_out = [part for part in (self.own_test, self.validation) if part is not None]
+        if not held_out:
+            return self.training_shard
+        return next(filter(None, held_out), held_out[0])
 
     @property
     def examples(self) -> SeatExamples:
@@ -247,6 +253,8 @@ class Learner:
 
         Raises ComputeError if the evaluation fails for any reason.
         """
+        if not len(shard) and not self.model.is_external:
+            return Evaluation(math.nan, None, 0)
         job = EvaluateJob(params, self.model, shard, self.metrics.own if own else (), round=self.round)
         return await self._run(job, "the evaluation")
 
@@ -282,6 +290,17 @@ class Learner:
         except ComputeError as error:
             log.warning("seat %d continues without metrics: %s", self.seat, error)
             return {}
+
+    async def test_figures(self, params: Tensor) -> dict[str, float]:
+        """The `figures` on the test examples of the course. Empty if this seat has none."""
+        if self.test is None:
+            return {}
+        if not self.more_tests:
+            return await self.figures(params, self.test)
+        parts = [(await self.figures(params, rows), len(rows)) for rows in (self.test, *self.more_tests)]
+        names = dict.fromkeys(name for found, _ in parts for name in found)
+        means = {name: weighted_mean((found.get(name), count) for found, count in parts) for name in names}
+        return {name: value for name, value in means.items() if value is not None}
 
 
 def _named(error: Exception) -> str:

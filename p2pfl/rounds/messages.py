@@ -60,7 +60,7 @@ class Score(Message, reveals=Reveals.METRICS):
 
 
 class Evaluate(Request[Score], reveals=Reveals.EVALUATED_MODEL, task="evaluate the model"):
-    """Evaluate this model on your own held-out examples, or on all of yours if you hold none out."""
+    """Evaluate this model on your own held-out examples."""
 
     round: int
     params: Tensors

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Literal, get_args
 
 from p2pfl.errors import ConfigError
@@ -16,6 +16,7 @@ Better = Literal["auto", "highest", "lowest"]
 BETTER = get_args(Better)
 USUAL = ("accuracy", f"{CLIENT}accuracy", "loss", f"{CLIENT}loss")
 """The metrics to judge by if the settings name none; the first one that was measured is used."""
+_OF_CLIENTS = (f"{CLIENT}accuracy", f"{CLIENT}loss")
 
 _SUMMARY = r"(_(mean|min|max|bottom_decile|top_decile|bottom10|top10)|@.*)?"
 
@@ -36,6 +37,8 @@ class Goal:
     patience: int = 0  # stop after so many evaluations without improvement; 0: never
     target: float = 0.0  # stop when that metric reaches this value; 0: none
     target_accuracy: float = 0.0  # 0: none
+    of_clients: bool = field(default=False, kw_only=True)
+    """Whether only the clients' metrics describe the result; see `CourseShape.is_judged_by_clients`."""
 
     def merit(self, metrics: Mapping[str, float]) -> float | None:
         """The model's merit: higher is better. None if the metric was not measured.
@@ -48,10 +51,23 @@ class Goal:
             return None
         return -metrics[name] if self.falls(name) else metrics[name]
 
-    def name_in(self, metrics: Mapping[str, float]) -> str | None:
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The metrics that may decide. The first one that was measured does."""
+        if self.by:
+            return (self.by,)
+        return _OF_CLIENTS if self.of_clients else USUAL
+
+    def name_in(self, metrics: Container[str]) -> str | None:
         """The metric that decides among these, or None if it was not measured."""
-        names = (self.by,) if self.by else USUAL
-        return next((name for name in names if name in metrics), None)
+        return next((name for name in self.names if name in metrics), None)
+
+    def accuracy(self, metrics: Mapping[str, float]) -> float:
+        """The accuracy of the model that this goal judges; 0 if it was not measured."""
+        of_clients = metrics.get(f"{CLIENT}accuracy", 0.0)
+        if self.of_clients and self.by != "accuracy":
+            return of_clients
+        return metrics.get("accuracy", of_clients)
 
     def falls(self, name: str) -> bool:
         """Whether lower values of this metric are better.
@@ -91,7 +107,7 @@ class Goal:
 
     def reached(self, metrics: Mapping[str, float]) -> str | None:
         """A sentence that says which target was reached, or None."""
-        accuracy = metrics.get("accuracy", metrics.get(f"{CLIENT}accuracy", 0.0))
+        accuracy = self.accuracy(metrics)
         if self.target_accuracy and accuracy >= self.target_accuracy:
             return f"the accuracy {accuracy:.4f} has reached the target {self.target_accuracy}"
         value = metrics.get(self.by)

@@ -6,17 +6,19 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from statistics import fmean
+from typing import NamedTuple
 
 from p2pfl.learn.evaluation.fairness import summaries
 from p2pfl.learn.specs import CLIENT, MetricsSpec
 from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.node.events import CourseEnded, Event, RoundEnded, RoundStarted, Trouble, UpdateMissing
 from p2pfl.rounds.client_events import CaughtUp, StoppedEarly
-from p2pfl.rounds.client_metrics import ClientsEvaluated
+from p2pfl.rounds.client_metrics import ClientsEvaluated, weighted_mean
 from p2pfl.rounds.finish.events import FinalModelMeasured
+from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.network import Network
 
-__all__ = ["NOBODY", "Departed", "OpenRecorder", "Recorder", "Round", "Unbalanced", "seconds_to_accuracy"]
+__all__ = ["NOBODY", "Departed", "OpenRecorder", "Recorder", "Round", "SeatRows", "Unbalanced", "seconds_to_accuracy"]
 
 NOBODY = -1
 """The seat of events that belong to no seat."""
@@ -25,7 +27,10 @@ _LEVELS = (0.5, 0.8, 0.9, 0.95, 0.98, 0.99)
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """The result of one round over all nodes. Metrics are means over the honest nodes that reported them."""
+    """The result of one round over all nodes. Metrics are means over the honest nodes that reported them.
+
+    Those of a node's own examples count by the number of these examples, as at a server.
+    """
 
     round: int
     virtual_seconds: float  # when the last node ended the round
@@ -53,6 +58,13 @@ class Departed(Event):
         return "has left the course"
 
 
+class SeatRows(NamedTuple):
+    """The weights of a node's metrics: the examples that it trains on, and those that it evaluates on."""
+
+    trained: int = 1
+    measured: int = 1
+
+
 @dataclass(slots=True)
 class Recorder:
     """An observer of a World that collects results.
@@ -68,6 +80,7 @@ class Recorder:
     measured: MetricsSpec = field(default_factory=MetricsSpec)
     attackers: Collection[int] = ()  # their metrics do not count
     tables: SeatTables = field(default_factory=SeatTables, kw_only=True)  # their seats have metrics of their own
+    rows_of: Callable[[int], SeatRows] = field(default=lambda seat: SeatRows(), kw_only=True)
     rounds: list[Round] = field(default_factory=list)
     reason: str = ""
     missing: int = 0  # the number of missing updates
@@ -136,17 +149,25 @@ class Recorder:
             by_seat = {seat: part for seat, part in by_seat.items() if seat not in self.attackers}
         parts = list(by_seat.values())
         self.skipped += self.expected > 1 and all(map(_is_skipped, parts))
-        values: defaultdict[str, list[float]] = defaultdict(list)
+        values: defaultdict[str, dict[int, float]] = defaultdict(dict)
         for seat, part in by_seat.items():
             for suffix in self.tables.suffixes(seat) if self.expected > 1 else ("",):
                 for name, value in part.metrics.items():
-                    values[name + suffix].append(value)
-        metrics = {name: fmean(found) for name, found in sorted(values.items())}
+                    values[name + suffix][seat] = value
+        metrics = {name: self._mean(name, found) for name, found in sorted(values.items())}
         if self.expected > 1 and "accuracy" in values:
-            metrics["accuracy_min"] = min(values["accuracy"])
+            metrics["accuracy_min"] = min(values["accuracy"].values())
         if self.expected > 1 and self.measured.clients:
             metrics |= self._spread(seconds, by_seat)
         return metrics
+
+    def _mean(self, name: str, by_seat: dict[int, float]) -> float:
+        weighted = None
+        if len(by_seat) > 1 and name.startswith(CLIENT):
+            weighted = weighted_mean((value, self.rows_of(seat).measured) for seat, value in by_seat.items())
+        elif len(by_seat) > 1 and name.startswith("train_loss"):
+            weighted = weighted_mean((value, self.rows_of(seat).trained) for seat, value in by_seat.items())
+        return fmean(by_seat.values()) if weighted is None else weighted
 
     def _spread(self, seconds: float, by_seat: dict[int, RoundEnded]) -> dict[str, float]:
         """The spread of metrics over the nodes, as `metrics.clients` asks for it."""
@@ -199,10 +220,10 @@ def _is_skipped(part: RoundEnded) -> bool:
     return not (part.participants or part.metrics)
 
 
-def seconds_to_accuracy(rounds: Iterable[Round], target: float = 0.0) -> dict[str, float]:
+def seconds_to_accuracy(rounds: Iterable[Round], target: float = 0.0, goal: Goal | None = None) -> dict[str, float]:
     """The virtual time at which each accuracy was first reached, for 0.5, 0.8, 0.9, 0.95, 0.98, 0.99 and `target`.
 
-    This uses the metric `accuracy` or, if there is none, `client_accuracy`.
+    This uses the accuracy that `goal` judges by; by default `accuracy` or, if there is none, `client_accuracy`.
 
     >>> seconds_to_accuracy([Round(1, 30.0, 0, 1, {"accuracy": 0.6}), Round(2, 60.0, 0, 1, {"accuracy": 0.85})], 0.7)
     {'0.5': 30.0, '0.7': 60.0, '0.8': 60.0}
@@ -210,7 +231,7 @@ def seconds_to_accuracy(rounds: Iterable[Round], target: float = 0.0) -> dict[st
     reached: dict[str, float] = {}
     levels = sorted({*_LEVELS, target} - {0.0})
     for done in rounds:
-        accuracy = done.metrics.get("accuracy", done.metrics.get("client_accuracy", 0.0))
+        accuracy = (goal or Goal()).accuracy(done.metrics)
         reached |= {
             f"{level:g}": done.virtual_seconds for level in levels if f"{level:g}" not in reached and accuracy >= level
         }

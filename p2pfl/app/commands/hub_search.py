@@ -16,7 +16,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.tuning.on_hosts import HubSearch, announced, check_course
 from p2pfl.app.tuning.options import Variants
-from p2pfl.app.tuning.record import Record
+from p2pfl.app.tuning.record import Record, goal_entries
 from p2pfl.app.tuning.search import TrialSearch
 
 __all__ = ["open_search"]
@@ -41,7 +41,7 @@ def open_search(options: NodeOptions, config: Config[Any]) -> Iterator[HubSearch
     if options.dry_run:
         yield None
         return
-    choices = {"scheduler": tune.scheduler, "goal": asdict(tune.goal)}
+    choices = {"scheduler": tune.scheduler, "goal": goal_entries(tune.goal)}
     with Record(options.runs / f"search-{code}", choices, "begin a new search with another --seed") as record:
         search = TrialSearch(planned, variants, tune.goal, record, display)
         yield HubSearch(search, first, code, options.runs)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
-from dataclasses import asdict
 from typing import Any
 
 import orjson
@@ -25,7 +24,7 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.tuning.inputs import inputs_of
 from p2pfl.app.tuning.options import Variants
-from p2pfl.app.tuning.record import Record
+from p2pfl.app.tuning.record import Record, goal_entries
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Point, Space
 from p2pfl.app.tuning.worker import TrialWorker
@@ -59,7 +58,7 @@ def tune_command(arguments: list[str]) -> int:
         "course": to_mapping(options.config),
         "over": {name: str(some) for name, some in variants.space.items()},
         "scheduler": [options.scheduler, options.eta, *(rungs[0].rounds for rungs in planned.ladders)],
-        "goal": asdict(options.goal),
+        "goal": goal_entries(options.goal),
     }
     digest = hashlib.blake2b(orjson.dumps(search), digest_size=3).hexdigest()
     name = options.run or f"tune-{short_name(options.config.course.name)}-{digest}"

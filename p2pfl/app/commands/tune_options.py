@@ -42,9 +42,9 @@ class TuneOptions(CourseOptions):
     """Search for the best settings of a course. Each trial is a simulation with its own run folder.
 
     If the search is interrupted, the same command resumes it. Trials are compared by course.best_by, or else by
-    accuracy or loss. By default this is measured on the test data. The best result then looks better than it is,
-    because the test data have selected it. To compare on examples that clients hold out from training instead, use
-    `--partition.holdout 0.2 --course.evaluate clients`.
+    the accuracy or loss of the models that the sites end with. By default this is measured on the test data. The best
+    result then looks better than it is, because the test data have selected it. To compare on examples that clients
+    hold out from training instead, use `--partition.holdout 0.2 --course.evaluate clients`.
     """
 
     over: Repeated[str] = ()
@@ -94,8 +94,9 @@ class TuneOptions(CourseOptions):
     @property
     def goal(self) -> Goal:
         """The metric that trials are compared by, and whether high or low values are better."""
-        course = self.config.shape.settings
-        return Goal(self.metric or course.best_by, course.best_is if self.best == "auto" else self.best)
+        own = self.config.shape.goal
+        better = own.better if self.best == "auto" else self.best
+        return Goal(self.metric or own.by, better, of_clients=own.of_clients)
 
 
 def plan(options: TuneOptions, variants: Variants) -> SearchPlan:
@@ -122,13 +123,13 @@ def warnings_of(config: Config[Any], goal: Goal) -> Iterator[str]:
     """Notes on how far the results of a search can be trusted, one line each."""
     evaluate = config.shape.settings.evaluate
     partition: PartitionSpec = config.partition
-    of_clients = goal.by.startswith(BY_CLIENTS) or (not goal.by and evaluate == "clients")
-    if not of_clients or partition.consistent:
+    of_clients = goal.by.startswith(BY_CLIENTS) or (not goal.by and (goal.of_clients or evaluate == "clients"))
+    if config.shape.ends_with_own_models and not config.shape.clients_evaluate:
+        yield "trials are compared by the common model; to compare the personal ones, add --course.evaluate clients"
+    if not of_clients or partition.consistent or not partition.holdout:
         yield (
             "trials are compared on the test data, so the best result looks better than it is; to compare on examples "
             "that clients hold out from training, add --partition.holdout 0.2 --course.evaluate clients"
         )
-    elif not partition.holdout:
-        yield "trials are compared on the clients' training data; hold some out with --partition.holdout 0.2"
     if not config.privacy.plain:
         yield "each trial reports its own epsilon, but choosing the best trial on the same data costs more than that"

@@ -57,6 +57,7 @@ class AlgorithmEntry(NamedTuple):
     """Why it cannot train with a site's own code; empty if it can."""
     revision: int = 1
     """Raise it when its messages or results change. Standing sites refuse a job for another revision."""
+    is_personal: bool = False  # in gossip: whether each node's model is made for its own examples
 
     @property
     def path(self) -> str:
@@ -153,6 +154,7 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "pens": _gossip(
         "pens",
         mixes=False,
+        is_personal=True,
         no_rule="it chooses its neighbours by the loss of their models instead",
         no_own_code=_MEASURES,
     ),

@@ -20,6 +20,7 @@ from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
 from p2pfl.rounds.endless import ENDLESS
+from p2pfl.rounds.stopping import Goal
 
 __all__ = ["OWN_MODEL", "CourseShape", "Flow", "Membership"]
 
@@ -174,8 +175,44 @@ class CourseShape:
         return self.result == "personal models" or bool(self.settings.private)
 
     @property
+    def ends_with_own_models(self) -> bool:
+        """Whether each site takes away a model that is made for its own rows, if only by fine-tuning."""
+        settings = self.settings
+        is_tuned = settings.finetune_epochs > 0 or settings.personal != "none"
+        return self.has_personal_models or is_tuned or self.entry.is_personal
+
+    @property
+    def clients_evaluate(self) -> bool:
+        """Whether the sites measure their models on rows of their own. In gossip, personal models always are."""
+        return self.settings.evaluate in ("clients", "both") or (self.flow == "peers" and self.ends_with_own_models)
+
+    @property
+    def clients_use_tests(self) -> bool:
+        """Whether each client evaluates on test rows: those of its own data, or its share of the course's."""
+        return self.divides_tests or (self.clients_evaluate and not self.client_holdout)
+
+    @property
+    def is_judged_by_clients(self) -> bool:
+        """Whether the clients' metrics describe the result, and those on the server's test rows do not.
+
+        That is so for personal models, and for a server that is one site among others and has only its own test rows.
+        """
+        if not self.clients_evaluate:
+            return False
+        if self.flow == "peers":  # under noise, a node's own rows must not choose its model
+            return self.ends_with_own_models and self.noise_mode == "plain"
+        return self.ends_with_own_models or (self.scheme == "own" and self.settings.server_trains)
+
+    @property
+    def goal(self) -> Goal:
+        """The evaluation that counts: for the best model, the end of a run, searches and reports."""
+        course = self.settings
+        stops = course.patience, course.target, course.target_accuracy
+        return Goal(course.best_by, course.best_is, *stops, of_clients=self.is_judged_by_clients)
+
+    @property
     def has_client_tests(self) -> bool:
-        """Whether clients evaluate on other rows than they train on."""
+        """Whether clients evaluated on other rows than they trained on, in a run of release 0.5.0 or earlier."""
         return self.client_holdout > 0 or self.divides_tests or (self.scheme == "own" and self.pools_metrics)
 
     @property

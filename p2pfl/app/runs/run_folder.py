@@ -48,6 +48,7 @@ from p2pfl.app.course.run_files import CHECKPOINT, EXPORT, HOSTS, MARKS, MODEL, 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.method_results import result_files
 from p2pfl.app.runs.reservation import LOG, reserved
+from p2pfl.app.runs.verdict_lines import HELD_OUT
 from p2pfl.atomic import lock_file, whole_file
 from p2pfl.errors import ConfigError, JournalError, P2pflError, require_posix
 from p2pfl.journal.disk import Folder
@@ -58,8 +59,10 @@ from p2pfl.journal.sent_files import SENT_EARLIER, SentFile
 from p2pfl.journal.state import array_file
 from p2pfl.journal.writable import check_writable, remedy_for
 from p2pfl.learn.arrays import ArrayLayout, Floats
+from p2pfl.learn.specs import CLIENT
 from p2pfl.link.address import parse_address
 from p2pfl.node.records import Grant
+from p2pfl.rounds.common_settings import value_at
 from p2pfl.sums.vectors import vector_hash
 from p2pfl.text import one_line
 
@@ -377,6 +380,8 @@ class RunFolder:
         """Write report.json, and before it the files of the result that it has from a method on tables."""
         for name, content in result_files(entries).items():
             self._write(name, content)
+        if any(name.startswith(CLIENT) for name in value_at(entries, "metrics") or ()):
+            entries = {**entries, HELD_OUT: True}
         self._write(REPORT, orjson.dumps({**entries, "versions": _versions()}, option=orjson.OPT_INDENT_2))
 
     def _write(self, name: str, content: bytes) -> None:

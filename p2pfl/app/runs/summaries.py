@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.verdict_lines import training_rows_note, verdict_lines
+from p2pfl.app.runs.verdict_lines import HELD_OUT, training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.learn.evaluation.fairness import spread_names, spreads
@@ -66,8 +66,14 @@ class Result:
     @property
     def verdict(self) -> list[str]:
         """The sentences of the verdict. A run without one has at most a note on the rows that it was measured on."""
-        note = training_rows_note(self.config, self.metrics)
+        note = self.rows_note(self.metrics)
         return verdict_lines(self.report) or [f"note: {note}"] * bool(note)
+
+    def rows_note(self, metrics: Iterable[str]) -> str:
+        """A sentence if an earlier release has measured one of these metrics on training rows, or else empty."""
+        if not self.report or self.report.get(HELD_OUT):
+            return ""
+        return training_rows_note(self.config, metrics)
 
     @property
     def sent_bytes(self) -> int | None:
@@ -132,9 +138,14 @@ def check_metric(name: str, results: Iterable[Result]) -> None:
 
 
 def common_metric(results: Iterable[Result]) -> str:
-    """The default metric for a comparison: accuracy or loss, whichever more runs have."""
-    counts = [sum(name in result.metrics for result in results) for name in USUAL]
-    return USUAL[counts.index(max(counts))]
+    """The default metric for a comparison: accuracy or loss, whichever more runs have.
+
+    Those of clients come first if a run is judged by them.
+    """
+    runs = list(results)
+    of_clients = any(CourseShape(run.config).is_judged_by_clients for run in runs)
+    names = (*Goal(of_clients=of_clients).names, *USUAL)
+    return max(names, key=lambda name: sum(name in run.metrics for run in runs))
 
 
 def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:

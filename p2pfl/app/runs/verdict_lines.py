@@ -11,10 +11,12 @@ from p2pfl.learn.specs import CLIENT
 if TYPE_CHECKING:
     from p2pfl.app.terminal.console import Display
 
-__all__ = ["WARNING", "as_block", "print_verdict", "training_rows_note", "verdict_lines", "verdict_value"]
+__all__ = ["HELD_OUT", "WARNING", "as_block", "print_verdict", "training_rows_note", "verdict_lines", "verdict_value"]
 
 WARNING = "WARNING: "
 """The start of a line that warns."""
+HELD_OUT = "clients_measure_held_out_rows"
+"""The entry of report.json that earlier releases lack. Their clients could measure training rows."""
 
 
 def verdict_lines(report: Mapping[str, Any], entry: str = "verdict") -> list[str]:
@@ -54,5 +56,4 @@ def training_rows_note(course: Mapping[str, Any], metrics: Iterable[str]) -> str
     name, shape = next((name for name in metrics if name.startswith(CLIENT)), ""), CourseShape(course)
     if not name or not course or shape.has_client_tests:
         return ""
-    fix = "partition.holdout = 0.2" if shape.scheme == "bootstrap" else "partition.consistent = true"
-    return f"{name} is measured on training rows, which favours models that memorise them; set {fix}"
+    return f"{name} is measured on training rows, which favours models that memorise them; run the course again"

@@ -248,7 +248,8 @@ class Sweep:
     def plot(self, metric: str = "", axes: Axes | None = None) -> Axes:
         """Draw each algorithm's mean by round, in a band from its lowest to its highest seed."""
         runs = {label: [each.rounds for each in seeds.values()] for label, seeds in self.outcomes.items()}
-        return plot_rounds(runs, metric, axes)
+        of_clients = any(each.is_judged_by_clients for seeds in self.outcomes.values() for each in seeds.values())
+        return plot_rounds(runs, metric, axes, of_clients)
 
     def __await__(self) -> Generator[None, None, Sweep]:
         """Return this result, as an `Outcome` does."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import ConfigError, needs_package
 from p2pfl.learn.evaluation.fairness import spread_names
-from p2pfl.rounds.stopping import USUAL
+from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 
 if TYPE_CHECKING:
@@ -62,13 +62,23 @@ def round_rows(rounds: Sequence[Round]) -> Iterator[dict[str, Any]]:
         yield {key: getattr(done, key) for key in ("round", "virtual_seconds", "bytes", "participants")} | done.metrics
 
 
-def plot_rounds(groups: Mapping[str, Sequence[Sequence[Round]]], metric: str, axes: Axes | None, **style: Any) -> Axes:
-    """Draw a metric by round: the mean and range of the runs of each label. Raises ConfigError if one lacks it."""
+def plot_rounds(
+    groups: Mapping[str, Sequence[Sequence[Round]]],
+    metric: str,
+    axes: Axes | None,
+    of_clients: bool = False,
+    /,
+    **style: Any,
+) -> Axes:
+    """Draw a metric by round: the mean and range of the runs of each label. Raises ConfigError if one lacks it.
+
+    `of_clients`: see `Goal`; it chooses the default metric.
+    """
     with needs_package("a plot", "matplotlib>=3.8"):
         from matplotlib import pyplot  # noqa: PLC0415 - an optional package
     every = (run for runs in groups.values() for run in runs)
     known = sorted(set.intersection(*({name for done in run for name in done.metrics} for run in every)))
-    metric = metric or next((name for name in USUAL if name in known), "train_loss")
+    metric = metric or Goal(of_clients=of_clients).name_in(known) or Goal().name_in(known) or "train_loss"
     if metric not in known:
         which = "no round" if len(groups) == 1 else "not every run"
         raise ConfigError(f"{which} has the metric {metric!r}; there are {', '.join(known) or 'none'}")

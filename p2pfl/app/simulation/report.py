@@ -21,7 +21,7 @@ _FLOAT_BYTES = 4
 
 def report_entries(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, object]:
     """Collect the metrics of a whole run. `seconds`: its duration in real time."""
-    target = setup.config.shape.settings.target_accuracy
+    goal = setup.config.shape.goal
     name, result = setup.config.course.name, outcome.result.encode()
     leader = outcome.end.roles[0][0] if setup.parts else {}
     return {
@@ -33,7 +33,7 @@ def report_entries(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, 
         **({"warning": outcome.warning} if outcome.warning else {}),
         **({"divergence": outcome.divergence} if outcome.divergence else {}),
         "metrics": outcome.rounds[-1].metrics if outcome.rounds else {},
-        "seconds_to_accuracy": seconds_to_accuracy(outcome.rounds, target),
+        "seconds_to_accuracy": seconds_to_accuracy(outcome.rounds, goal.target_accuracy, goal),
         "bytes": outcome.bytes,
         "down_bytes": outcome.down_bytes,
         "up_bytes": outcome.up_bytes,

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Callable, Generator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.build import Setup
@@ -22,7 +22,7 @@ from p2pfl.node.own_roles import SeatRoles
 from p2pfl.rounds.algorithm import HoldsModel, Resumes
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.open_world import OpenWorld
-from p2pfl.sim.report import OpenRecorder, Recorder, Round
+from p2pfl.sim.report import OpenRecorder, Recorder, Round, SeatRows
 from p2pfl.sim.world import Observer, Seat, World
 from p2pfl.tables.results.method_result import MethodResult, data_frame
 
@@ -74,6 +74,8 @@ class Outcome:
     `params` and `own` are its last sound models."""
     method_result: MethodResult | None = field(default=None, kw_only=True, compare=False)
     """`result` as an object with typed fields; None unless a method of p2pfl has made it."""
+    is_judged_by_clients: bool = field(default=False, kw_only=True)
+    """Whether `client_accuracy` and `client_loss` describe the result, as they do for personal models."""
     _modules: ModuleMaker | None = field(default=None, kw_only=True, compare=False)
 
     @property
@@ -93,12 +95,12 @@ class Outcome:
         return data_frame(round_rows(self.rounds))
 
     def plot(self, metric: str = "", axes: Axes | None = None, **style: Any) -> Axes:
-        """Draw a metric by round; by default accuracy, or else the loss. It needs matplotlib.
+        """Draw a metric by round; by default the result's accuracy, or else its loss. It needs matplotlib.
 
         Give the result to another plot as `axes`, with a `label` for each, to compare runs in one picture. `style`: any
         arguments of matplotlib's `plot`.
         """
-        return plot_rounds({"": [self.rounds]}, metric, axes, **style)
+        return plot_rounds({"": [self.rounds]}, metric, axes, self.is_judged_by_clients, **style)
 
     def __repr__(self) -> str:
         last = self.rounds[-1].metrics if self.rounds else {}
@@ -187,6 +189,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         result="" if setup.algorithm.has_model else str(reached.roles[0][0]["result"]),
         skipped=skipped,
         warning=recorder.warning,
+        is_judged_by_clients=setup.config.shape.is_judged_by_clients,
     )
 
 
@@ -234,7 +237,8 @@ class _Stretch:
 
         recording = OpenRecorder if setup.has_overlay else Recorder
         tables = seat_tables(setup.config)
-        recorder = recording(world.wire, expected, ended, self.told, before.bytes, metrics, attackers, tables=tables)
+        given = world.wire, expected, ended, self.told, before.bytes, metrics, attackers
+        recorder = recording(*given, tables=tables, rows_of=cache(self._rows_of))
         clock = [before.seconds]
 
         def observe(seconds: float, seat: int, event: Event) -> None:
@@ -268,6 +272,15 @@ class _Stretch:
         }
         stored = {seat: found for seat, found in states.items() if found}
         return recorder, self._held(world), Checkpoint(standing, stored)
+
+    def _rows_of(self, seat: int) -> SeatRows:
+        """The weights of a peer's metrics. Under a robust rule, those of evaluations are equal, as at a server."""
+        learner = self.setup.learner(seat, Inline())
+        if learner.shard is None:
+            return SeatRows()
+        if not self.setup.config.shape.settings.takes_plain_mean:
+            return SeatRows(len(learner.shard))
+        return SeatRows(len(learner.shard), len(learner.measured))
 
     def _held(self, world: World) -> dict[int, Tensor]:
         """The models that the honest nodes have now, by seat."""

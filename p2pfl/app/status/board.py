@@ -75,7 +75,7 @@ class StatusBoard:
         tracker = self.tracker
         tracker.facts, self.folder = facts, folder
         tracker.node.add(self._troubles.disks)
-        tracker.curve = MetricCurve(is_local=facts.measures_here)
+        tracker.curve = MetricCurve(is_local=facts.measures_here, of_clients=facts.shape.is_judged_by_clients)
         if facts.peers is not None and not self._simulated:  # a board must not change the traffic of a simulation
             self._slow = facts.peers.slow
             tracker.node.add(self._slow)

@@ -13,7 +13,7 @@ from msgspec import Struct
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.summaries import Result, check_metric, common_metric
-from p2pfl.app.runs.verdict_lines import training_rows_note, verdict_value
+from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern
 from p2pfl.host.status.words import counted, short
 from p2pfl.learn.specs import CLIENT
@@ -100,7 +100,7 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
         _column("MB in all", [_megabytes(result.sent_bytes) if alike else None for result in results], ",.2f", -1),
     ]
     sentence, detail = _sentence(runs, target, goal.by), _detail(runs, clients, goal.by, sign)
-    if note := next(filter(None, (training_rows_note(result.config, [goal.by]) for result in results)), ""):
+    if note := next(filter(None, (result.rows_note([goal.by]) for result in results)), ""):
         if any(entry_of(result.course).kind == "personal" for result in results):  # such a model can memorise them
             sentence, detail = "Training rows cannot tell which run is better", ""
         detail = f"{detail} Note: {note}.".lstrip()

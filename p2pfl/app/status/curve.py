@@ -12,6 +12,7 @@ from p2pfl.rounds.stopping import Goal
 __all__ = ["MetricCurve", "expected_metric", "metric_title"]
 
 _PREFERRED = ("accuracy", "client_accuracy", "rmse", "client_rmse", "loss", "client_loss", "train_loss")
+_OF_CLIENTS = ("client_accuracy", "client_rmse", "client_loss")
 _LOCAL = ("loss", "rmse", "accuracy")
 _MAX_POINTS = 400
 
@@ -33,8 +34,12 @@ def metric_title(metric: str) -> str:
 class MetricCurve:
     """Collects the metrics of rounds. A long run keeps evenly spaced points, and the latest."""
 
-    def __init__(self, *, is_local: bool = False) -> None:
-        """`is_local`: whether a peer measures the values itself. The loss then comes first, and any metric will do."""
+    def __init__(self, *, is_local: bool = False, of_clients: bool = False) -> None:
+        """`is_local`: whether a peer measures the values itself. The loss then comes first, and any metric will do.
+
+        `of_clients`: whether the clients' metrics come first; see `Goal`.
+        """
+        self._preferred = (*_OF_CLIENTS, *_PREFERRED) if of_clients else _PREFERRED
         self._is_local = is_local
         self.metric = ""
         self.points: list[CurvePoint] = []
@@ -43,7 +48,7 @@ class MetricCurve:
     def add(self, round: int, metrics: Mapping[str, object]) -> None:
         """Add a round. The curve begins anew if it has a more telling metric than the rounds before."""
         found = {name: value for name, value in metrics.items() if isinstance(value, float) and math.isfinite(value)}
-        order = (*_LOCAL, *filter(None, [self.metric]), *found) if self._is_local else _PREFERRED
+        order = (*_LOCAL, *filter(None, [self.metric]), *found) if self._is_local else self._preferred
         best = next((name for name in order if name in found or name == self.metric), "")
         if best not in found:
             return

@@ -139,7 +139,7 @@ def _spent(result: Result) -> tuple[PrivacyAnswer, BudgetStatus | None]:
 
 
 def _add_curve(status: NodeStatus, result: Result) -> None:
-    curve = MetricCurve()
+    curve = MetricCurve(of_clients=CourseShape(result.config).is_judged_by_clients)
     for row in result.rows:
         curve.add(row["round"], row["metrics"])
         status.spectral_gap = row["metrics"].get("spectral_gap", status.spectral_gap)

@@ -30,7 +30,7 @@ from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 
-__all__ = ["Record", "TrialResult", "judge"]
+__all__ = ["Record", "TrialResult", "goal_entries", "judge"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +51,11 @@ class TrialResult:
         Trials that reached a later round were better at the earlier ones.
         """
         return -self.round, math.inf if self.merit is None else -self.merit
+
+
+def goal_entries(goal: Goal) -> dict[str, Any]:
+    """A goal as search.json has it: without `of_clients`, which follows from the course."""
+    return {name: value for name, value in asdict(goal).items() if name != "of_clients"}
 
 
 def judge(rounds: Sequence[Round], goal: Goal, course: Any) -> tuple[float | None, Round]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import accumulate, pairwise
 from multiprocessing.connection import wait
 from typing import Any
@@ -46,6 +46,8 @@ class TrialSearch:
 
     def __post_init__(self) -> None:
         self._points = [self.record.proposed.get(str(n), point) for n, point in enumerate(self.plan.points, 1)]
+        if any(self.variants.config(point).shape.is_judged_by_clients for point in self._points):
+            self.goal = replace(self.goal, of_clients=True)
         sizes = [rungs[0].trials for rungs in self.plan.ladders]
         firsts = accumulate(sizes, initial=1)
         self._brackets = [Bracket(rungs, first) for rungs, first in zip(self.plan.ladders, firsts, strict=False)]
@@ -76,7 +78,7 @@ class TrialSearch:
                 if known is None:
                     self._guide(step.trial)
                     return step
-                self._take(known)
+                self._take(self._judged_again(known))
         return None
 
     def config(self, step: TrialStep) -> Config[Any]:
@@ -107,12 +109,23 @@ class TrialSearch:
         folder = self.record.path / f"trial-{step.trial}"
         return TrialJob(to_mapping(self.config(step)), str(folder), step.rounds, every)
 
+    def _goal_of(self, settings: Point) -> Goal:
+        """The goal for one trial. If the clients judge any trial, they judge all those that they evaluate."""
+        evaluates = self.variants.config(settings).shape.clients_evaluate
+        return replace(self.goal, of_clients=self.goal.of_clients and evaluates)
+
+    def _judged_again(self, known: TrialResult) -> TrialResult:
+        """A stored result. An earlier release may have judged it by the common model."""
+        if known.merit is None or not self.goal.of_clients:
+            return known
+        return replace(known, merit=self._goal_of(known.settings).merit(known.metrics))
+
     def _judged(self, step: TrialStep, answer: Answer) -> TrialResult:
         settings = self._points[step.trial - 1]
         if isinstance(answer, TrialFailed):
             return TrialResult(step.trial, step.rounds, settings, failure=answer.reason)
         assert not isinstance(answer, int), "the trial has ended"
-        merit, done = judge(answer.rounds, self.goal, self.variants.config(settings).course)
+        merit, done = judge(answer.rounds, self._goal_of(settings), self.variants.config(settings).course)
         told, by = sorted({name for done in answer.rounds for name in done.metrics}), self.goal.by
         infinite = by.endswith(("loss", "perplexity", *metrics_for("numbers")))  # maybe: rounds report finite ones only
         unknown = bool(by) and by not in told and not infinite
@@ -139,7 +152,7 @@ class TrialSearch:
 
     def _shown(self, finding: TrialResult) -> dict[str, float]:
         """The metrics to print: the one that trials are compared by, accuracy and loss."""
-        names = dict.fromkeys((self.goal.by, *USUAL))
+        names = dict.fromkeys((*self.goal.names, *USUAL))
         return {name: finding.metrics[name] for name in names if name in finding.metrics}
 
     def best(self) -> TrialResult:
@@ -170,7 +183,7 @@ class TrialSearch:
 def _tie_note(ranked: Sequence[TrialResult], goal: Goal) -> str:
     """A note if trials are compared by an accuracy that the best ones, or most of them, share; else empty."""
     best = ranked[0]
-    by = goal.by or next((name for name in USUAL if name in best.metrics), "")
+    by = goal.name_in(best.metrics) or ""
     if by not in ("accuracy", f"{CLIENT}accuracy"):
         return ""
     rivals = [each for each in ranked if each.round == best.round and each.merit is not None]

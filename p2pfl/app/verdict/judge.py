@@ -13,11 +13,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.config import to_mapping
-from p2pfl.app.runs.verdict_lines import training_rows_note
+from p2pfl.app.course.building.course_tests import is_same
 from p2pfl.app.verdict.alone import in_one_place, steps_of, trained_alone
 from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, SiteGain, Verdict, split_of
 from p2pfl.compute.job import Compute
@@ -48,7 +46,6 @@ _SAMPLE = 2000  # training rows that are measured to find out why a model is bad
 _LEAST_SAMPLE = 50  # if fewer are affordable, none are measured
 _UNBALANCED = 0.75  # the accuracy of guessing
 _USUAL_MAE = 0.75  # as a share of the RMSE, between normal errors and those of Laplace
-_COMPARED = 64  # examples of two stores
 
 
 class Pooled(NamedTuple):
@@ -122,7 +119,10 @@ class Judge:
     @property
     def _is_personal(self) -> bool:
         """Whether the result of the course is a model for each site."""
-        return self.setup.config.shape.has_personal_models or (self.setup.variants is not None and self.seat is None)
+        shape = self.setup.config.shape
+        if shape.has_personal_models or (shape.ends_with_own_models and shape.clients_evaluate):
+            return True
+        return self.setup.variants is not None and self.seat is None
 
     @cached_property
     def _sites(self) -> list[Learner]:
@@ -140,7 +140,7 @@ class Judge:
     def _has_one_file(self) -> bool:
         """Whether the simulated sites, which would have files of their own, all have the same test rows."""
         first, *others = map(self._tests, self._sites) if self._has_own_files and self._sites else (None,)
-        return bool(first and others and all(rows and _is_same(rows, first) for rows in others))
+        return bool(first and others and all(rows and is_same(rows, first) for rows in others))
 
     def _held_out(self, site: Learner) -> Shard | None:
         """The rows that only this site holds out, if there are any."""
@@ -207,7 +207,7 @@ class Judge:
     def _assessed(self, pooled: Pooled) -> Verdict:
         """The verdict without the comparison."""
         config, found = self.setup.config, self.predictions
-        notes = [] if self.setup.has_external_model else [training_rows_note(to_mapping(config), self.metrics)]
+        notes: list[str] = []
         quality: Quality | None
         if pooled.quality is not None:
             seats = f" in seats {', '.join(map(str, pooled.seats))}" * bool(pooled.seats)
@@ -222,7 +222,9 @@ class Judge:
         if pooled.reason and self._has_own_files and not self.setup.parts and self.setup.variants is None:
             notes.append(f"the metrics are not pooled over the sites: {pooled.reason}")
         tested = len(self.setup.dataset.test_indices) if "loss" in self.metrics and self._has_own_files else 0
-        if quality is not None and 0 < tested < quality.rows and config.shape.entry.kind == "server":
+        has_all_rows = bool(self.setup.course_tests) or config.shape.is_judged_by_clients
+        is_of_server = config.shape.entry.kind == "server" and not has_all_rows
+        if quality is not None and 0 < tested < quality.rows and is_of_server:
             whose = "leader" if config.shape.settings.is_elected else "server"
             notes.append(f"the rounds and the result are measured only on the {whose}'s {tested:,} held-out rows")
         if quality is not None and config.shape.settings.keep == "best":
@@ -239,7 +241,7 @@ class Judge:
             pooled_sites=0 if pooled.quality is None else pooled.sites,
             split=split,
             repeated_share=share,
-            notes=(*filter(None, notes),),
+            notes=tuple(notes),
         )
 
     def _split(self) -> str:
@@ -372,16 +374,6 @@ class Judge:
         before, after = (evaluate(each, model, rows).loss for each in (model.initial, params))
         found = replace(predictions_of(params, model, rows), units=None)  # the question is how well it knows these
         return quality_of(found), not after <= before + abs(before) / 2
-
-
-def _is_same(one: Shard, other: Shard) -> bool:
-    """Whether two shards have equal examples."""
-    if len(one) != len(other):
-        return False
-    count = len(one) if one.dataset.store is None else _COMPARED
-    first, second = (tree_leaves(each.batch(each.indices[:count]).inputs) for each in (one, other))
-    pairs = zip(first, second, strict=True)
-    return all(isinstance(a, Tensor) and torch.equal(a.to_dense(), b.to_dense()) for a, b in pairs)
 
 
 def _of_last_round(metrics: Mapping[str, float], dataset: Dataset) -> Quality | None:

@@ -21,6 +21,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.aggregation import PlainAggregation
+from p2pfl.rounds.server.best_personal import PersonalBest, clients_keep_best, may_keep_best
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.profiles import ProfileCollector, ProfileServer
 from p2pfl.rounds.server.roll_call import Opening
@@ -116,9 +117,9 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
         from p2pfl.rounds.election.training_peer import TrainingPeer  # noqa: PLC0415 - loads what few courses need
 
         client = parts.client() if context.seat or settings.server_trains else None
-        return (*TrainingPeer(context, parts, client).roles, *_client_roles(context, client))
+        return (*TrainingPeer(context, parts, client).roles, *_client_roles(context, strategy, client))
     if context.seat:
-        return _client_roles(context, parts.client())
+        return _client_roles(context, strategy, parts.client())
     clients = parts.opening or context.topology.union.neighbors(0)
     given = (context.learner, settings, clients, context.stop, context.journal, parts.strategy)
     if parts.aggregation is PlainAggregation:  # a user's own class of servers may take no more
@@ -142,11 +143,15 @@ def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> Se
     return SeatParts(strategy, aggregation, client, _opening(context) if context.least else None, profiles=profiles)
 
 
-def _client_roles(context: SeatContext, client: Trainer | None) -> tuple[object, ...]:
+def _client_roles(context: SeatContext, strategy: Strategy, client: Trainer | None) -> tuple[object, ...]:
     if client is None:
         return ()
-    asked = context.settings.ask
-    return (client, ProfileServer(context.learner, asked, client.obey)) if asked else (client,)
+    roles: list[object] = [client]
+    if asked := context.settings.ask:
+        roles.append(ProfileServer(context.learner, asked, client.obey))
+    if clients_keep_best(context.settings, context.learner, strategy):
+        roles.append(PersonalBest(client))
+    return tuple(roles)
 
 
 def _opening(context: SeatContext) -> Opening:
@@ -202,6 +207,8 @@ def other_roles(settings: FedAvgSettings, server: type[Server] = Server) -> tupl
             from p2pfl.group.agreement.spread_sums import SpreadSumMember  # noqa: PLC0415 - as above
 
             rest = (*rest, SpreadSumMember)
+    if may_keep_best(settings):
+        rest = (*rest, PersonalBest)
     return (*leading, *rest)
 
 

@@ -43,8 +43,8 @@ class GossipSettings:
     evaluate_every: int = bounded(1, least=1)
     """Evaluate after every so many rounds."""
     evaluate: Literal["test", "clients", "both", "none"] = "test"
-    """The examples on which each node evaluates its own model. `test`: the test examples. `clients`: its held-out
-    examples, or all of its own if it holds none out. `both`. `none`.
+    """The examples on which each node evaluates its own model. `test`: the test examples. `clients`: those of
+    partition.holdout, or else its own test examples. `both`. `none`.
     """
     evaluators: int = -1
     """Only the first so many seats evaluate; -1: all."""
@@ -159,8 +159,8 @@ class GossipSettings:
         if not self.is_due(learner.seat, round):
             return told
         learner = learner.at(round)
-        if self.evaluate in ("test", "both") and learner.test is not None:
-            told |= await learner.figures(params, learner.test)
+        if self.evaluate in ("test", "both"):
+            told |= await learner.test_figures(params)
         if self.is_personal or self.evaluate in ("clients", "both"):
             used = await self.finetuned(learner, params if personal is None else personal)
             own = await learner.figures(used, learner.measured)
@@ -185,7 +185,7 @@ class MixingSettings(GossipSettings):
     """
     private: tuple[str, ...] = ()
     """Tensors of the model that never leave a node, as patterns of their names, such as `["head.*"]`. Each node's model
-    is then also evaluated on its own examples: on those of partition.holdout, if there are any.
+    is then also evaluated on its own held-out examples.
     """
     patience: int = bounded(0, least=0, kw_only=True)
     """A node stops after so many of its evaluations without improvement; 0: never."""
@@ -196,7 +196,9 @@ class MixingSettings(GossipSettings):
     keep: Literal["last", "best"] = field(default="last", kw_only=True)
     """The model that a node ends with, or brings to the agreement: that of its `last` round, or its `best`."""
     best_by: str = field(default="", kw_only=True)
-    """The metric that `keep`, `patience` and `target` use. Empty: accuracy, or loss if there is no accuracy."""
+    """The metric that `keep`, `patience` and `target` use. Empty: accuracy, or loss if there is no accuracy; with
+    personal models, `client_accuracy` or `client_loss`.
+    """
     best_is: Better = field(default="auto", kw_only=True)
     """Whether the `highest` or the `lowest` value is best; `auto`: as the name of the metric says."""
 

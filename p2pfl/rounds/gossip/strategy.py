@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch
@@ -178,6 +179,7 @@ class Stepping(Gossiping, ABC):
         self._row: tuple[Topology | None, dict[int, float]] = (None, {})
         self._node: Node | None = None
         self._goal = settings.aim if isinstance(settings, MixingSettings) else Goal()
+        self._goal = replace(self._goal, of_clients=learner.is_judged_by_clients)
         self._best = Best(self._goal)
 
     @abstractmethod

@@ -42,7 +42,7 @@ _EXAMPLES = "examples"
 class HiddenRating:
     """A client's metrics of one model, and a key for their sum."""
 
-    def __init__(self, rating: Rating, names: Iterable[str], signer: Signer, scope: str, sites: int) -> None:
+    def __init__(self, rating: Rating, names: Sequence[str], signer: Signer, scope: str, sites: int) -> None:
         """`scope`: all that the members must agree on, such as the model. `sites`: the most members."""
         self._masks, self._rows, self._sites = PairMasks(scope, signer), rating.num_examples, sites
         self.advert = self._masks.advert
@@ -51,6 +51,8 @@ class HiddenRating:
             for name, value in rating.metrics.items()
             if abs(value * self._rows) < _LARGEST
         }
+        if not self._rows:  # it has no test rows, and must not hide the totals of the others
+            known = dict.fromkeys(names, Fraction(0))
         totals = {
             name: [known.get(name, Fraction(int.from_bytes(signer.draw(_RANDOM_BYTES)), 1 << 64))] for name in names
         }

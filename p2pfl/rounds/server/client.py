@@ -34,6 +34,7 @@ __all__ = ["ElectedServer", "Outbox", "Trainer", "duties_of"]
 
 _LOCAL = "local."  # prefix for the state of the client's half
 _SERVED = "served"  # in the state of a client that has received the result
+_BEST = "personal-best"  # the name of a client's own model of the best round, in its state and its journal
 _QUICK_SECONDS = 1.0  # beside a training that is quicker, getting new memory each round would be a large cost
 
 
@@ -191,6 +192,7 @@ class Trainer:
 
     elected: ElectedServer | None = None
     """Takes the place of the seat `server`, if the server is elected."""
+    _best: Tensor | None = None  # its personal model of the best round; see best_personal.py
 
     def __init__(
         self,
@@ -232,12 +234,16 @@ class Trainer:
                 await self._over.wait()
         finally:
             self.close()
+        if self._best is not None:
+            self.params = self._best
+            return
         learner = self._learner.at(self._rounds)
         self.params = await self.outbox.local.personal(learner, self._final)  # the server does not wait for this
 
     def state(self) -> RoleState:
-        """The state of the client's half. Nothing else lasts from round to round."""
-        return self.outbox.state()
+        """The state of the client's half, and its best model. Nothing else lasts from round to round."""
+        state = self.outbox.state()
+        return state if self._best is None else {**state, _BEST: self._best}
 
     def resume(self, state: RoleState) -> None:
         if self.elected is not None:  # the journal's rounds have the server's state
@@ -246,7 +252,21 @@ class Trainer:
             self._final, self._rounds = as_tensor(state[_SERVED]), int(state["rounds"])
             self._over.set()
         elif state:
-            self.outbox.resume(state)
+            if _BEST in state:
+                self._best = as_tensor(state[_BEST])
+            self.outbox.resume({name: value for name, value in state.items() if name != _BEST})
+
+    async def keep_best(self, node: Node, round: int, served: Tensors) -> None:
+        """Save the model that this client has evaluated in a round (from 0). It ends with the last one saved."""
+        self._duties.check_evaluation(round)
+        personal = await self.outbox.local.personal(self._learner.at(round), await self.outbox.read(served))
+        self._best = personal.clone()  # a user's own half may go on to train it in place
+        await self._durable.keep(node, _BEST, {"params": self._best})
+
+    def read_best(self) -> None:
+        """Take the model of `keep_best` from the journal, after a restart."""
+        if (journal := self._durable.journal) is not None and (kept := journal.kept(_BEST)) is not None:
+            self._best = as_tensor(kept["params"])
 
     async def newest(self, *, personal: bool) -> tuple[int, Tensor] | None:
         """The rounds and the model of an endless course that this client has last trained from, if it has got one.

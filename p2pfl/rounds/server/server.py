@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from p2pfl.errors import NoUpdates, UserError
+from p2pfl.errors import ComputeError, NoUpdates, UserError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.memory import page_out
@@ -23,8 +23,9 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Finish, Train, number
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.attempts import RoundAttempts, RoundHeldUp, RoundRetried
+from p2pfl.rounds.server.best_personal import KeepBest, clients_keep_best
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.clients import Clients, Cohort
 from p2pfl.rounds.server.cohort_share import Totals
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.end_reason import EndReason
@@ -60,8 +61,8 @@ class Best:
         self._since = 0
         self._chain = MeritChain()
 
-    def note(self, params: Tensor, metrics: Mapping[str, float], basis: int = 0) -> None:
-        """Compare a model with the best one so far. Does nothing if the goal's metric was not measured.
+    def note(self, params: Tensor, metrics: Mapping[str, float], basis: int = 0) -> bool:
+        """Compare a model with the best one so far, if the goal's metric was measured. Returns whether it is better.
 
         `basis`: a number that changes with the clients behind this metric; 0 if it does not depend on them.
         """
@@ -69,11 +70,12 @@ class Best:
         if value is not None and basis:
             value = self._chain.linked(value, basis)
         if value is None:
-            return
+            return False
         if self.value is None or value > self.value:
             self.params, self.value, self._since = params, value, 0
         else:
             self._since += 1
+        return not self._since
 
     def state(self) -> RoleState:
         value = {} if self.value is None else {"best_value": self.value}
@@ -119,7 +121,8 @@ class Leader(ABC):
         self._idle = 0  # rounds without an update
         self._end: EndReason | None = None  # why the course is over, once it is
         self._settings = settings
-        self._goal = settings.aim
+        self._goal = replace(settings.aim, of_clients=self._learner.is_judged_by_clients)
+        self._clients_keep_best = clients_keep_best(settings, self._learner, self._strategy)
         self._best = Best(self._goal)
         self._latest: Tensor | None = None  # the model of the last round, if the course ends with an earlier one
         self._totals = Totals()
@@ -244,13 +247,26 @@ class Leader(ABC):
         if evaluated:
             self._goal.check(metrics, self._learner.metrics.own)
         if self._settings.keep == "best" or self._settings.patience:  # otherwise it would hold a model for nothing
-            self._best.note(self.params, metrics, self._basis(metrics, collected))
+            is_best = self._best.note(self.params, metrics, self._basis(metrics, collected))
+            if is_best and self._clients_keep_best:
+                await self._tell_best(node, KeepBest(round, await self._serve()))
         self._round = round + 1
         if self._end is None and (early := self._best.ended(metrics)):
             self._end = EndReason("early", early)
         self._end = self._end or self._ended()
         await self._commit(node, collected, metrics)
         node.emit(RoundEnded(self._round, collected.count, metrics))
+
+    async def _tell_best(self, node: Node, request: KeepBest) -> None:
+        """Let all clients keep the personal models of this round."""
+        clients = self._clients
+        if clients.own is not None:
+            try:
+                await clients.own.keep_best(node, request.round, request.params)
+            except ComputeError as error:
+                clients.missed_own(node, request.round, error)
+        linked = Cohort(tuple(filter(None, map(node.at, clients.seats))))
+        await clients.answers(node, linked, request, request.round)
 
     def _basis(self, metrics: Mapping[str, float], collected: Collected) -> int:
         """A number that changes with the clients behind the goal's metric. 0: it has none, or others in each round."""
@@ -277,9 +293,9 @@ class Leader(ABC):
 
     async def _measure(self, params: Tensor, round: int) -> dict[str, float]:
         """The metrics of a model on the leader's own test examples, if the course asks for them."""
-        if self._settings.evaluate not in ("server", "both") or self._learner.test is None:
+        if self._settings.evaluate not in ("server", "both"):
             return {}
-        return await self._learner.at(round).figures(params, self._learner.test)
+        return await self._learner.at(round).test_figures(params)
 
     def _settle(self) -> None:
         """Take the result of a course that is over as the model."""

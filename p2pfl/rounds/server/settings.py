@@ -106,7 +106,9 @@ class FedAvgSettings(metaclass=KeepsPositions):
     waits for all, and later ones need one.
     """
     evaluate: Evaluators = "server"
-    """`server`: on the test examples. `clients`: each client on its own examples. `both`. `none`."""
+    """`server`: on the test examples. `clients`: each client on its examples of partition.holdout, or else on its
+    own test examples. `both`. `none`.
+    """
     evaluate_every: int = bounded(1, least=1)
     """Evaluate after every so many rounds."""
     unseen: float = bounded(0.0, least=0, below=1)
@@ -131,7 +133,7 @@ class FedAvgSettings(metaclass=KeepsPositions):
     """The result of the course: the model of the `last` round, or the `best` model."""
     best_by: str = ""
     """The metric that `keep`, `patience` and `target` use: any metric that a round reports. Empty: accuracy, or loss if
-    there is no accuracy.
+    there is no accuracy; if clients evaluate personal models, `client_accuracy` or `client_loss`.
     """
     best_is: Better = "auto"
     """Whether the `highest` or the `lowest` value is best; `auto`: the lowest for a loss or an error, the highest for

@@ -43,8 +43,9 @@ def by_examples(
         variants, model = None, _model(config, found.dataset)
     public = public_examples(config.data, found.dataset, found.public)
     setup = Setup(
-        config, course, topology, found.dataset, model, found.shards, found.tests, variants=variants, public=public
-    )
+        config, course, topology, found.dataset, model, found.shards, found.tests, variants=variants, public=public,
+        course_tests=found.course_tests,
+    )  # fmt: skip
     if config.attack.name:
         _check_attack(setup, seats, seat)
     return setup

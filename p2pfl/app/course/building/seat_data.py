@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.building.cell_uses import listed_uses
+from p2pfl.app.course.building.course_tests import joined_tests
 from p2pfl.app.course.building.data_function import OwnDataError, takes_seat
 from p2pfl.app.course.building.graph_data import dealt_graphs, own_graphs, uses_graph
 from p2pfl.app.course.building.own_data import load_examples, load_of_seat, own_places
@@ -42,6 +43,7 @@ class SeatData:
     shards: Mapping[int, Shard] = field(default_factory=dict)
     tests: Mapping[int, Shard] = field(default_factory=dict)
     public: Tensor | None = None  # the rows of `dataset` that a share in data.public has set aside
+    course_tests: tuple[Shard, ...] = ()  # the test rows of all sites, if they replace those of `dataset`
 
 
 class _BySeat(Mapping[int, Shard]):
@@ -81,7 +83,7 @@ def _dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | Non
         return _of_parts(config, *dealt_graphs(config, dataset, seats, places))
     dataset, spec = settle(dataset, config.data.hops, config.partition, len(seats), config.seed, places)
     shards = partition(dataset, spec, len(seats), config.seed, places)
-    tests = partition_test(dataset, spec, shards, config.seed) if spec.consistent else []
+    tests = partition_test(dataset, spec, shards, config.seed) if config.shape.clients_use_tests else []
     return SeatData(dataset, _BySeat(seats, shards), _BySeat(seats, tests) if tests else {}, public)
 
 
@@ -116,7 +118,10 @@ def read_seats(
         datasets = own_graphs(config, datasets, holders, complete=seat is None)
     else:
         datasets = {at: propagated(dataset, config.data.hops) for at, dataset in datasets.items()}
-    return _of_parts(config, next(iter(datasets.values())), {at: datasets[at] for at in datasets if at in holders})
+    found = _of_parts(config, next(iter(datasets.values())), {at: datasets[at] for at in datasets if at in holders})
+    if seat is None and len(datasets) == len(found.shards):  # no server has brought test rows of its own
+        return replace(found, course_tests=joined_tests(datasets.values()))
+    return found
 
 
 def _compared(config: Config[Any], datasets: dict[int, Dataset], *, is_host: bool) -> dict[int, Dataset]:
@@ -138,7 +143,7 @@ def _compared(config: Config[Any], datasets: dict[int, Dataset], *, is_host: boo
 
 def _of_parts(config: Config[Any], common: Dataset, parts: Mapping[int, Dataset]) -> SeatData:
     """The data of seats that each have a data set of their own."""
-    tests = {at: part.test for at, part in parts.items()} if config.partition.consistent else {}
+    tests = {at: part.test for at, part in parts.items()} if config.shape.clients_use_tests else {}
     return SeatData(common, {at: part.train for at, part in parts.items()}, tests)
 
 
@@ -227,12 +232,14 @@ def _divided(config: Config[Any], holders: Sequence[int]) -> SeatData:
         return _of_parts(config, *dealt_graphs(replace(config, partition=spec), dataset, holders, None))
     dataset = propagated(dataset, config.data.hops)
     shards = partition(dataset, spec, len(holders), config.seed)
-    tests: Sequence[Shard] = partition_test(dataset, spec, shards, config.seed) if spec.consistent else []
-    if config.metrics.pooled and not tests:  # all rows, also those of classes that nobody trains on
+    tests: Sequence[Shard] = []
+    if config.metrics.pooled and not spec.consistent:  # all rows, also those of classes that nobody trains on
         rows, count = dataset.test_indices, len(holders)
         units = torch.arange(len(rows)) if dataset.persons is None else dataset.persons[rows]
         turns = torch.unique(units, return_inverse=True)[1] % count
         tests = [Shard(dataset, rows[turns == at]) for at in range(count)]
+    elif config.shape.clients_use_tests:
+        tests = partition_test(dataset, spec, shards, config.seed)
     return SeatData(dataset, _BySeat(holders, shards), _BySeat(holders[: len(tests)], tests))
 
 

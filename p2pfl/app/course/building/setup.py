@@ -72,6 +72,8 @@ class Setup:
     ones in a simulation, and those of its seat on a host."""
     public: PublicExamples | None = field(default=None, kw_only=True, compare=False, repr=False)
     """The examples of `data.public`."""
+    course_tests: tuple[Shard, ...] = field(default=(), kw_only=True, compare=False, repr=False)
+    """The test rows of all sites, in a simulation in which they bring their own. Empty: those of `dataset`."""
     host_nodes: Mapping[str, NodeSpec] = field(default_factory=dict, kw_only=True)
     """The training settings that this host has chosen, in place of [nodes]; see `with_host_train`."""
     trains: TrainSpecs = field(init=False, compare=False)
@@ -281,7 +283,8 @@ class Setup:
         config = self.config
         variant = None if self.variants is None else self.variants[seat]
         own = variant or self
-        test, own_test = own.dataset.test, self.tests.get(seat)
+        test, *more_tests = (own.dataset is self.dataset and self.course_tests) or (own.dataset.test,)
+        own_test = self.tests.get(seat)
         if own_test is None and shard is not None and config.metrics.pooled and config.partition.scheme == "own":
             own_test = shard.dataset.test
         model, newer = self.parts.get(seat, own.model), self.newer if self.is_endless else None
@@ -289,7 +292,8 @@ class Setup:
         return Learner(
             seat, config.seed, model, train, compute, shard, validation, test, own_test,
             own.config.metrics, newer=newer, variety=variant.variety if variant else None, public=public,
-            by_step_length=config.shape.entry.counts_steps,
+            by_step_length=config.shape.entry.counts_steps, more_tests=tuple(more_tests),
+            is_judged_by_clients=config.shape.is_judged_by_clients,
         )  # fmt: skip
 
     def renew(self, seat: int, data: Any = None) -> None:
@@ -306,7 +310,7 @@ class Setup:
 
         seats, like = training_seats(config, self.topology.union), ExpectedSchema.of(self.dataset, "the course")
         found = read_seats(config, seats, seat, like, data)
-        return replace(self, dataset=found.dataset, shards=found.shards, tests=found.tests, newer={})
+        return replace(self, dataset=found.dataset, shards=found.shards, tests=found.tests, course_tests=(), newer={})
 
     def adopt(self, newer: Setup, seat: int) -> None:
         """Give the roles of a seat the examples that `reread` has found."""

@@ -127,7 +127,8 @@ def read_variants(
         {at: variants[at].model for at in holders if seat is None or at in seats or not tables.name_of(at)}
     )
     ordered: dict[int, Shard] = dict(sorted(shards.items()))
-    return variants, SeatData((general if seat is None else variants[seat]).dataset, ordered, tests, common.public)
+    dataset = (general if seat is None else variants[seat]).dataset
+    return variants, SeatData(dataset, ordered, tests, common.public, common.course_tests)
 
 
 def _own_data(config: Config[Any], members: Sequence[int], seat: int | None, data: Any) -> Iterator[SeatData]:

@@ -280,9 +280,13 @@ class NeighbourRounds:
         """Whether a neighbour has reached this round. It then sends nothing more for earlier rounds."""
         return self._rounds.get(seat, -1) >= round - self.surplus
 
+    def anybody_reached(self, round: int) -> bool:
+        """Whether any neighbour has reached this round."""
+        return max(self._rounds.values(), default=-1) >= round - self.surplus
+
     def anybody_beyond(self, round: int) -> bool:
         """A quick check whether `is_beyond` can be true for any neighbour."""
-        return max(self._rounds.values(), default=-1) > round - self.surplus + _FEW_ROUNDS
+        return self.anybody_reached(round + _FEW_ROUNDS + 1)
 
     def fall_back(self, seats: Collection[int], round: int) -> bool:
         """Take the group's round if most nodes, counting this one, are far behind `round`. Returns whether it did."""

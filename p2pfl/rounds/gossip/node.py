@@ -27,6 +27,7 @@ from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import CatchUp, Lead, NeighbourRounds, Pull, Pulled, WentOnAlone, links
+from p2pfl.rounds.gossip.group_pace import GroupPace
 from p2pfl.rounds.gossip.row_counts import RowCounts
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
@@ -168,6 +169,7 @@ class Gossiping:
         self._overlay: Overlay | None = None
         self._waits_alone = True  # for a neighbour, if it has none
         self._clock = RoundClock(settings.round_seconds, settings.rejoin_seconds)
+        self._group_pace = GroupPace(settings.rejoin_seconds, endless=settings.endless)
         self._stop = settings.rounds if stop is None else min(stop, settings.rounds)
         self._round = 0  # models of this round and of later ones are kept
         self._training = GossipTraining()
@@ -187,6 +189,7 @@ class Gossiping:
         """Take the neighbours from an overlay, as in an open course. Call this before `run`."""
         self._overlay, overlay.forgotten = overlay, self._forget
         self._pace.by_majority = True
+        self._group_pace.is_open = True
 
     def weigh_by_rows(self, context: SeatContext) -> RowCounts:
         """Weigh models by the rows of their sites. Call this before `run`, and add the returned role to the node."""
@@ -230,6 +233,7 @@ class Gossiping:
         while True:
             if lead is not None:
                 self._follow(lead)
+                self._group_pace.restart()
             if self._round >= self._stop:
                 break
             if await self._turn(node) and (lead := await self._rejoin(node)) is not None:
@@ -277,23 +281,37 @@ class Gossiping:
     async def _turn(self, node: Node) -> bool:
         """Wait until the next round may begin, and let an overlay do its upkeep. Returns whether the node was cut off.
 
-        A node without neighbours runs no rounds. It goes on alone only when the others have had twice the time that the
-        rest of the course needs, so never in an endless course.
+        A node that has lost neighbours keeps their pace. In an open or endless course, one without any runs no rounds.
+        It goes on alone only when the others have had twice the time that the rest of the course needs, so never in an
+        endless course.
         """
         if self._overlay is not None:
             self._overlay.turn()
         if waits := self._waits_alone and self._is_alone(node):
-            seconds = self._settings.rejoin_seconds + 2 * self._clock.usual * (self._settings.rounds - self._round)
+            usual = max(self._clock.usual, self._group_pace.seconds)
+            seconds = self._settings.rejoin_seconds + 2 * usual * (self._settings.rounds - self._round)
             with node.waiting("a neighbour; this node runs no rounds alone", kind="too_few"):
                 await wait_while(node, lambda: self._is_alone(node), None if self._settings.endless else seconds)
             if self._is_alone(node):
                 node.emit(WentOnAlone(self._round + 1, ()))
         self._waits_alone = not self._is_alone(node) and not self._ended
+        if waits or self._is_alone(node):
+            self._group_pace.restart()
+        await self._keep_pace(node, self._round)
         await self._clock.tick()
         return waits
 
+    async def _keep_pace(self, node: Node, round: int) -> None:
+        """Wait until the neighbours that are cut off would begin this round (from 0), or are back."""
+        await self._group_pace.keep(node, round, self._neighbors, self._stretch)
+
+    def _stretch(self) -> float:
+        """The multiple of the group's pace that this node keeps while neighbours are lost; 0 if it is behind."""
+        is_behind = bool(self._ended) or self._pace.anybody_reached(self._round + 1)
+        return 0.0 if is_behind else 1.0
+
     def _is_alone(self, node: Node) -> bool:
-        """Whether the node must wait for a neighbour. In a closed course with an end, it runs its rounds anyway."""
+        """Whether the node must wait for a neighbour. In a closed course with an end, it only keeps the pace."""
         if self._overlay is not None:
             return not self._neighbors
         return self._settings.endless and bool(self._neighbors) and not any(map(node.hears, self._neighbors))

@@ -7,9 +7,10 @@ every other node that it can reach over links has finished, too. Each node signs
 another has finished.
 
 With this news, each node also sends the list of its linked neighbours. So each side of a partition ends by itself, and
-no node waits for one that is gone. A neighbour that was cut off counts as linked for `course.rejoin_seconds`, because
-it may return. A neighbour that has ended no longer counts, because it neither trains nor exchanges models. This
-includes nodes of older releases, which end after their own rounds.
+no node waits without limit for one that is gone. A neighbour that was cut off counts as linked for a while, because it
+may return: at most until it would have run its rounds, and `course.rejoin_seconds` more. A neighbour that has ended no
+longer counts, because it neither trains nor exchanges models. This includes nodes of older releases, which end after
+their own rounds.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.gossip.authorship import Claim, is_signed, signature_of
-from p2pfl.rounds.gossip.catch_up import links
+from p2pfl.rounds.gossip.catch_up import NeighbourRounds, links
+from p2pfl.rounds.gossip.group_pace import SURE_ROUNDS, brief_outage
 from p2pfl.rounds.gossip.node import Gossiping, awaited_until
 from p2pfl.rounds.gossip.robust import ModelScreen
 from p2pfl.wire.message import Message
@@ -194,6 +196,28 @@ class FinishLine:
         self._finished |= 1 << note.seat
 
 
+class _TimedRounds(NeighbourRounds):
+    """Also remembers how fast each neighbour runs its rounds."""
+
+    def __init__(self, liars: int) -> None:
+        super().__init__(liars)
+        self.progress: dict[int, tuple[int, float]] = {}
+        """By seat: the number of rounds that a neighbour has run, and the time at which that became known."""
+
+    def note(self, seat: int, round: int) -> None:
+        super().note(seat, round)
+        if round >= self.run_by(seat):
+            self.note_run(seat, round + 1)
+
+    def note_run(self, seat: int, rounds: int) -> None:
+        """Record that a neighbour has run so many rounds by now."""
+        self.progress[seat] = rounds, asyncio.get_running_loop().time()
+
+    def run_by(self, seat: int) -> int:
+        """The number of rounds that a neighbour is known to have run."""
+        return self.progress[seat][0] if seat in self.progress else 0
+
+
 class OwnPace(Gossiping):
     """A node that never waits for others within a round, and repeats its last round until all nodes have finished."""
 
@@ -203,7 +227,10 @@ class OwnPace(Gossiping):
     _at_own_pace = True
     """False for nodes that run their rounds in step; these need no repetitions."""
 
+    _pace: _TimedRounds
+
     def _set_up(self) -> None:
+        self._pace = _TimedRounds(self._settings.defence.liars)
         self._line = FinishLine(self._learner.seat)
         self._screen = None if self._settings.defence.plain else ModelScreen(self._learner, self._settings)
         self._finished = False  # it has run its rounds
@@ -213,7 +240,7 @@ class OwnPace(Gossiping):
         self._informing: set[int] = set()  # neighbours that are being sent news
         self._early: dict[int, dict[int, FinishNote]] = {}  # by sender and author: notes of unknown nodes
         self._began = 0.0  # start of the current round or repetition, on the event loop's clock
-        self._first_began = 0.0
+        self._first_began = math.inf
         self._begun = 0  # rounds, without repetitions
 
     @property
@@ -231,6 +258,10 @@ class OwnPace(Gossiping):
         if self._screen is None:
             return arrived
         return await self._screen.passed(node, self._round, own, arrived, self._neighbors)
+
+    def _stretch(self) -> float:
+        """Repetitions use up no rounds."""
+        return 0.0 if self._finished else super()._stretch()
 
     def _start(self, node: Node, round: int) -> None:
         """Begin a round (from 0), or a repetition of the last one."""
@@ -300,11 +331,31 @@ class OwnPace(Gossiping):
 
     async def _neighbors_finished(self, node: Node, until: float) -> bool:
         """`_all_finished` in an open course, where a node knows only its neighbours."""
-        while not all(self._pace.reached(seat, self._stop - 1) for seat in self._neighbors):
-            if asyncio.get_running_loop().time() >= until:
+        while True:
+            now, needed = asyncio.get_running_loop().time(), self._former_needed_until(node)
+            if needed <= now and all(self._pace.reached(seat, self._stop - 1) for seat in self._neighbors):
+                return True
+            if not self._neighbors:
+                await change_by(node, node.changes, needed)
+            elif now < until:
+                await change_by(node, node.changes, until)
+            else:
                 return False
-            await change_by(node, node.changes, until)
-        return True
+
+    def _former_needed_until(self, node: Node) -> float:
+        """The time until which lost neighbours that nobody has replaced may return with rounds to run."""
+        self._group_pace.look(node, self._neighbors)
+        lost, heard = self._group_pace.lost, len(self._neighbors)
+        if heard > len(lost):  # in an open course, a node may leave at any time
+            return -math.inf
+        unfinished = {seat: at for seat, at in lost.items() if self._pace.run_by(seat) < self._stop}
+        ends = (self._needed_until(seat, at, heard, len(lost)) for seat, at in unfinished.items())
+        return max(ends, default=-math.inf)
+
+    def _forget(self, seat: int) -> None:
+        super()._forget(seat)
+        known = {*self._neighbors, *self._group_pace.seats}
+        self._pace.progress = {other: found for other, found in self._pace.progress.items() if other in known}
 
     def _linked(self, node: Node) -> tuple[set[int], float]:
         """The neighbours that still run and are linked or may return.
@@ -312,15 +363,34 @@ class OwnPace(Gossiping):
         Also returns the time when the first of them stops counting.
         """
         now, found, changes_at = asyncio.get_running_loop().time(), set[int](), math.inf
-        for seat in self._neighbors:
-            member = node.members.last_at(seat)
-            if member is None or seat in self._ended:
-                continue
-            end = awaited_until(node.peer(member.id), self._settings.rejoin_seconds)
+        members = {seat: node.members.last_at(seat) for seat in self._neighbors if seat not in self._ended}
+        peers = {seat: node.peer(member.id) for seat, member in members.items() if member is not None}
+        heard = sum(peer.connected for peer in peers.values())
+        lost = sum(not peer.connected and peer.lost_at is not None for peer in peers.values())
+        for seat, peer in peers.items():
+            end = awaited_until(peer, self._settings.rejoin_seconds)
+            if not peer.connected and peer.lost_at is not None and seat not in self._line:
+                end = max(end, self._needed_until(seat, peer.lost_at, heard, lost))
             if end > now:
                 found.add(seat)
                 changes_at = min(changes_at, end)
         return found, changes_at
+
+    def _needed_until(self, seat: int, lost_at: float, heard: int, lost: int) -> float:
+        """The time until which a lost neighbour may return with rounds to run, if so many are heard and lost.
+
+        The rules are those of GroupPace, with the pace of that neighbour.
+        """
+        rejoin_seconds = self._settings.rejoin_seconds
+        progress = self._pace.progress.get(seat)
+        if progress is None or heard > lost:
+            return lost_at + brief_outage(rejoin_seconds)
+        rounds, at = progress
+        round_seconds = max(0.0, at - self._first_began) / rounds
+        end = at + round_seconds * (self._stop - rounds) + rejoin_seconds
+        if not heard or rounds >= SURE_ROUNDS:
+            return end
+        return min(end, lost_at + brief_outage(rejoin_seconds, round_seconds))
 
     def state(self) -> RoleState:
         """The state to remember between rounds, or between repetitions of the last one."""

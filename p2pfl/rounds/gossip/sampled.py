@@ -54,6 +54,7 @@ __all__ = [
 
 _TOLD = 10  # news of a node that joins or leaves goes to this many samples of nodes
 _SLACK = 3  # rounds by which a witness may be behind, since it rests after its own round
+_MINORITY_STRETCH = 2.0  # a minority's rounds take so many times as long, since the majority has stalls to make up for
 _ANY_ROUND = -64  # so far behind that the answer contains the model
 _UNANSWERED = (LinkError, RemoteError, RemoteProtocolError, TimeoutError)
 AnswerT = TypeVar("AnswerT", bound="Answer")
@@ -124,6 +125,7 @@ class Sampled(Gossiping, ABC):
     _settings: SamplingSettings
 
     def _set_up(self) -> None:
+        self._group_pace.average = fmean
         self._view = ActivityView(len(self._neighbors) + 1, self._learner.seat)
         self._worked = -1  # the last round in which we trained
         self._made = 0  # the highest round whose model was averaged here
@@ -212,6 +214,7 @@ class Sampled(Gossiping, ABC):
         self._spawn(self._train(node, round, params, position))
 
     async def _train(self, node: Node, round: int, params: Tensor, position: int) -> None:
+        await self._keep_pace(node, round)
         if self._settings.round_seconds:  # few nodes see the start of the round before, so the whole time is waited
             await asyncio.sleep(self._settings.round_seconds)
         node.emit(RoundStarted(round + 1, 1))
@@ -219,6 +222,13 @@ class Sampled(Gossiping, ABC):
         trained = params if fitted is None else fitted.params
         self._hold(min(round + 1, self._stop - 1), trained)  # a fallback to start the next round with
         await self._hand_over(node, round, position, (trained, None if fitted is None else number(fitted.loss)))
+
+    def _stretch(self) -> float:
+        """After a split, all follow the side that is ahead. That should be the larger one, so the other holds back."""
+        margin = self._group_pace.margin + 1  # this node counts too
+        if margin > 0 or self._ended:
+            return 0.0
+        return _MINORITY_STRETCH if margin < 0 else 1.0
 
     async def _give(self, node: Node, seat: int, position: int, round: int, model: Trained) -> bool:
         """Send a model to a node, which averages it at this position of the next sample.

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace
+from statistics import fmean
 
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.deadlines import change_by
@@ -45,6 +46,7 @@ class Streamer(Gossiping):
         self.parts = work.fragments.parts
         self._exchange, self._work, self._seats = exchange, work, context.topology.n
         self._alone = not neighbors
+        self._group_pace.average = fmean  # a fast node runs several rounds at once, and then waits for its links
 
     async def run(self, node: Node) -> None:
         self._exchange.announce(node, self._round, idle=True)
@@ -52,6 +54,7 @@ class Streamer(Gossiping):
         if self._round < self._stop:
             fitted = None
             while await self._ready(node):
+                await self._keep_pace(node, self._round)
                 await self._clock.tick()
                 fitted = await self._training.attempt(node, self._round, self._train(node, self._round))
                 self._round += 1

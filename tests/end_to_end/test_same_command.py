@@ -16,6 +16,7 @@ from torch import nn
 import p2pfl
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.crypto.identity import Identity, NetworkKey
+from p2pfl.group.agreement import founding
 from tests.app.host.kit import patients
 from tests.end_to_end.process import Running, free_port, launch, node
 
@@ -33,6 +34,7 @@ privacy = "secagg+consistency"
 n = 3
 """
 ELECTED = '[course]\nname = "fedavg"\nrounds = 3\ncoordinator = "elect"\nserver_trains = true\n[topology]\nn = 3\n'
+SERVER = '[course]\nname = "fedavg"\nrounds = 3\n[topology]\nn = 3\n'
 GOSSIP = '[course]\nname = "dpsgd"\nrounds = 3\nfinish = "agree"\n[topology]\nn = 3\n'
 
 
@@ -122,6 +124,34 @@ async def test_hosts_with_one_copied_identity_found_nothing(tmp_path: Path) -> N
         for task in waiting:
             await ends[task].stop()
     assert not any((tmp_path / name / "runs/run").exists() for name in "ab")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("text", [SERVER, ELECTED], ids=["server", "peers"])
+async def test_the_first_host_of_the_list_has_seat_0_although_it_starts_last(
+    tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(founding, "SETTLE_SECONDS", 0.1)
+    (course := tmp_path / "course.toml").write_text(text)
+    peers = three_addresses()
+    seated = asyncio.Event()
+
+    async def site(place: int) -> tuple[int, float]:
+        nn.init.zeros_((model := nn.Linear(1, 1)).bias)
+        own: dict[str, Any] = {"identity": f"{place}.key", "runs": f"{place}", "privacy_ledgers": f"{place}/ledgers"}
+        async with p2pfl.join(peers, model, course=course, listen=peers[place], **own) as rounds:
+            seated.set()
+            async for round in rounds:
+                model.bias.data += 1
+                round.done(20)
+        return rounds.seat, model.bias.item()
+
+    async with asyncio.TaskGroup() as group:
+        early = [group.create_task(site(place)) for place in (1, 2)]
+        await seated.wait()
+        late = group.create_task(site(0))
+    assert [task.result() for task in (late, *early)] == [(seat, pytest.approx(3)) for seat in range(3)]
 
 
 @pytest.mark.parametrize("text", [ELECTED, GOSSIP], ids=["peers", "gossip"])

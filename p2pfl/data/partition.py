@@ -91,12 +91,15 @@ def partition_test(dataset: Dataset, spec: PartitionSpec, shards: Shards, seed: 
     """The test part as shards for the clients that have `shards` of the training part, with their shifts.
 
     A client gets the same share of each class (with `natural`, of each natural id) in both parts, up to one example
-    or person. Rows of classes that nobody trains on go to no client. With `bootstrap`, each client draws its own.
+    or person. Rows of classes that nobody trains on go to no client. If no test row has the id of a client, they are
+    dealt by class. With `bootstrap`, each client draws its own.
     """
     if spec.scheme == "bootstrap":
         return Shards(dataset, len(shards), _bootstrap(dataset.test_indices.numpy(), spec, seed), shards.shift)
-    by_id = (spec.scheme == "natural" or spec.by == "group") and dataset.groups is not None
-    labels = dataset.groups.numpy() if by_id and dataset.groups is not None else _labels(dataset, spec)
+    labels, groups = _labels(dataset, spec), dataset.groups
+    by_id = spec.scheme == "natural" or spec.by == "group"
+    if by_id and groups is not None and torch.isin(groups[dataset.test_indices], groups[dataset.train_indices]).any():
+        labels = groups.numpy()
     test, rng = dataset.test_indices.numpy(), np.random.default_rng([seed, _TEST_STREAM])
     trained = [labels[shard.indices.numpy()] for shard in shards]
     names = np.unique(np.concatenate(trained))

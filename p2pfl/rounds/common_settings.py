@@ -80,6 +80,7 @@ class CommonSettings:
     # Evaluation and stopping
     evaluate = Setting("none")
     evaluate_every = Setting(1)
+    unseen = Setting(0.0)
     patience = Setting(0)
     keep = Setting("last")
     best_by = Setting("")

@@ -92,6 +92,7 @@ class Learner:
     by_step_length: bool = field(default=False, kw_only=True)  # see `Fit.by_step_length`
     more_tests: tuple[Shard, ...] = field(default=(), kw_only=True)  # of other sites, if they cannot be part of `test`
     is_judged_by_clients: bool = field(default=False, kw_only=True)  # see `Goal.of_clients`
+    is_unseen: bool = field(default=False, kw_only=True)  # in gossip: it only mixes and evaluates
     parts: Payload = field(init=False)
     """Converts between a flat vector and the tensors of a message."""
 

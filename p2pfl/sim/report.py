@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from p2pfl.learn.evaluation.fairness import summaries
-from p2pfl.learn.specs import CLIENT, MetricsSpec
+from p2pfl.learn.specs import BY_CLIENTS, MetricsSpec
 from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.node.events import CourseEnded, Event, RoundEnded, RoundStarted, Trouble, UpdateMissing
 from p2pfl.rounds.client_events import CaughtUp, StoppedEarly
@@ -163,7 +163,7 @@ class Recorder:
 
     def _mean(self, name: str, by_seat: dict[int, float]) -> float:
         weighted = None
-        if len(by_seat) > 1 and name.startswith(CLIENT):
+        if len(by_seat) > 1 and name.startswith(BY_CLIENTS):
             weighted = weighted_mean((value, self.rows_of(seat).measured) for seat, value in by_seat.items())
         elif len(by_seat) > 1 and name.startswith("train_loss"):
             weighted = weighted_mean((value, self.rows_of(seat).trained) for seat, value in by_seat.items())
@@ -171,7 +171,7 @@ class Recorder:
 
     def _spread(self, seconds: float, by_seat: dict[int, RoundEnded]) -> dict[str, float]:
         """The spread of metrics over the nodes, as `metrics.clients` asks for it."""
-        names = {f"{where}{name}" for where in ("", CLIENT) for name in self.measured.names}
+        names = {f"{where}{name}" for where in ("", *BY_CLIENTS) for name in self.measured.names}
         found = {
             seat: {name: part.metrics[name] for name in part.metrics if name in names}
             for seat, part in sorted(by_seat.items())

@@ -36,6 +36,7 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.data.files import read_npz
+from p2pfl.learn.evaluation.evaluate import evaluate
 
 Array = npt.NDArray[np.float32]
 
@@ -117,7 +118,7 @@ def played(algorithm: str, stragglers: float, source: Path, rounds: int = 200) -
         course = {"name": "fedprox", "fraction": 10 / len(TESTS), "stragglers": stragglers, "mu": float(algorithm[-1])}
     config = from_mapping(
         {
-            "course": {"rounds": rounds, "evaluate": "both", **course},
+            "course": {"rounds": rounds, **course},
             "topology": {"n": 1 + len(TESTS)},
             "data": {"source": str(source)},
             "partition": {"scheme": "natural"},
@@ -125,8 +126,14 @@ def played(algorithm: str, stragglers: float, source: Path, rounds: int = 200) -
             "train": {"epochs": 20, "batch_size": 10, "lr": 0.01},
         }
     )
-    ended = [done.metrics for done in simulate(prepare(config)).rounds[-10:]]
-    return Found(fmean(each["client_loss"] for each in ended), fmean(each["accuracy"] for each in ended))
+    setup, losses = prepare(config), []
+
+    def measure(round: int, params: torch.Tensor) -> None:
+        if round > rounds - 10:
+            losses.append(evaluate(params, setup.model, setup.dataset.train).loss)
+
+    ended = simulate(setup, learned=measure).rounds[-10:]
+    return Found(fmean(losses), fmean(done.metrics["accuracy"] for done in ended))
 
 
 def by_hand(algorithm: str, stragglers: float, source: Path, rounds: int = 200) -> Found:

@@ -26,6 +26,7 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.privacy.spec import GOSSIPING
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.compatibility import check_seat
+from p2pfl.rounds.compatibility_table import WITHOUT_GOAL
 from p2pfl.rounds.gossip.assemble import connected, everybody, mixer_of
 from p2pfl.rounds.gossip.equivocation_monitor import EquivocationMonitor
 from p2pfl.rounds.gossip.node import neighborhood
@@ -37,6 +38,7 @@ from p2pfl.rounds.gossip.strategy import Adapt, CombineThenAdapt
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.requirement import SET, UNSET, Requirement, only
 from p2pfl.rounds.secure.neighbourhood import SummingMixer, check_sums
 from p2pfl.rounds.secure_settings import HOOD
 
@@ -102,6 +104,17 @@ def _roles_of(context: SeatContext) -> tuple[object, ...]:
     return tuple(role for role in (mixer, watch, pairing) if role is not None)
 
 
+_UNSEEN = Requirement(
+    {"course.unseen": SET},
+    {
+        "topology.open": UNSET,
+        "privacy": UNSET,
+        "course.privacy": only("plain"),
+        "course.weights": only("equal"),
+        **WITHOUT_GOAL,
+    },
+    "these count on the training of every node, or on fixed seats",
+)
 DPSGD = Algorithm(
     "dpsgd",
     DpsgdSettings,
@@ -112,7 +125,9 @@ DPSGD = Algorithm(
     connected,
     others=lambda settings: (SummingMixer,) if settings.privacy == HOOD else (),
     privacy=GOSSIPING,
-    traits=Traits(server=False, opens=True, weighs=True, invariants=("I10", "I12", "I12 in sum")),
+    traits=Traits(
+        server=False, opens=True, weighs=True, invariants=("I10", "I12", "I12 in sum"), requires=(_UNSEEN,)
+    ),
     check=_check,
 )
 """Nodes train, and average with their neighbours. The baseline. https://arxiv.org/abs/1705.09056"""

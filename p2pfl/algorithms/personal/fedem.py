@@ -21,7 +21,8 @@ FedEM helps if equal examples have different classes at different clients. If cl
 slower than federated averaging at first, because the components share each gradient. Multiplying train.lr by
 `components` compensates for that.
 
-The server's own model is the first component. A client ends with the component that has the largest weight.
+The server's own model is the first component. A client ends with the component that has the largest weight, and
+`client_accuracy` is of that model. `client_mixture_accuracy` is of the mixture, which the paper reports.
 """
 
 from __future__ import annotations
@@ -177,8 +178,11 @@ class Weighing(Training):
 
     async def evaluate(self, learner: Learner, served: Tensor, shard: Shard) -> Evaluation:
         components = served.view(self._mixed.count, -1)
-        vector = self._mixed.pack(components, await self._weighed(learner, components))
-        return await replace(learner, model=self._mixed.model).evaluate(vector, shard)
+        weights = await self._weighed(learner, components)
+        own = await learner.evaluate(components[weights.argmax()].clone(), shard)
+        vector = self._mixed.pack(components, weights)
+        mixed = await replace(learner, model=self._mixed.model).evaluate(vector, shard, own=False)
+        return replace(own, own={**own.own, **{f"mixture_{name}": value for name, value in mixed.figures.items()}})
 
     async def _weighed(self, learner: Learner, components: Tensor) -> Tensor:
         """Compute the client's weights: the mean of q over its training examples.

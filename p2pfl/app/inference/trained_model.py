@@ -18,7 +18,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.seats import build_topology, hides_statistics
+from p2pfl.app.course.building.seats import build_topology, hides_statistics, trains_in_part
 from p2pfl.app.course.building.variants import suitable_metrics
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, config_of, seat_tables, stored_course
@@ -215,13 +215,6 @@ def has_only_personal_models(config: Config[Any]) -> bool:
     if not isinstance(course, GossipSettings) or not course.is_personal:
         return False
     return course.finish != "agree" or course.trains_personally or bool(config.shape.settings.private)
-
-
-def trains_in_part(config: Config[Any]) -> bool:
-    """Whether a part of the model stays at each client, so that the model of the server lacks it."""
-    traits = ALGORITHMS[config.course.name].traits
-    private = bool(config.shape.settings.private)
-    return traits is not None and traits.server and (private or not traits.whole)
 
 
 @contextmanager

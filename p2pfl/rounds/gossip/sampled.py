@@ -79,6 +79,11 @@ class SamplingSettings(GossipSettings):
     until it leaves.
     """
 
+    @property
+    def has_finale(self) -> bool:
+        """A round is measured by one node, so all measure the final model on their own examples."""
+        return super(SamplingSettings, self).has_finale or self.evaluate in ("clients", "both")
+
 
 class Answer(Message, reveals=Reveals.NOTHING):
     """An answer with the view of its sender."""

@@ -12,7 +12,7 @@ from torch import Tensor
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import ComputeError
-from p2pfl.learn.specs import CLIENT
+from p2pfl.learn.specs import CLIENT, UNSEEN
 from p2pfl.learn.training.per_seat import check_allowance
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.common_settings import CommonSettings
@@ -20,6 +20,7 @@ from p2pfl.rounds.endless import lift_rounds
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import number
 from p2pfl.rounds.secure_settings import HoodSpec
+from p2pfl.rounds.server.wrappers.finetuned import fit_newcomer
 from p2pfl.rounds.stopping import Better, Goal
 
 __all__ = ["DefendedSettings", "DpsgdSettings", "GossipSettings", "MixingSettings"]
@@ -132,6 +133,8 @@ class GossipSettings:
 
     async def finetuned(self, learner: Learner, params: Tensor) -> Tensor:
         """The model after fine-tuning, which always draws the same batches. If that fails, this is logged."""
+        if learner.is_unseen and CommonSettings(self).private:  # its private tensors have their initial values
+            params = await fit_newcomer(learner, params)
         if not self.finetune_epochs:
             return params
         train = replace(learner.train, epochs=self.finetune_epochs, steps=0, lr=self.finetune_lr or learner.train.lr)
@@ -164,7 +167,8 @@ class GossipSettings:
         if self.is_personal or self.evaluate in ("clients", "both"):
             used = await self.finetuned(learner, params if personal is None else personal)
             own = await learner.figures(used, learner.measured)
-            told |= {f"{CLIENT}{name}": value for name, value in own.items()}
+            prefix = UNSEEN if learner.is_unseen else CLIENT
+            told |= {f"{prefix}{name}": value for name, value in own.items()}
         return told
 
 
@@ -247,12 +251,20 @@ class DpsgdSettings(MixingSettings):
     """With `ditto`: the strength of this pull, lambda; 0: each node trains that model alone."""
     personal_epochs: int = bounded(0, least=0, kw_only=True)
     """With `ditto`: the epochs for that model in each round; 0: the same as for the gossip model."""
+    unseen: float = bounded(0.0, least=0, below=1, kw_only=True)
+    """The share of the nodes that never train. They are drawn by seed, and only mix and evaluate. Their metrics are
+    reported separately, as `unseen_accuracy` and `unseen_loss`.
+    """
     secagg: HoodSpec = field(default_factory=HoodSpec)
     robust: RobustSpec = field(default_factory=RobustSpec)
 
     @property
     def is_diagnosed(self) -> bool:
         return self.diagnose
+
+    @property
+    def has_finale(self) -> bool:
+        return super(DpsgdSettings, self).has_finale or bool(self.unseen and self.private)
 
     @property
     def trains_personally(self) -> bool:

@@ -230,7 +230,9 @@ class Stepping(Gossiping, ABC):
     async def _run_round(self, node: Node, round: int) -> None:
         node.emit(RoundStarted(round + 1, 1))
         steps, before = self._steps, self.params
-        fitted = await self._training.attempt(node, round, steps.fit(self._learner, before, round))
+        fitted = None
+        if not self._learner.is_unseen:
+            fitted = await self._training.attempt(node, round, steps.fit(self._learner, before, round))
         trained = before if fitted is None else fitted.params
         given = await offload(len(before), steps.give, before, trained)
         shared = await offload(len(given), self.statistics.into, given, trained)

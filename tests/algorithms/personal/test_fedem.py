@@ -72,8 +72,9 @@ def test_it_is_the_algorithm_of_the_paper():
         found = run_virtual(local_of(played, seat).evaluate(played.learner(seat), components.flatten(), shard))
         mixed = mixture(model, COUNT)
         expected = evaluate(mixed.pack(components, last), mixed.model, shard)
-        assert found.accuracy == expected.accuracy
-        assert found.loss == pytest.approx(expected.loss, rel=1e-4)
+        assert found.own["mixture_accuracy"] == expected.accuracy
+        assert found.own["mixture_loss"] == pytest.approx(expected.loss, rel=1e-4)
+        assert found.loss == pytest.approx(evaluate(played.params[seat], model, shard).loss, rel=1e-4)
 
 
 def of_two_kinds(seed, clients=8, numbers=10):
@@ -105,7 +106,7 @@ def test_where_clients_have_mixtures_it_serves_them_better_than_one_model_for_al
         alone = fit(one.model.initial, one.model, shard, replace(train, epochs=passes), seed).params
         served = run_virtual(local_of(mixed, seat).evaluate(mixed.learner(seat), components, unseen))
         others = [evaluate(params, one.model, unseen).accuracy for params in (one.params[0], alone)]
-        found.append([served.accuracy, *others])
+        found.append([served.own["mixture_accuracy"], *others])
     own, common, alone = torch.tensor(found).mean(0).tolist()
     assert own > max(common, alone) + 0.03
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AlreadyRead", "build_topology", "has_source", "hides_statistics", "may_pool", "pools", "settled", "source_of_seat",
-    "told_kind", "training_seats", "why_without_data",
+    "told_kind", "training_seats", "trains_in_part", "why_without_data",
 ]  # fmt: skip
 
 
@@ -57,6 +57,13 @@ class AlreadyRead:
     """The data of a host as they were read for an outline. They stand in for its file."""
 
     dataset: Dataset
+
+
+def trains_in_part(config: Config[Any]) -> bool:
+    """Whether a part of the model stays at each client, so that the model of the server lacks it."""
+    traits = ALGORITHMS[config.course.name].traits
+    private = bool(config.shape.settings.private)
+    return traits is not None and traits.server and (private or not traits.whole)
 
 
 def training_seats(config: Config[Any], topology: Topology) -> Sequence[int]:

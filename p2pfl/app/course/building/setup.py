@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.building.seats import training_seats
+from p2pfl.app.course.building.seats import training_seats, trains_in_part
 from p2pfl.app.course.config import Config, with_host_trains
 from p2pfl.app.course.kinds import CourseKind, kind_of_algorithm
 from p2pfl.compute.inline import Inline
@@ -19,7 +19,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Laid
 from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.import_path import failure_of
-from p2pfl.learn.specs import Tier, TrainSpec
+from p2pfl.learn.specs import BY_CLIENTS, Tier, TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
 from p2pfl.moved import formerly
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
@@ -283,18 +283,38 @@ class Setup:
         config = self.config
         variant = None if self.variants is None else self.variants[seat]
         own = variant or self
-        test, *more_tests = (own.dataset is self.dataset and self.course_tests) or (own.dataset.test,)
+        tests = self._common_tests(own.dataset)
         own_test = self.tests.get(seat)
         if own_test is None and shard is not None and config.metrics.pooled and config.partition.scheme == "own":
             own_test = shard.dataset.test
         model, newer = self.parts.get(seat, own.model), self.newer if self.is_endless else None
         public, train = None if self.public is None else self.public.shard, whole_batches(self.trains[seat], shard)
         return Learner(
-            seat, config.seed, model, train, compute, shard, validation, test, own_test,
+            seat, config.seed, model, train, compute, shard, validation, next(iter(tests), None), own_test,
             own.config.metrics, newer=newer, variety=variant.variety if variant else None, public=public,
-            by_step_length=config.shape.entry.counts_steps, more_tests=tuple(more_tests),
-            is_judged_by_clients=config.shape.is_judged_by_clients,
+            by_step_length=config.shape.entry.counts_steps, more_tests=tests[1:],
+            is_judged_by_clients=config.shape.is_judged_by_clients, is_unseen=self._is_unseen_peer(seat),
         )  # fmt: skip
+
+    def _common_tests(self, dataset: Dataset) -> tuple[Shard, ...]:
+        """The rows on which a seat with these data tests the common model. None for a model that nobody ends with."""
+        settings = self.config.shape.settings
+        is_asked_for = bool(settings.best_by) and not settings.best_by.startswith(BY_CLIENTS)
+        if settings.evaluate == "both" and not is_asked_for and trains_in_part(self.config):
+            return ()
+        if self.course_tests and dataset is self.dataset:
+            return self.course_tests
+        return (dataset.test,)
+
+    def _is_unseen_peer(self, seat: int) -> bool:
+        """Whether a node of a gossip course never trains. They are drawn as a server draws its unseen clients."""
+        shape = self.config.shape
+        if not shape.settings.unseen or shape.flow != "peers":
+            return False
+        from p2pfl.rounds.server.clients import unseen_seats  # noqa: PLC0415 - loads torch
+        from p2pfl.rounds.server.round_rules import RoundRules  # noqa: PLC0415 - the same
+
+        return seat in unseen_seats(range(self.topology.n), RoundRules(unseen=shape.settings.unseen), self.config.seed)
 
     def renew(self, seat: int, data: Any = None) -> None:
         """Read the examples of a seat again, in an endless course. Its roles use them from their next round on.

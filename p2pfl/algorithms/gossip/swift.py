@@ -26,6 +26,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 
 from p2pfl.bounds import bounded
@@ -33,7 +34,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload
-from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits
+from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.gossip.assemble import everybody, symmetric
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox
 from p2pfl.rounds.gossip.catch_up import Lead
@@ -87,15 +88,20 @@ class SwiftNode(AsyncGossip):
         self._row = row
         self._staleness = settings.staleness
         self._mail = Mailbox()
+        self._statistics = torch.empty(0)  # the running statistics as the last training has left them
         self._posted: dict[int, Model] = {}  # by receiver: the newest model that waits for its link
         self._busy: set[int] = set()  # receivers that are being sent a model
 
     def state(self) -> RoleState:
-        return {**super().state(), **self._mail.state()}
+        state = {**super().state(), **self._mail.state()}
+        if len(self._statistics):
+            state["statistics"] = self._statistics
+        return state
 
     def _restore(self, state: RoleState) -> None:
         super()._restore(state)
         self._mail = Mailbox.restored(state)
+        self._statistics = as_tensor(state.get("statistics", torch.empty(0)))
 
     async def _behind(self, node: Node) -> Lead | None:
         """Never catch up: a slow node keeps what it has learned."""
@@ -103,7 +109,7 @@ class SwiftNode(AsyncGossip):
 
     async def _run_round(self, node: Node, round: int) -> None:
         before = self.params
-        self._post(node, Model(round, await self._learner.encoded(before)))
+        self._post(node, Model(round, await self._learner.encoded(self._shown(before))))
         fitted = await self._training.fit(node, self._learner, before, round)
         there = [seat for seat in sorted(self._mail) if seat not in self._ended and node.hears(seat)]
         letters = {seat: self._mail[seat] for seat in there}
@@ -114,8 +120,15 @@ class SwiftNode(AsyncGossip):
         averaged = await offload(len(before), self._average, start, self._rounds_run, letters)
         if fitted is not None:
             await offload(len(before), lambda: averaged.add_(trained).sub_(start))
+        self._statistics = trained[self._learner.model.layout.trainable_numel :].clone()
         self.params = averaged
         await self._close(node, round, fitted, before, [letter.params for letter in letters.values()])
+
+    def _shown(self, params: Tensor) -> Tensor:
+        """The model to send. It has the trained statistics, since a mean of means would follow the data only slowly."""
+        if not len(self._statistics):
+            return params
+        return torch.cat((params[: -len(self._statistics)], self._statistics))
 
     def _average(self, own: Tensor, round: int, letters: Mapping[int, Letter]) -> Tensor:
         """The weighted mean of our own model and these models, by seat."""

@@ -45,6 +45,7 @@ class Outcome:
 
     `params` is the server's model. Without a server, it is the mean over all honest nodes. In a vertical course, it is
     all parts of the model, one after the other. If seats have different models, it is the general one; see `own`.
+    The mean of personal models suits no node: use `own`, or `module` with a seat.
     """
 
     params: Tensor

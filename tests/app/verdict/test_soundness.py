@@ -19,7 +19,9 @@ from p2pfl.app.course.config import Config, course_text, from_mapping
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.runs.divergence import LossHistory
+from p2pfl.app.simulation.checkpoint import RunTotals
 from p2pfl.app.simulation.run import Outcome, simulate
+from p2pfl.app.simulation.training import SimulatedTraining
 from p2pfl.app.verdict.soundness import Soundness
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import CourseError, NoUpdates
@@ -205,3 +207,13 @@ def test_an_update_of_exactly_zero_is_warned_of_once(
 ) -> None:
     played(course(**tables))
     assert caplog.text.count("exactly zero") == warnings
+
+
+def test_a_gossip_node_that_has_diverged_is_found_although_the_mean_is_sound() -> None:
+    setup = prepare(course("gossip", model={"name": "tests.rounds.kit:Normalised"}))
+    models = {seat: setup.model.initial.clone() for seat in range(4)}
+    models[2][-1] = -0.5  # a variance
+    found = SimulatedTraining(setup, None, lambda *_: None, RunTotals()).final_models(models, [])
+    assert "seat 2" in found.divergence
+    assert found.params.equal(setup.model.initial)
+    assert not found.own

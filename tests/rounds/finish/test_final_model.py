@@ -105,6 +105,8 @@ def test_personal_models_are_stored_and_the_last_lines_say_why_hashes_differ(tmp
     assert main(["simulate", "digits", *options.split()]) == 0
     why = json.loads((tmp_path / "one" / "report.json").read_text())["hashes_differ"]
     assert "course.personal" in why and why in capsys.readouterr().out
+    with pytest.raises(ConfigError, match="--seat"):
+        open_run(tmp_path / "one")
     opened = open_run(tmp_path / "one", seat=2)
 
     assert torch.equal(opened.params, simulate(prepare(opened.config)).own[2])

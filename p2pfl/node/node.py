@@ -335,7 +335,10 @@ class Node:
             return
         runners = [cast("Runs", role) for role in self._roles if _runs(type(role))]  # type: ignore[arg-type]  # a class
         works = {f"run {type(role).__name__} {index}": role.run(self) for index, role in enumerate(runners)}
-        beside = {f"run beside {index}": run_beside(role, self) for index, role in enumerate(self._beside)}
+        beside = {
+            f"run beside {index}": run_beside(type(role).__name__, role.run, self)
+            for index, role in enumerate(self._beside)
+        }
         await self._role_tasks.run(works or {"serve": self._stopping.wait()}, beside)
 
     async def stop(self) -> None:

@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Protocol, TypeVar
 
 from p2pfl.errors import ConfigError, LinkError, RemoteError, require
-from p2pfl.node.events import Trouble
-
-if TYPE_CHECKING:
-    from p2pfl.node.node import Node, Runs
+from p2pfl.node.events import Event, Trouble
 
 __all__ = ["RoleStopped", "SeatRoles", "check_seat_roles", "roles_at", "run_beside"]
 
 SeatRoles = Callable[[int], Sequence[object]]
 """Makes the roles that a program adds to the node in a seat."""
 _FIX = "give a function that takes a seat and returns a list, as in roles=lambda seat: [MyRole()]"
+
+
+class _Seated(Protocol):
+    """The part of a Node that `run_beside` needs."""
+
+    @property
+    def seat(self) -> int | None: ...
+
+    @property
+    def is_running(self) -> bool: ...
+
+    def emit(self, event: Event) -> None: ...
+
+
+NodeT = TypeVar("NodeT", bound=_Seated)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +58,10 @@ def roles_at(roles: SeatRoles | None, seat: int) -> Sequence[object]:
     return made
 
 
-async def run_beside(role: Runs, node: Node) -> None:
-    """Run the task of a role. The failure of a peer ends only this task, and any other error is raised."""
-    name = type(role).__name__
+async def run_beside(name: str, run: Callable[[NodeT], Awaitable[None]], node: NodeT) -> None:
+    """Run the task of the role `name`. The failure of a peer ends only this task, and any other error is raised."""
     try:
-        await role.run(node)
+        await run(node)
     except (LinkError, RemoteError) as error:
         if node.is_running:
             node.emit(RoleStopped(name, str(error)))

@@ -147,6 +147,7 @@ class CommonSettings:
     has_idle_rule = Setting(False, "robust.is_idle")
     has_finale = Setting(False)
     trains_personally = Setting(False)
+    has_only_personal_models = Setting(False)
     exposed = Setting("")
     exposed_selection = Setting[tuple[str, ...]](())
     uncompressed = Setting("")

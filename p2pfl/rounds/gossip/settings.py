@@ -116,6 +116,13 @@ class GossipSettings:
         return self.trains_personally
 
     @property
+    def has_only_personal_models(self) -> bool:
+        """Whether each node ends with a model for its own examples, so that the mean of these suits none."""
+        if self.trains_personally or CommonSettings(self).private:
+            return True
+        return self.is_personal and self.finish != "agree"
+
+    @property
     def is_diagnosed(self) -> bool:
         """Whether to report how similar the mixed models are."""
         return False

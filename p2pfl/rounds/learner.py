@@ -113,7 +113,7 @@ class Learner:
         evaluate gives them one of the two, unless a site's own code chooses the examples.
         """
         held_out = [part for part in (self.own_test, self.validation) if part is not None]
-        if not held_out:
+        if not held_out or self.model.is_external:
             return self.training_shard
         return next(filter(None, held_out), held_out[0])
 

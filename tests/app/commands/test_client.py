@@ -57,7 +57,7 @@ from p2pfl.data.files import read_npz
 data = read_npz(Path(__file__).with_name("mine.npz"))
 x, y = data["x"], data["y"]
 
-def shares(weights):
+def shares(weights, x=x):
     logits = x @ weights["1.weight"].T + weights["1.bias"]
     odds = np.exp(logits - logits.max(1, keepdims=True))
     return odds / odds.sum(1, keepdims=True)
@@ -73,7 +73,7 @@ def fit(weights, spec):
     return weights, len(y), float(np.mean(losses))
 
 def score(weights):
-    found = shares(weights)
+    found, y = shares(weights, data["x_test"]), data["y_test"]
     return float(-np.log(found[np.arange(len(y)), y]).mean()), float((found.argmax(1) == y).mean()), len(y)
 """
 WITH_JAX = """
@@ -180,7 +180,8 @@ async def test_a_process_without_torch_takes_part_and_the_model_is_the_same(libr
     mine.write_text(MINE + WITH_JAX if library == "jax" else MINE)
     setup = prepare(load_config(course))
     x, y = setup.dataset.batch(setup.shards[2].indices)
-    np.savez(tmp_path / "mine.npz", x=x.flatten(1).numpy(), y=y.numpy())
+    x_test, y_test = setup.dataset.batch(setup.tests[2].indices)
+    np.savez(tmp_path / "mine.npz", x=x.flatten(1), y=y, x_test=x_test.flatten(1), y_test=y_test)
     async with node(tmp_path / "0", "--course", str(course), "--listen", ":0") as hub:
         peers = ("--peers", await hub.address())
         numpy = await client(tmp_path / "2", *peers, "--fit", f"{mine}:fit", "--score", f"{mine}:score", "--seat", "2")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import torch
 from matplotlib.figure import Figure
@@ -11,7 +13,11 @@ import p2pfl
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.arguments import config_from
+from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.data.partition import partition, partition_test
+from p2pfl.data.specs import PartitionSpec
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round, seconds_to_accuracy
 
@@ -143,10 +149,10 @@ def test_a_round_without_the_clients_metrics_is_not_judged_by_the_common_model()
 
 
 @pytest.mark.parametrize(
-    "partition", [{"partition.scheme": "iid"}, {"partition.scheme": "bootstrap"}, {"topology.n": 500}], ids=str
+    "settings", [{"partition.scheme": "iid"}, {"partition.scheme": "bootstrap"}, {"topology.n": 500}], ids=str
 )
-def test_no_client_evaluates_on_training_rows(partition):
-    setup = prepare(config_from(None, "ditto", None, {"data.source": "digits", **partition}))
+def test_no_client_evaluates_on_training_rows(settings):
+    setup = prepare(config_from(None, "ditto", None, {"data.source": "digits", **settings}))
     tests = set(setup.dataset.test_indices.tolist())
     measured = [setup.learner(seat, Inline()).measured.indices.tolist() for seat in setup.shards]
     assert any(measured) and all(tests.issuperset(rows) for rows in measured)
@@ -159,3 +165,23 @@ def test_a_client_without_test_rows_does_not_spoil_a_masked_sum_of_metrics():
     outcome = p2pfl.simulate(model=nn.Linear(12, 2), data=(x, y, test_x[:2], test_y[:2]), rounds=1, settings=settings)
     told = outcome.rounds[-1].metrics
     assert told["client_loss"] == pytest.approx(told["loss"], rel=1e-4)
+
+
+def test_clients_get_test_rows_by_class_if_none_has_their_id():
+    dataset = prepare(config_from(None, "fedavg", None, {"data.source": "digits"})).dataset
+    groups = torch.arange(len(dataset.y)) % 2
+    groups[dataset.test_indices] = 2
+    dataset, spec = replace(dataset, groups=groups, group_names=("a", "b", "c")), PartitionSpec("natural")
+    tests = partition_test(dataset, spec, partition(dataset, spec, 2, 0), 0)
+    assert sum(map(len, tests)) == len(dataset.test_indices)
+
+
+def test_the_best_personal_model_survives_a_checkpoint():
+    tables = {
+        "course": {"name": "local", "rounds": 3, "keep": "best", "best_by": "client_loss", "best_is": "highest"},
+        "topology": {"n": 3},
+        "model": {"name": "logistic"},
+    }
+    first = simulate(prepare(from_mapping({**tables, "course": {**tables["course"], "rounds": 1}})))
+    paused = simulate(prepare(from_mapping(tables)), start=Checkpoint(RunTotals(every=1)))
+    assert all(torch.equal(paused.own[seat], first.own[seat]) for seat in (1, 2))

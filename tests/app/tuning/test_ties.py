@@ -19,6 +19,7 @@ from p2pfl.app.tuning.record import Record, TrialResult
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch, _tie_note
 from p2pfl.app.tuning.worker import TrialDone
 from p2pfl.rounds.stopping import Goal
+from p2pfl.sim.report import Round
 
 
 @pytest.mark.parametrize(
@@ -55,6 +56,20 @@ def test_the_options_of_the_note_break_the_tie(more: str, tmp_path: Path, capsys
         values = {each.metrics[name] for each in trials}
         assert len(values) == 2 and best.metrics[name] == pick(values)
         assert "note:" not in capsys.readouterr().out
+
+
+def test_trials_with_personal_models_are_ranked_by_those(tmp_path: Path) -> None:
+    options = parse_options(TuneOptions, ["digits", "--course.name", "ditto", "--over", "course.pull=10,0.1"], "tune")
+    variants = Variants(options.over, lambda more: options.config)
+    plan = SearchPlan([{"course.pull": 10.0}, {"course.pull": 0.1}], [[Rung(trials=2, rounds=1)]])
+    with Record(tmp_path, {}) as record, Display(as_json=False, total=plan.rounds) as display:
+        # An earlier release has judged the first trial by the common model.
+        record.add(TrialResult(1, 1, plan.points[0], 0.9, {"accuracy": 0.9, "client_accuracy": 0.5}))
+        search = TrialSearch(plan, variants, options.goal, record, display)
+        step = search.ask()
+        assert step is not None
+        search.tell(step, TrialDone([Round(1, 0.0, 0, 1, {"accuracy": 0.4, "client_accuracy": 0.7})]))
+        assert (search.best().trial, search.best().merit) == (2, 0.7)
 
 
 def searched(folder: Path, arguments: list[str]) -> tuple[TrialResult, list[TrialResult]]:

@@ -81,7 +81,8 @@ def test_examples():
 def test_metrics_are_those_of_all_held_out_rows_and_alone_is_the_algorithm_local():
     verdict, setup, outcome = judged(sites(noisy))
     assert verdict["quality"]["rows"] == 240 and not warnings(verdict)
-    assert ["80" in note for note in verdict["notes"]] == [True]  # the rows of the rounds
+    assert not verdict["notes"]
+    assert outcome.rounds[-1].metrics["accuracy"] == pytest.approx(verdict["quality"]["metrics"]["accuracy"])
     assert verdict["quality"]["metrics"]["auc"] == pytest.approx(auc(setup, outcome.params, range(3)))
     _, _, local = judged(sites(noisy), course={"name": "local", "server_trains": False})
     for site in verdict["comparison"]["sites"][1:]:
@@ -226,11 +227,10 @@ def test_expensive_training_is_not_repeated_unless_the_user_asks():
         assert len(verdict["comparison"]["sites"]) == count and len(verdict["lines"]) <= 4
 
 
-def test_clients_of_a_pooled_course_evaluate_on_held_out_rows():
-    for pooled, rows in ((False, 320), (True, 80)):
-        verdict, setup, _ = judged(sites(noisy), "never", course={"evaluate": "clients"}, metrics={"pooled": pooled})
-        assert len(setup.learner(1, Inline()).measured) == rows
-        assert any("training rows" in note for note in verdict["notes"]) != pooled
+def test_clients_evaluate_on_held_out_rows():
+    for pooled in (False, True):
+        _, setup, _ = judged(sites(noisy), "never", course={"evaluate": "clients"}, metrics={"pooled": pooled})
+        assert len(setup.learner(1, Inline()).measured) == 80
 
 
 @pytest.mark.slow
@@ -254,7 +254,9 @@ def test_terminal_report_and_page_tell_the_same(tmp_path: Path, monkeypatch, cap
     assert all(escape(line.removeprefix("note: ").removeprefix("WARNING: ")[1:]) in page for line in lines)
     assert "&lt;b&gt;" in page and "<b>" not in page
     compared = comparison_of(read_all([Path("runs/local"), Path("runs/fedavg")]), Goal())
-    assert "local" not in compared.sentence and "partition.consistent" in compared.detail
+    assert "training rows" not in compared.detail
+    older = [replace(run, report={"rounds": 1}) for run in read_all([Path("runs/local"), Path("runs/fedavg")])]
+    assert "training rows" in comparison_of(older, Goal()).detail
     assert "held-out auc" in [column.title for column in compared.columns]
 
 

@@ -38,6 +38,7 @@ class Reveals(Enum):
     OTHER_SHARES = "shares of other clients, sealed"
     METRICS = "metrics, and the number of examples"
     PROFILE = "the number of examples, or the time of a training"
+    ROW_COUNTS = "the number of examples, and a mean of the neighbours' numbers"
     DIGESTS = "hashes and weights of updates"
 
     MASKED_SUMS = "sums over this site's rows, masked"

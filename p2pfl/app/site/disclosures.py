@@ -224,7 +224,7 @@ DISCLOSURES = (
         "The number of its rows, and a mean of its neighbours' numbers",
         "trainer",
         "its neighbours",
-        (Reveals.PROFILE,),
+        (Reveals.ROW_COUNTS,),
         _row_counts,
     ),
     Disclosure("The embeddings of single rows", "trainer", "the server and all other clients", (), _embeddings),

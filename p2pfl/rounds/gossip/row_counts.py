@@ -34,7 +34,7 @@ MOST_ROWS = 1 << 53
 _KEPT = "rows"  # the name under which the journal keeps the own count; only a training tells it
 
 
-class RowCount(Message, reveals=Reveals.PROFILE):
+class RowCount(Message, reveals=Reveals.ROW_COUNTS):
     """The sender's number of rows, and the mean of the rows around it; 0 if it has no such mean."""
 
     rows: int

@@ -123,7 +123,7 @@ def test_an_impossible_count_is_refused(count, around):
 @pytest.mark.parametrize(("weights", "is_barred"), [("equal", True), ("examples", False)])
 def test_a_host_tells_its_rows_only_if_the_terms_say_so(weights, is_barred):
     config = p2pfl.from_mapping({"course": {"name": "dpsgd", "weights": weights}})
-    assert (Reveals.PROFILE in barred(Policy(), Terms(to_mapping(config)))) is is_barred
+    assert (Reveals.ROW_COUNTS in barred(Policy(), Terms(to_mapping(config)))) is is_barred
 
 
 @pytest.mark.parametrize(

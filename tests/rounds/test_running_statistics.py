@@ -158,20 +158,16 @@ def test_a_server_only_averages_them(name: str, settings: dict[str, Any], matrix
     torch.testing.assert_close(variances(run(name, 1, **settings), 1), mixed_by(matrix))
 
 
-@pytest.mark.parametrize(
-    ("name", "first", "settings"),
-    [
-        ("swift", 0, {}),
-        ("adpsgd", 0, {}),
-        ("fedbuff", 1, {"course__goal": 1, "course__discount": "constant"}),
-    ],
-)
-def test_stale_changes_lead_to_no_variance_below_those_of_the_sites(
-    name: str, first: int, settings: dict[str, Any]
-) -> None:
-    outcome = run(name, first, devices__spread=1.0, network__latency_ms=0, **settings)
-    assert (variances(outcome, first) >= OWN.min(0).values).all()
-    assert (variances(outcome, first) < 0.3).all()
+@pytest.mark.parametrize("name", ["swift", "adpsgd"])
+def test_stale_changes_lead_to_no_variance_below_those_of_the_sites(name: str) -> None:
+    found = variances(run(name, 0, devices__spread=1.0, network__latency_ms=0), 0)
+    assert (found >= OWN.min(0).values).all()
+    assert (found < 0.3).all()
+
+
+def test_fedbuff_takes_those_of_a_stale_update_and_not_their_change() -> None:
+    found = variances(run("fedbuff", 1, 2, course__goal=1, course__discount="constant"), 1)[0]
+    assert any(torch.allclose(found, torch.ones(2).lerp(own, MOMENTUM)) for own in OWN)
 
 
 def test_push_sum_averages_them_whatever_the_weights_of_its_nodes() -> None:

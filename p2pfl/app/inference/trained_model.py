@@ -47,12 +47,10 @@ from p2pfl.learn.params import attach
 from p2pfl.learn.start import unsettled
 from p2pfl.learn.tensor_kinds import tensors_of
 from p2pfl.modules.paths import plain_keys
-from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.tables.vertical.column_noise import noise_sizes
 
 __all__ = [
-    "TrainedModel", "has_only_personal_models", "inputs_of", "load_run", "open_run", "scaled", "scales_of",
-    "trains_in_part",
+    "TrainedModel", "inputs_of", "load_run", "open_run", "scaled", "scales_of", "trains_in_part",
     "weights_file", "with_scaling", "without_scaling",
 ]  # fmt: skip
 
@@ -197,7 +195,7 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
         require(seat is None or not seat_tables(config).name_of(seat), lost)
         among_peers = len(algorithm.learners(topology.union)) == topology.n
         require(seat is not None or not among_peers, "the seats have different data or models; choose one with --seat")
-    if mark is None and has_only_personal_models(config):
+    if mark is None and config.shape.settings.has_only_personal_models:
         choose = f"each node of {folder} has a personal model; choose one with --seat, such as --seat 0"
         require(seat is not None, choose)
         require(bool(held), f"the personal models were too large to be stored in {folder}; run the course on hosts")
@@ -207,14 +205,6 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
         mend = f"choose a client's with --seat {held[0]}" if held else "use the run folder of a client"
         raise ConfigError(f"with {algorithm.name}, the model of the server is trained only in part; {mend}")
     return folder / MODEL, ""
-
-
-def has_only_personal_models(config: Config[Any]) -> bool:
-    """Whether each node of a gossip course ends with a model for its own examples, so that their mean suits none."""
-    course = config.course
-    if not isinstance(course, GossipSettings) or not course.is_personal:
-        return False
-    return course.finish != "agree" or course.trains_personally or bool(config.shape.settings.private)
 
 
 @contextmanager

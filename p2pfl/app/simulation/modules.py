@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.model_inputs import WHOLE
 from p2pfl.app.inference.tokenizer_batches import with_tokenizer_padding
-from p2pfl.app.inference.trained_model import has_only_personal_models, inputs_of, trains_in_part, with_scaling
+from p2pfl.app.inference.trained_model import inputs_of, trains_in_part, with_scaling
 from p2pfl.compute.modes import default_modes
 from p2pfl.errors import require
 from p2pfl.learn.params import attach
@@ -28,7 +28,7 @@ class ModuleMaker:
         views = {name: setup.at(None if name == WHOLE else int(name)) for name in self._inputs}
         self._models = {name: (each.model, each.config.data) for name, each in views.items()}
         self._in_part = trains_in_part(setup.config) or (setup.variants is not None and not setup.has_server)
-        self._is_personal = has_only_personal_models(setup.config)
+        self._is_personal = setup.config.shape.settings.has_only_personal_models
 
     @default_modes()
     def module(self, params: Tensor, own: Mapping[int, Tensor], seat: int | None) -> nn.Module:

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.inference.trained_model import has_only_personal_models
 from p2pfl.app.runs.divergence import LOSSES, LossHistory, TrainingWatch, explosion, failure_sentence
 from p2pfl.compute.around import Watched
 from p2pfl.compute.job import Compute, EvaluateJob, FitJob, Job
@@ -57,7 +56,7 @@ class Soundness:
         self._seat = seat
         self._shape = setup.config.shape
         self.watch = self._new_watch(seat)
-        is_personal = self._shape.has_personal_models or has_only_personal_models(setup.config)
+        is_personal = self._shape.has_personal_models or self._shape.settings.has_only_personal_models
         self.is_personal = seat is None and (is_personal or setup.variants is not None)
         """Whether the result is a model for each seat."""
         self._personal: dict[int, TrainingWatch] = {}

@@ -47,7 +47,9 @@ def by_hand(played):
 def halves(played):
     """The memories of the server and of the clients."""
     server, *clients = (played.world.seats[seat].roles[0] for seat in range(played.topology.n))
-    return server._central._memory, {seat: each.outbox.local._gradient for seat, each in enumerate(clients, 1)}
+    return server._central.state()["memory"], {
+        seat: each.outbox.local._gradient for seat, each in enumerate(clients, 1)
+    }
 
 
 @pytest.mark.slow

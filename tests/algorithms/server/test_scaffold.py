@@ -50,7 +50,9 @@ def by_hand(played):
 def halves(played):
     """The controls of the server and of the clients."""
     server, *clients = (played.world.seats[seat].roles[0] for seat in range(played.topology.n))
-    return server._central._control, {seat: each.outbox.local._control for seat, each in enumerate(clients, 1)}
+    return server._central.state()["control"], {
+        seat: each.outbox.local._control for seat, each in enumerate(clients, 1)
+    }
 
 
 @pytest.mark.slow

@@ -95,7 +95,11 @@ def test_a_peer_that_stays_cut_off_ends_alone_once_the_course_must_be_over(monke
 @pytest.mark.slow
 def test_a_fast_minority_mixes_in_the_round_of_the_majority(monkeypatch):
     course, topology = {"name": "dpsgd", "rounds": 110}, {"open": True, "n": 5, "least": 5}
-    run = Run(monkeypatch, course, topology, lambda seat, round: 0.8 if seat > 2 else 4.0, cut_off((3, 4), 60))
+
+    def seconds(seat, round):  # the majority slows down during the split, which the minority cannot know
+        return 0.8 if seat > 2 or round < 13 else 4.0
+
+    run = Run(monkeypatch, course, topology, seconds, cut_off((3, 4), 60))
     for seat in (3, 4):
         [(at, fell)] = run.told(FellBack, seat)
         assert fell.round > fell.theirs + 20

@@ -147,7 +147,7 @@ class AdpsgdNode(AsyncGossip):
         """
         rounds = self._pace.run_by(seat) + max(1, len(self._neighbors) // 2)
         if rounds < self._stop:
-            self._pace.note_run(seat, rounds)
+            self._pace.estimate(seat, rounds)
 
     @Swap.handler
     async def swap(self, request: Swap, peer: Peer) -> Swapped:

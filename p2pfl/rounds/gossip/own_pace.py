@@ -207,11 +207,11 @@ class _TimedRounds(NeighbourRounds):
     def note(self, seat: int, round: int) -> None:
         super().note(seat, round)
         if round >= self.run_by(seat):
-            self.note_run(seat, round + 1)
+            self.progress[seat] = round + 1, asyncio.get_running_loop().time()
 
-    def note_run(self, seat: int, rounds: int) -> None:
-        """Record that a neighbour has run so many rounds by now."""
-        self.progress[seat] = rounds, asyncio.get_running_loop().time()
+    def estimate(self, seat: int, rounds: int) -> None:
+        """Record a count of a neighbour's rounds that holds until the next one, however late that comes."""
+        self.progress[seat] = rounds, math.inf
 
     def run_by(self, seat: int) -> int:
         """The number of rounds that a neighbour is known to have run."""
@@ -385,7 +385,7 @@ class OwnPace(Gossiping):
         progress = self._pace.progress.get(seat)
         if progress is None or heard > lost:
             return lost_at + brief_outage(rejoin_seconds)
-        rounds, at = progress
+        rounds, at = progress[0], min(progress[1], lost_at)
         round_seconds = max(0.0, at - self._first_began) / rounds
         end = at + round_seconds * (self._stop - rounds) + rejoin_seconds
         if not heard or rounds >= SURE_ROUNDS:

@@ -29,6 +29,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, Traits
+from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
 from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.settings import DefendedSettings
@@ -74,6 +75,8 @@ class AdpsgdNode(AsyncGossip):
         super()._set_up()
         self._moving = asyncio.Lock()
         self.exchanges = 0
+        self._distance: float | None = None  # to the neighbour of the last exchange
+        self.finale = self._measure_again  # unless the course makes a final model, which is measured itself
 
     async def _behind(self, node: Node) -> None:
         """It skips no rounds, because its messages have none."""
@@ -85,9 +88,16 @@ class AdpsgdNode(AsyncGossip):
             # keep what neighbours have changed during the training
             layout, trained = self._learner.model.layout, fitted.params
             await self._move(lambda now: with_statistics(layout, now + (trained - before), trained))
-        distance = await self._average(node, round)
+        self._distance = await self._average(node, round)
         if not await self._repeats(node, round):
-            await self._end_round(node, round, fitted, distance, 2)
+            await self._end_round(node, round, fitted, self._distance, 2)
+
+    async def _measure_again(self, node: Node) -> None:
+        """Measure the model with which this node ends. Slower neighbours have changed it since its last round."""
+        settings, last = self._settings, self._settings.rounds - 1
+        if settings.evaluate != "none" and settings.is_due(self._learner.seat, last):
+            metrics = await settings.measure(self._learner, self.params, last, None, self._distance)
+            node.emit(FinalModelMeasured(metrics))
 
     def state(self) -> RoleState:
         return {**super().state(), "exchanges": self.exchanges}

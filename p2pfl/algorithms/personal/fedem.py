@@ -22,7 +22,8 @@ slower than federated averaging at first, because the components share each grad
 `components` compensates for that.
 
 The server's own model is the first component. A client ends with the component that has the largest weight, and
-`client_accuracy` is of that model. `client_mixture_accuracy` is of the mixture, which the paper reports.
+`client_accuracy` is of that model. `client_mixture_accuracy` is of the mixture, which the paper reports; secure
+aggregation leaves it out.
 """
 
 from __future__ import annotations

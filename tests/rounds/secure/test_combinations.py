@@ -87,6 +87,7 @@ def compared(name: str, privacy: str = "secagg", tables: Any = None, **course: A
     torch.testing.assert_close(secure.outcome.params, plain.outcome.params, atol=2e-5, rtol=0)
     for ours, theirs in zip(secure.outcome.rounds, plain.outcome.rounds, strict=True):
         measured = {key: value for key, value in theirs.metrics.items() if key != "train_loss"}  # that may weigh alike
+        measured = {key: value for key, value in measured.items() if "mixture" not in key}  # sums have named ones only
         assert {key: ours.metrics[key] for key in measured} == pytest.approx(measured, abs=5e-3)
     assert plain.senders(Update) and secure.senders(Masked)
     assert not secure.senders(Masked) & secure.senders(Update, Score)

@@ -21,7 +21,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.aggregation import PlainAggregation
-from p2pfl.rounds.server.best_personal import PersonalBest, clients_keep_best, may_keep_best
+from p2pfl.rounds.server.best_personal import BestAnnouncer, PersonalBest, clients_keep_best, may_keep_best
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.profiles import ProfileCollector, ProfileServer
 from p2pfl.rounds.server.roll_call import Opening
@@ -113,13 +113,15 @@ WRAPPERS: dict[Layer, Callable[[Strategy, SeatContext], Strategy]] = {
 def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tuple[object, ...]:
     """The server, or a client; with an elected server, a seat is both."""
     settings, parts = context.settings, _parts(context, strategy, server)
+    if clients_keep_best(settings, context.learner, strategy):
+        parts = replace(parts, announcer=BestAnnouncer())
     if settings.coordinator == "elect":
         from p2pfl.rounds.election.training_peer import TrainingPeer  # noqa: PLC0415 - loads what few courses need
 
         client = parts.client() if context.seat or settings.server_trains else None
-        return (*TrainingPeer(context, parts, client).roles, *_client_roles(context, strategy, client))
+        return (*TrainingPeer(context, parts, client).roles, *_client_roles(context, parts, client))
     if context.seat:
-        return _client_roles(context, strategy, parts.client())
+        return _client_roles(context, parts, parts.client())
     clients = parts.opening or context.topology.union.neighbors(0)
     given = (context.learner, settings, clients, context.stop, context.journal, parts.strategy)
     if parts.aggregation is PlainAggregation:  # a user's own class of servers may take no more
@@ -128,6 +130,7 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
         role = server(*given, aggregation=parts.aggregation, own=parts.client() if settings.server_trains else None)
     if parts.profiles is not None:
         role.ask_clients(parts.profiles)
+    role.announcer = parts.announcer
     return (role,)
 
 
@@ -143,13 +146,13 @@ def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> Se
     return SeatParts(strategy, aggregation, client, _opening(context) if context.least else None, profiles=profiles)
 
 
-def _client_roles(context: SeatContext, strategy: Strategy, client: Trainer | None) -> tuple[object, ...]:
+def _client_roles(context: SeatContext, parts: SeatParts, client: Trainer | None) -> tuple[object, ...]:
     if client is None:
         return ()
     roles: list[object] = [client]
     if asked := context.settings.ask:
         roles.append(ProfileServer(context.learner, asked, client.obey))
-    if clients_keep_best(context.settings, context.learner, strategy):
+    if parts.announcer is not None:
         roles.append(PersonalBest(client))
     return tuple(roles)
 
@@ -208,7 +211,7 @@ def other_roles(settings: FedAvgSettings, server: type[Server] = Server) -> tupl
 
             rest = (*rest, SpreadSumMember)
     if may_keep_best(settings):
-        rest = (*rest, PersonalBest)
+        rest = (*rest, BestAnnouncer, PersonalBest)
     return (*leading, *rest)
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from p2pfl.rounds.server.aggregation import MakeAggregation
+from p2pfl.rounds.server.best_personal import BestAnnouncer
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening
@@ -30,3 +31,5 @@ class SeatParts:
     secrecy: SecAggContext | None = None
     profiles: ProfileCollector | None = None
     """Asks the clients what `course.ask` lists."""
+    announcer: BestAnnouncer | None = None
+    """Tells the clients when to keep their personal models."""

@@ -232,6 +232,7 @@ class TrainingPeer:
         )
         clients.profiles = parts.profiles
         leader = TermLeader(settings, clients, aggregation)
+        leader.announcer = parts.announcer
         if state is not None:  # up to 0.3.0, a state was only the model
             counts = {} if "round" in state else {**leader.state(), "round": rounds, "updates": rounds}
             leader.resume({**counts, **state})

@@ -6,17 +6,20 @@ models that they have just evaluated. A client that misses this keeps the model 
 
 from __future__ import annotations
 
+from p2pfl.errors import ComputeError
+from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.clients import Clients, Cohort
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["BestKept", "KeepBest", "PersonalBest", "clients_keep_best", "may_keep_best"]
+__all__ = ["BestAnnouncer", "BestKept", "KeepBest", "PersonalBest", "clients_keep_best", "may_keep_best"]
 
 
 class BestKept(Message, reveals=Reveals.NOTHING):
@@ -43,6 +46,22 @@ def clients_keep_best(settings: FedAvgSettings, learner: Learner, strategy: Stra
         return False
     local = strategy.local()
     return local.stateful and (learner.is_judged_by_clients or isinstance(local, PersonalModelTraining))
+
+
+class BestAnnouncer:
+    """The part of a server that tells its clients of a new best round."""
+
+    accompanies = True  # the server's role ends the node
+
+    async def announce(self, node: Node, clients: Clients, round: int, served: Tensors) -> None:
+        """Let all linked clients keep the personal models of this round (from 0). Reports those that fail."""
+        if clients.own is not None:
+            try:
+                await clients.own.keep_best(node, round, served)
+            except ComputeError as error:
+                clients.missed_own(node, round, error)
+        linked = Cohort(tuple(filter(None, map(node.at, clients.seats))))
+        await clients.answers(node, linked, KeepBest(round, served), round)
 
 
 class PersonalBest:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from p2pfl.errors import ComputeError, NoUpdates, UserError
+from p2pfl.errors import NoUpdates, UserError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.memory import page_out
@@ -23,9 +23,9 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Finish, Train, number
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.attempts import RoundAttempts, RoundHeldUp, RoundRetried
-from p2pfl.rounds.server.best_personal import KeepBest, clients_keep_best
+from p2pfl.rounds.server.best_personal import BestAnnouncer
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.clients import Clients, Cohort
+from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohort_share import Totals
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.end_reason import EndReason
@@ -101,6 +101,9 @@ class Best:
 class Leader(ABC):
     """Runs the rounds of a course. A fixed and an elected server differ only in how they commit a round."""
 
+    announcer: BestAnnouncer | None = None
+    """Tells the clients of each new best round, if they must keep their own models of it."""
+
     def __init__(
         self,
         settings: FedAvgSettings,
@@ -122,7 +125,6 @@ class Leader(ABC):
         self._end: EndReason | None = None  # why the course is over, once it is
         self._settings = settings
         self._goal = replace(settings.aim, of_clients=self._learner.is_judged_by_clients)
-        self._clients_keep_best = clients_keep_best(settings, self._learner, self._strategy)
         self._best = Best(self._goal)
         self._latest: Tensor | None = None  # the model of the last round, if the course ends with an earlier one
         self._totals = Totals()
@@ -248,25 +250,14 @@ class Leader(ABC):
             self._goal.check(metrics, self._learner.metrics.own)
         if self._settings.keep == "best" or self._settings.patience:  # otherwise it would hold a model for nothing
             is_best = self._best.note(self.params, metrics, self._basis(metrics, collected))
-            if is_best and self._clients_keep_best:
-                await self._tell_best(node, KeepBest(round, await self._serve()))
+            if is_best and self.announcer is not None:
+                await self.announcer.announce(node, self._clients, round, await self._serve())
         self._round = round + 1
         if self._end is None and (early := self._best.ended(metrics)):
             self._end = EndReason("early", early)
         self._end = self._end or self._ended()
         await self._commit(node, collected, metrics)
         node.emit(RoundEnded(self._round, collected.count, metrics))
-
-    async def _tell_best(self, node: Node, request: KeepBest) -> None:
-        """Let all clients keep the personal models of this round."""
-        clients = self._clients
-        if clients.own is not None:
-            try:
-                await clients.own.keep_best(node, request.round, request.params)
-            except ComputeError as error:
-                clients.missed_own(node, request.round, error)
-        linked = Cohort(tuple(filter(None, map(node.at, clients.seats))))
-        await clients.answers(node, linked, request, request.round)
 
     def _basis(self, metrics: Mapping[str, float], collected: Collected) -> int:
         """A number that changes with the clients behind the goal's metric. 0: it has none, or others in each round."""

@@ -79,7 +79,7 @@ class SentStatistics:
         self.place = slice(size - self.in_model.numel, size)
 
     def __bool__(self) -> bool:
-        return self.in_model.numel > 0
+        return bool(self.in_model.numel)
 
     def into_vector(self, vector: Tensor, values: Tensor) -> Tensor:
         """A sent vector with these statistics. It is not written to."""

@@ -92,7 +92,7 @@ def encode(message: Message) -> Body:
     long: Sequence[int] = ()
     if bytes in map(type, buffers):
         long = [at for at, buffer in enumerate(buffers) if type(buffer) is bytes]
-        buffers = [*map(memoryview, buffers)]
+        buffers = [memoryview(buffer) for buffer in buffers]
     body = Body(message.tag, json, tuple(buffers), long, reveals, task)  # type: ignore[arg-type]  # it has no bytes
     body.is_own = is_own_type(type(message))
     return body

@@ -81,16 +81,21 @@ class SimulatedTraining:
             return self._setup.model.initial
         if variants is not None and not self._setup.has_server:  # as at a server, only the shared part is trained
             parts = torch.stack([variants[seat].variety.shared.take(each) for seat, each in by_seat.items()])
-            mean = parts[0] + (parts - parts[0]).mean(0)
-            return variants.general.variety.shared.put(self._setup.model.initial, mean)
+            return variants.general.variety.shared.put(self._setup.model.initial, self._mean(parts, by_seat))
         if self._setup.parts:
             return torch.cat(held)
-        if self._setup.config.shape.settings.gossips_by_rows:
-            rows = torch.tensor([len(self._setup.shards[seat]) for seat in by_seat], dtype=held[0].dtype)
-            return held[0] + (rows / rows.sum()) @ (torch.stack(held) - held[0])
-        if self._setup.config.shape.settings.finish == "agree":  # equal numbers stay exactly equal
-            return held[0] + (torch.stack(held) - held[0]).mean(0)
+        settings = self._setup.config.shape.settings
+        if settings.gossips_by_rows or settings.finish == "agree":
+            return self._mean(torch.stack(held), by_seat)
         return held[0] if self._setup.has_server else torch.stack(held).mean(0)
+
+    def _mean(self, models: Tensor, seats: Iterable[int]) -> Tensor:
+        """The mean of the seats' models, weighted as in their gossip. Equal numbers stay exactly equal."""
+        differences = models - models[0]
+        if not self._setup.config.shape.settings.gossips_by_rows:
+            return models[0] + differences.mean(0)
+        rows = models.new_tensor([len(self._setup.shards[seat]) for seat in seats])
+        return models[0] + (rows / rows.sum()) @ differences
 
     def final_models(self, by_seat: Mapping[int, Tensor], rounds: Iterable[Round]) -> FinalModels:
         """The models with which the run ends. If it has diverged, these are the last sound ones."""

@@ -127,11 +127,14 @@ def gossip_algorithm(
 def weighing(roles: tuple[object, ...], context: SeatContext) -> tuple[object, ...]:
     """The roles of a seat, and the one by which they weigh models by their rows. Raises ConfigError if they cannot."""
     from p2pfl.rounds.gossip.node import Gossiping  # noqa: PLC0415 - see gossip_algorithm
+    from p2pfl.rounds.gossip.row_counts import RowCounts  # noqa: PLC0415 - the same
 
     gossip = next((role for role in roles if isinstance(role, Gossiping)), None)
     if gossip is None:
         raise ConfigError("course.weights is given, but the algorithm has no role derived from Gossiping; leave it out")
-    return *roles, gossip.weigh_by_rows(context)
+    row_counts = RowCounts(context, lambda: gossip.neighbors, in_step=gossip.mixes_in_step)
+    gossip.weigh_by(row_counts)
+    return *roles, row_counts
 
 
 def everybody(topology: Topology) -> Sequence[int]:

@@ -23,7 +23,6 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
 from p2pfl.privacy.account import PlanUsed
-from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import CatchUp, Lead, NeighbourRounds, Pull, Pulled, WentOnAlone, links
@@ -146,7 +145,7 @@ class Gossiping:
     """Whether neighbours may still need its answers after its last round. It then stays until they have
     finished, too.
     """
-    _mixes_in_step = False
+    mixes_in_step = False
     """Whether each round waits for the models of all neighbours, and mixes them by the weights of the graph."""
     _when_alone = "trained alone"
     """Words for a round that brought nothing from the neighbours."""
@@ -191,10 +190,9 @@ class Gossiping:
         self._pace.by_majority = True
         self._group_pace.is_open = True
 
-    def weigh_by_rows(self, context: SeatContext) -> RowCounts:
-        """Weigh models by the rows of their sites. Call this before `run`, and add the returned role to the node."""
-        self._training.row_counts = RowCounts(context, lambda: self._neighbors, in_step=self._mixes_in_step)
-        return self._training.row_counts
+    def weigh_by(self, row_counts: RowCounts) -> None:
+        """Weigh models by the rows of their sites, which this role of the same node knows. Call this before `run`."""
+        self._training.row_counts = row_counts
 
     @property
     def row_counts(self) -> RowCounts | None:

@@ -74,7 +74,7 @@ class Mixer(Stepping):
     """A node that exchanges models with its neighbours in each round."""
 
     _settings: MixingSettings
-    _mixes_in_step = True
+    mixes_in_step = True
 
     def __init__(
         self,

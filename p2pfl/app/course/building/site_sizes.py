@@ -41,8 +41,8 @@ def objective_notes(setup: Setup) -> list[str]:
         return []
     sizes = _sizes(setup)
     note = (
-        f"the sites have {min(sizes):,} to {max(sizes):,} rows, but {config.course.name} does not weigh them by their "
-        "rows, so it does not aim at the fit of the pooled rows"
+        f"the sites have {min(sizes):,} to {max(sizes):,} rows, but {setup.algorithm.name} does not weigh them by "
+        "their rows, so it does not aim at the fit of the pooled rows"
     )
     if _can_weigh(config):
         note += '; for that, set course.weights = "examples"'

@@ -125,9 +125,7 @@ DPSGD = Algorithm(
     connected,
     others=lambda settings: (SummingMixer,) if settings.privacy == HOOD else (),
     privacy=GOSSIPING,
-    traits=Traits(
-        server=False, opens=True, weighs=True, invariants=("I10", "I12", "I12 in sum"), requires=(_UNSEEN,)
-    ),
+    traits=Traits(server=False, opens=True, weighs=True, invariants=("I10", "I12", "I12 in sum"), requires=(_UNSEEN,)),
     check=_check,
 )
 """Nodes train, and average with their neighbours. The baseline. https://arxiv.org/abs/1705.09056"""

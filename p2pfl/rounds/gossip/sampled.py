@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
@@ -39,6 +39,7 @@ from p2pfl.rounds.gossip.activity_view import ActivityView, SharedView, sampled
 from p2pfl.rounds.gossip.assemble import everybody
 from p2pfl.rounds.gossip.catch_up import Lead, Pull, Pulled
 from p2pfl.rounds.gossip.node import Gossiping, RoundsDone, RoundsSkipped, consensus_distance
+from p2pfl.rounds.gossip.row_counts import RowCounts
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import Finish, Finished, number
@@ -272,7 +273,7 @@ class Sampled(Gossiping, ABC):
             for seat in self._givers(node, round, box.position):
                 if seat not in box.models:
                     node.emit(UpdateMissing(round + 1, f"seat {seat}", "its model did not arrive in time", "late"))
-            mean = _mean(node, round, box.models, self._rows_of)
+            mean = _mean(node, round, box.models, self.row_counts)
             params = self.params if mean is None else mean
             params = self._learner.parts.rounded(params)  # as the others get it
             self._made = max(self._made, round + 1)
@@ -286,10 +287,6 @@ class Sampled(Gossiping, ABC):
             else:
                 await self._finish(node, params)
         box.over.set()
-
-    def _rows_of(self, seat: int) -> int:
-        """The weight of a seat's model in a mean."""
-        return 1 if self.row_counts is None else self.row_counts.of(seat)
 
     async def _measure(self, params: Tensor, round: int, box: Box) -> dict[str, float]:
         losses = [loss for _, loss in box.models.values() if loss is not None]
@@ -480,12 +477,12 @@ class Sampled(Gossiping, ABC):
             self._follow(lead)
 
 
-def _mean(node: Node, round: int, models: dict[int, Trained], weight_of: Callable[[int], int]) -> Tensor | None:
-    """The weighted mean of all finite models, added in the order of seats. None if there is none."""
+def _mean(node: Node, round: int, models: dict[int, Trained], rows: RowCounts | None = None) -> Tensor | None:
+    """The mean of all finite models, weighted by any `rows`, and added in the order of seats. None if there is none."""
     total, count = None, 0
     for seat, (model, _) in sorted(models.items()):
         if is_finite(model):
-            weight = weight_of(seat)
+            weight = 1 if rows is None else rows.of(seat)
             total = model * weight if total is None else total.add_(model, alpha=weight)
             count += weight
         else:

@@ -28,6 +28,7 @@ from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.missing_lines import MissingLines
 from p2pfl.app.simulation.notebook import round_cells
 from p2pfl.app.simulation.notes import SHOWN, failure_lines, round_lines, start_lines
+from p2pfl.app.simulation.own_models import MAX_BYTES, store_own_models
 from p2pfl.app.simulation.profile import Profile, profile_table, profiling
 from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import Outcome, simulate
@@ -62,7 +63,6 @@ __all__ = ["SimulateOptions", "WorldOptions", "simulate_command"]
 
 
 _MAX_DISTORTIONS = 5  # warnings about one setting to print
-_MAX_BYTES = 1 << 28  # of the seats' own models that a run folder has
 _SHOWN_OF_FIRST = (ModelAgreed, RowsMatched)
 """Events that are equal for all seats, and printed for seat 0 only or, with an elected server, for the first."""
 _HELP = HelpPage(
@@ -260,7 +260,7 @@ def _verdict(options: SimulateOptions, setup: Setup, compute: Compute, outcome: 
     last = {} if outcome.divergence else _last_metrics(outcome)  # those of another model
     compare = "never" if outcome.divergence else options.compare_alone
     judge = Judge(setup, compute, outcome.params, last, compare, own=outcome.own, divergence=outcome.divergence)
-    return asyncio.run(judge.verdict())
+    return asyncio.run(replace(judge, rounds=outcome.end.standing.round).verdict())
 
 
 def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
@@ -276,7 +276,10 @@ def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
 def show_course(display: Display, setup: Setup, course: str, compute: object, start: Checkpoint) -> None:
     """Print the words for a course that trains, with its examples and its model."""
     data = setup.dataset
-    parts = f"{len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
+    trained, tested = len(data.train_indices), len(data.test_indices)
+    if setup.course_tests and setup.variants is None:  # `data` is that of the first site
+        trained, tested = sum(map(len, setup.shards.values())), sum(map(len, setup.course_tests))
+    parts = f"{trained:,} examples to train and {tested:,} to test"
     display.line(f"{course}; data {data.name}, {parts}")
     others = {each.dataset.name: each.dataset for each in (setup.variants.different if setup.variants else ())}
     for other in (each for name, each in others.items() if name != data.name):
@@ -321,11 +324,7 @@ def _keep_models(display: Display, folder: RunFolder, setup: Setup, outcome: Out
     folder.adapter(setup.model.module)
     if not outcome.divergence and _can_go_on(setup, outcome.end):
         outcome.end.save(folder.path)
-    size = sum(4 * each.numel() for each in outcome.own.values())  # float32
-    if size > _MAX_BYTES:
-        display.line(f"note: the models of {len(outcome.own)} nodes have {size / 1e6:.0f} MB, and are not stored")
-    elif outcome.own:
-        folder.seats({seat: (setup.at(seat).layout, each.numpy()) for seat, each in outcome.own.items()})
+    display.lines(store_own_models(folder, setup, outcome))
 
 
 def _can_go_on(setup: Setup, end: Checkpoint) -> bool:
@@ -334,7 +333,7 @@ def _can_go_on(setup: Setup, end: Checkpoint) -> bool:
 
     values = (value for states in end.roles.values() for state in states for value in state.values())
     size = sum(4 * value.numel() for value in values if isinstance(value, Tensor))
-    if setup.parts or not setup.config.privacy.plain or size > _MAX_BYTES:
+    if setup.parts or not setup.config.privacy.plain or size > MAX_BYTES:
         return False
     try:
         check_config(setup.config, checkpoints=True)

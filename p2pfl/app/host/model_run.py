@@ -15,6 +15,7 @@ from torch import Tensor
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.model_notes import hash_entries, scaling_entries
 from p2pfl.app.course.building.notes import data_notes
+from p2pfl.app.course.building.site_sizes import weights_advice
 from p2pfl.app.course.compute_options import device_lines, device_usage
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import code_notes
@@ -101,7 +102,8 @@ class ModelRun(SeatRun):
         if models := [role.params for role in self.roles if isinstance(role, HoldsModel)]:
             self._losses = ran.losses
             compare = self.options.compare_alone
-            self._judge = Judge(setup.at(self.seat), self.compute, models[-1], ran.metrics, compare, self.seat)
+            judged = models[-1], ran.metrics, compare, self.seat
+            self._judge = Judge(setup.at(self.seat), self.compute, *judged, rounds=ran.rounds)
             self._pooled = await pool.pooled(self._judge)
         return ran
 
@@ -297,8 +299,8 @@ def _bare_notes(setup: Setup, code: OwnCode | None) -> list[str]:
     """A note if a script gets no rounds or no weight, or if a server has nothing to test the model with."""
     if code is not None and not setup.shards:
         return ["this seat only aggregates, so your code does not train here; see course.server_trains"]
-    if code is not None and setup.config.shape.flow == "peers":
-        return ["peers count equally in gossip, whatever their num_examples; to weight by it, use course.name 'fedavg'"]
+    if code is not None and setup.config.shape.flow == "peers" and not setup.config.shape.settings.gossips_by_rows:
+        return [f"peers count equally in gossip, whatever their num_examples{weights_advice(setup.config)}"]
     idle = not setup.shards and code is None and setup.config.shape.settings.evaluate == "server"
     return ["this node has no data, so the model is tested nowhere; set course.evaluate to 'clients'"] if idle else []
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.building.new_rows import numbers_of
+from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.run_files import SEATS, is_of_hosts
 from p2pfl.app.inference.by_place import pixel_predictions, token_predictions
@@ -48,6 +49,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.models.pretrained import check_texts
 from p2pfl.learn.specs import OF_ANSWERS, MetricsSpec
 from p2pfl.learn.subset import matching
+from p2pfl.rounds.client_metrics import weighted_mean
 
 __all__ = ["trained_predictor"]
 
@@ -151,9 +153,8 @@ class _NetworkPredictor(Predictor):
         seat = self.seat if mark is None else mark.seat
         setup = self._setup(config).at(seat)
         params = read_weights(setup.model, *weights_of(self.folder, config, self.seat))
-        learner = None if seat is None else setup.learner(seat, Inline())
-        shard = setup.dataset.test if learner is None else learner.own_test or learner.validation or setup.dataset.test
-        return self._measured(asked, setup.config, setup.model, params, shard)
+        parts = [self._measured(asked, setup.config, setup.model, params, rows) for rows in _held_out(setup, seat)]
+        return _pooled(parts)
 
     def _measured(self, asked: Scoring, config: Config[Any], model: Model, params: Tensor, shard: Shard) -> Measured:
         own = config.metrics.own
@@ -182,6 +183,25 @@ class _NetworkPredictor(Predictor):
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
         trained = _with_known_means(open_run(self.folder, self.code, self.seat))
         return network_files(trained, formats, replace(self, probing=True).predict)
+
+
+def _held_out(setup: Setup, seat: int | None) -> tuple[Shard, ...]:
+    """The rows on which the rounds have measured the model of a seat, or the common one."""
+    if seat is not None:
+        learner = setup.learner(seat, Inline())
+        if own := learner.own_test or learner.validation:
+            return (own,)
+        if learner.test is not None:
+            return learner.test, *learner.more_tests
+    return setup.course_tests or (setup.dataset.test,)
+
+
+def _pooled(parts: Sequence[Measured]) -> Measured:
+    """The means of the parts' metrics, weighted by their rows."""
+    if len(parts) == 1:
+        return parts[0]
+    means = {name: weighted_mean((found.get(name), count) for count, found in parts) for name in parts[0][1]}
+    return sum(count for count, _ in parts), {name: mean for name, mean in means.items() if mean is not None}
 
 
 def _with_known_means(trained: TrainedModel) -> TrainedModel:

@@ -198,7 +198,9 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
     if mark is None and config.shape.settings.has_only_personal_models:
         choose = f"each node of {folder} has a personal model; choose one with --seat, such as --seat 0"
         require(seat is not None, choose)
-        require(bool(held), f"the personal models were too large to be stored in {folder}; run the course on hosts")
+    if mark is None and config.shape.ends_with_own_models and seat in algorithm.learners(topology.union):
+        lacks = f"{folder} has no personal models, since they were too large or it is a trial of an earlier release"
+        require(bool(held), f"{lacks}; simulate its course again, or run it on hosts")
     at = seat or 0 if mark is None else mark.seat
     leads = at < topology.n and at not in algorithm.learners(topology.union)  # an open course has further clients
     if leads and trains_in_part(config):

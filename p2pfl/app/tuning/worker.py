@@ -20,6 +20,7 @@ from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.own_models import store_own_models
 from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.terminal.round_counts import only_counts_round
@@ -97,6 +98,8 @@ def run_trial(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
         outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
         if outcome.reason:
             folder.model(setup.layout, outcome.params.numpy())
+            for note in store_own_models(folder, setup, outcome):
+                folder.log(note)
             folder.report(report_entries(setup, outcome, time.perf_counter() - started))
     return outcome.rounds
 

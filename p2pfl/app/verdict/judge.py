@@ -70,6 +70,7 @@ class Judge:
     seat: int | None = None  # of this host; None: a simulation
     own: Mapping[int, Tensor] = field(default_factory=dict)  # the models of seats that end with another than `params`
     divergence: str = ""  # a sentence, if training has diverged; `params` is then the last sound model
+    rounds: int = 0  # that were run; 0: all of the course
 
     @cached_property
     def predictions(self) -> Predictions | str:
@@ -146,12 +147,18 @@ class Judge:
         """The rows that only this site holds out, if there are any."""
         return (None if self._has_one_file else self._tests(site)) or site.validation or None
 
+    def _model_of(self, site: Learner) -> Tensor:
+        """The model to measure on a site's own rows. Without personal models, it is the one that the run delivers."""
+        if self._has_own_files and not self._is_personal:
+            return self.params
+        return self.own.get(site.seat, self.params)
+
     @cached_property
     def _measured(self) -> list[tuple[Tensor, Shard]]:
         """The held-out rows on this host, each part with the model that is used for it."""
         apart = self._is_personal or (self._has_own_files and not self._has_one_file)
         sites = self._sites if apart else []
-        found = [(self.own.get(site.seat, self.params), rows) for site in sites if (rows := self._held_out(site))]
+        found = [(self._model_of(site), rows) for site in sites if (rows := self._held_out(site))]
         newer = self.setup.newer.get(self.seat or 0)
         common = self.setup.dataset.test if newer is None else newer.test
         return found if found or self._is_personal or not common else [(self.params, common)]
@@ -258,11 +265,14 @@ class Judge:
 
     def _scope(self, parts: int) -> str:
         """Words for the rows of so many sites. 0: for those on which rounds are evaluated."""
+        is_mean = bool(self.own) and self.setup.config.shape.entry.kind == "gossip" and not self._is_personal
+        if parts > 1 and is_mean:
+            return f"pooled over {parts} sites, with the mean of all nodes' models"
         if parts > 1:
             return f"pooled over {parts} sites{', each with its own model' * self._is_personal}"
         if self.seat is not None:
             return "of this site only" if self._has_own_files or self._is_personal else ""
-        if parts and self.own and self.setup.config.shape.entry.kind == "gossip" and not self._is_personal:
+        if parts and is_mean:
             return "with the mean of all nodes' models"
         return "of one site only" if self._has_own_files and not parts else ""
 
@@ -287,7 +297,7 @@ class Judge:
         stores = {id(site.shard.dataset.store) for site in self._sites if site.shard is not None}
         pooled = [in_one_place(self._sites)] if len(self._sites) > 1 and len(stores) == 1 else []
         try:
-            models = await trained_alone([*self._sites, *pooled], config.course.rounds)
+            models = await trained_alone([*self._sites, *pooled], self.rounds or config.course.rounds)
         except P2pflError as error:
             return Comparison(skipped=str(error))
         return await asyncio.to_thread(self._comparison, models, quality)
@@ -297,7 +307,7 @@ class Judge:
         if self.compare == "always":
             return True
         config, twice = self.setup.config, 2 if len(self._sites) > 1 else 1
-        steps = [(twice * steps_of(site, config.course.rounds), site.train) for site in self._sites]
+        steps = [(twice * steps_of(site, self.rounds or config.course.rounds), site.train) for site in self._sites]
         most = _MAX_STEPS if self._has_own_files or config.partition.scheme == "natural" else _MAX_TRIAL_STEPS
         if sum(count for count, _ in steps) > most or any(spec.function for _, spec in steps):
             return False
@@ -318,7 +328,7 @@ class Judge:
         for number, (site, alone) in enumerate(zip(self._sites, models, strict=False), 1):
             Pulse().report(TrainingBeat(last, "evaluation", number, len(models)))
             if rows := self._compared_on(site):
-                ours, theirs = (predictions_of(p, model, rows) for p in (self.own.get(site.seat, self.params), alone))
+                ours, theirs = (predictions_of(p, model, rows) for p in (self._model_of(site), alone))
                 gains.append(SiteGain.of(site.seat, ours, theirs, quality, own_rows=self._held_out(site) is not None))
         if len(models) == len(self._sites):
             return Comparison(tuple(gains))

@@ -13,10 +13,12 @@ in W. K. Hastings: "Monte Carlo sampling methods using Markov chains and their a
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 
-from p2pfl.errors import ImpossibleValue
+from p2pfl.errors import ImpossibleValue, LinkClosed
 from p2pfl.node.connection import Connection
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -51,11 +53,14 @@ class RowCounts:
     def __init__(self, context: SeatContext, neighbors: Callable[[], Collection[int]], *, in_step: bool) -> None:
         """`neighbors` gives the seats of the present neighbours. `in_step`: the node mixes all of them in a round."""
         kept = None if context.journal is None else context.journal.kept(_KEPT)
-        self.rows = max(1, len(context.learner.training_shard)) if kept is None else int(kept["rows"])
+        self.rows = max(1, len(context.learner.shard or ())) if kept is None else int(kept["rows"])
         """Of this node, as its last training has counted them."""
         self._durable = RoundStore(context.journal)
         self._neighbors = neighbors
         self._is_counted = kept is not None
+        self._around = 0.0  # as the neighbours have it for the current round
+        self._telling = asyncio.Lock()  # so that no model overtakes a count that another task is sending
+        self._is_answering = False
         self._heard: dict[int, RowCount] = {}  # by seat
         self._told: dict[int, tuple[Connection, RowCount]] = {}  # by seat
         self._fixed_row: dict[int, float] = {}
@@ -68,12 +73,11 @@ class RowCounts:
 
     def weighted(self, row: Mapping[int, float]) -> dict[int, float]:
         """The mixing weights of the neighbours, by seat, from those that they would have with equal rows."""
-        own = self._own_count()
         found = {}
         for seat, weight in row.items():
             theirs = self._heard.get(seat) or RowCount(self.rows, 0.0)
-            larger = max(own.rows, theirs.rows)
-            found[seat] = weight * theirs.rows / max(own.around or larger, theirs.around or larger)
+            larger = max(self.rows, theirs.rows)
+            found[seat] = weight * theirs.rows / max(self._around or larger, theirs.around or larger)
         return found
 
     async def count(self, node: Node, rows: int) -> None:
@@ -90,26 +94,35 @@ class RowCounts:
             looked = node.changes
             await self._tell(node)
             if not any(is_awaited(seat) for seat in self._fixed_row if seat not in self._heard):
-                await self._tell(node)  # the last rows may have come while it was telling
-                return
+                break
             await node.change(looked)
+        self._around = self._mean_around()
+        await self._tell(node)
 
-    def _own_count(self) -> RowCount:
+    def _mean_around(self) -> float:
         row = self._fixed_row
         if not row or not row.keys() <= self._heard.keys():
-            return RowCount(self.rows, 0.0)
+            return 0.0
         others = math.fsum(weight * self.of(seat) for seat, weight in row.items())
-        return RowCount(self.rows, min(max(0.0, own_weight(row)) * self.rows + others, float(MOST_ROWS)))
+        return min(max(0.0, own_weight(row)) * self.rows + others, float(MOST_ROWS))
 
     async def _tell(self, node: Node) -> None:
         """Send the own count to each neighbour that does not have it over its present link."""
-        count, before = self._own_count(), self._told
-        self._told = {seat: (link, count) for seat, link in links(node, self._neighbors()).items()}
-        fresh = [link for seat, (link, _) in self._told.items() if before.get(seat) != (link, count)]
-        await node.tell_all([node.peer(link.link.remote) for link in fresh], count)
+        async with self._telling:
+            count, before = RowCount(self.rows, self._around), self._told
+            self._told = {seat: (link, count) for seat, link in links(node, self._neighbors()).items()}
+            fresh = [link for seat, (link, _) in self._told.items() if before.get(seat) != (link, count)]
+            await node.tell_all([node.peer(link.link.remote) for link in fresh], count)
+
+    async def _answer(self, node: Node) -> None:
+        """Tell neighbours that have restarted, and wait for the count. At most one such task waits for its turn."""
+        async with self._telling:
+            self._is_answering = False
+        with suppress(LinkClosed):  # the node has stopped
+            await self._tell(node)
 
     @RowCount.handler
-    async def row_count(self, message: RowCount, peer: Peer) -> None:
+    def row_count(self, message: RowCount, peer: Peer) -> None:
         """Note a count. In an open course, its sender may become a neighbour only in a moment."""
         node = peer.node
         if peer.seat is None:
@@ -119,5 +132,6 @@ class RowCounts:
             self._heard = {seat: each for seat, each in self._heard.items() if seat in present or node.hears(seat)}
         self._heard[peer.seat] = message
         node.notify_change()
-        if self._is_counted:  # the sender may have restarted, and waits for the answer
-            await self._tell(node)
+        if self._is_counted and not self._is_answering:
+            self._is_answering = True
+            node.spawn(self._answer(node))

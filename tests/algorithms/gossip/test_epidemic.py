@@ -166,14 +166,14 @@ def sent(spreader, number):
     return Model(number, spreader._learner.tensors(spreader.params))
 
 
-def test_models_of_the_past_and_of_the_far_future_are_not_kept(spreader):
+async def test_models_of_the_past_and_of_the_far_future_are_not_kept(spreader):
     spreader._round = 5
     for number in (4, 5, 6, 4 + _ROUNDS_AHEAD, 5 + _ROUNDS_AHEAD):
         spreader.model(sent(spreader, number), At(2))
     assert sorted(spreader._mailbox) == [5, 6, 4 + _ROUNDS_AHEAD]
 
 
-def test_one_that_comes_twice_counts_once_and_the_last_that_was_waited_for_wakes_the_round(spreader):
+async def test_one_that_comes_twice_counts_once_and_the_last_that_was_waited_for_wakes_the_round(spreader):
     first, again, other = At(1), At(1), At(2)
     for peer in (first, again, other):
         spreader.model(sent(spreader, 0), peer)

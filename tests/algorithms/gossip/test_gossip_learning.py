@@ -211,14 +211,14 @@ def sent(forwarder, round=0, age=1, params=None):
     return AgedModel(round, forwarder._learner.tensors(params), age)
 
 
-def test_of_what_one_neighbour_sends_the_last_counts(forwarder):
+async def test_of_what_one_neighbour_sends_the_last_counts(forwarder):
     for peer, age in ((At(1), 3), (At(2), 4), (At(1), 5)):
         forwarder.model(sent(forwarder, age=age), peer)
         assert peer.stirred == 1
     assert {seat: letter.age for seat, letter in forwarder._mail.items()} == {1: 5, 2: 4}
 
 
-def test_what_is_not_finite_is_left_out_and_told(forwarder):
+async def test_what_is_not_finite_is_left_out_and_told(forwarder):
     peer = At(1)
     forwarder.model(sent(forwarder, params=torch.full_like(forwarder.params, math.nan)), peer)
     assert not forwarder._mail and not peer.stirred
@@ -235,7 +235,7 @@ def test_strangers_rounds_that_are_none_and_impossible_ages_are_refused(forwarde
             sent(forwarder, age=age)
 
 
-def test_what_it_is_survives_a_restart(forwarder):
+async def test_what_it_is_survives_a_restart(forwarder):
     forwarder.model(sent(forwarder, age=7, params=torch.ones_like(forwarder.params)), At(3))
     forwarder.age, forwarder.account.tokens, forwarder._round = 9, 2, 4
     again = Forwarder(forwarder._learner, forwarder._settings, (1, 2, 3))

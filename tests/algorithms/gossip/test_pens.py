@@ -170,7 +170,7 @@ def sent(seeker, params, round=0):
     return Model(round, seeker._learner.tensors(params))
 
 
-def test_the_last_model_of_each_is_kept_if_it_is_finite(seeker):
+async def test_the_last_model_of_each_is_kept_if_it_is_finite(seeker):
     ones = torch.ones_like(seeker.params)
     for seat, params in ((1, ones), (1, 2 * ones), (3, ones * math.nan)):
         seeker.model(sent(seeker, params), At(seat))
@@ -187,7 +187,7 @@ async def test_a_model_whose_loss_is_beyond_all_numbers_is_never_the_best(seeker
     assert seeker.tally.compared == {1: 1, 2: 1, 3: 1} and seeker.tally.won == {2: 1, 3: 1}
 
 
-def test_whom_it_has_chosen_survives_a_restart(seeker):
+async def test_whom_it_has_chosen_survives_a_restart(seeker):
     seeker.tally.note([1, 2, 3], [1, 2])
     seeker.tally.note([1, 2, 3], [1, 3])
     seeker._round = 6

@@ -232,7 +232,7 @@ def sent(poster, value, round=0):
     return Model(round, poster._learner.tensors(torch.full_like(poster.params, value)))
 
 
-def test_what_is_late_leaves_its_weight_with_the_receiver(poster):
+async def test_what_is_late_leaves_its_weight_with_the_receiver(poster):
     own = torch.zeros_like(poster.params)
     assert torch.equal(poster._average(own + 3, 0, {}), own + 3), "nothing has come"
     poster._round = 2
@@ -244,7 +244,7 @@ def test_what_is_late_leaves_its_weight_with_the_receiver(poster):
     assert torch.allclose(poster._average(own + 4, 9, poster._mail), own + 4 + 0.5 * (8 - 4) / 4)
 
 
-def test_the_mailboxes_survive_a_restart(poster):
+async def test_the_mailboxes_survive_a_restart(poster):
     poster._round = 3
     for seat, value in ((4, 1.0), (1, 2.0), (4, 5.0)):
         poster.model(sent(poster, value), At(seat))
@@ -255,7 +255,7 @@ def test_the_mailboxes_survive_a_restart(poster):
     assert torch.equal(again._average(own, 6, again._mail), poster._average(own, 6, poster._mail))
 
 
-def test_what_cannot_be_used_is_left_out(poster):
+async def test_what_cannot_be_used_is_left_out(poster):
     peer = At(1)
     poster.model(sent(poster, math.nan), peer)
     assert not poster._mail and [(type(event), event.cause) for event in peer.told] == [(UpdateMissing, "unusable")]

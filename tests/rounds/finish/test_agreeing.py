@@ -269,7 +269,7 @@ def test_robust_nodes_take_an_honest_mean():
 def test_a_diverged_node_is_left_out_and_gets_the_result():
     def change(role):
         agree = role.agree
-        role.agree = lambda node, own, loss: agree(node, own * math.nan, loss)
+        role.agree = lambda node, own, *rest: agree(node, own * math.nan, *rest)
 
     run = Finishing(agreeing(), recast=liar(change)).play()
     assert run.distinct() == 1

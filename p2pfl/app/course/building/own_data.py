@@ -31,6 +31,7 @@ def load_examples(spec: DataSpec, seed: int, data: Any = None) -> Dataset:
     `data`: the examples, if they are in memory. Raises ConfigError if they cannot be read.
     """
     if data is not None:
+        require(not (_is_by_seat(data) and data), "data is a dict by seat; set partition.scheme to 'own'")
         return _of_given(spec, seed, Given(data, "data"))
     if not names_function(spec.source):
         return _of_path(spec, seed)
@@ -48,13 +49,17 @@ def load_of_seat(spec: DataSpec, seed: int, seat: int, data: Any = None) -> Data
     `data`: the examples by seat, if they are in memory.
     """
     if data is not None:
-        by_seat = isinstance(data, Mapping) and all(isinstance(name, int) for name in data)
+        by_seat = _is_by_seat(data)
         require(by_seat, "partition.scheme is 'own', but data is no dict from seats to examples; give {1: (x, y), ...}")
         return _of_given(spec, seed, Given(data[seat], f"data[{seat}]")) if seat in data else None
     spec = replace(spec, source=spec.source.replace("{seat}", str(seat)))
     if not names_function(spec.source):
         return _of_path(spec, seed)
     return _returned(spec, seed ^ (seat << SEAT_BITS), {"seed": seed, "seat": seat})
+
+
+def _is_by_seat(data: Any) -> bool:
+    return isinstance(data, Mapping) and all(isinstance(name, int) for name in data)
 
 
 def _returned(spec: DataSpec, seed: int, values: dict[str, int]) -> Dataset | None:

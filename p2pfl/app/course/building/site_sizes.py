@@ -12,7 +12,7 @@ from p2pfl.app.course.config import Config, check_config
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.gossip.settings import GossipSettings
 
-__all__ = ["inequality", "objective_notes"]
+__all__ = ["inequality", "objective_notes", "weights_advice"]
 
 _MUCH = 1 / 3  # of `inequality`, which two sites reach if one has five times the rows of the other
 _SOME = 1000  # sites, whose sizes tell of all
@@ -44,16 +44,17 @@ def objective_notes(setup: Setup) -> list[str]:
         f"the sites have {min(sizes):,} to {max(sizes):,} rows, but {setup.algorithm.name} does not weigh them by "
         "their rows, so it does not aim at the fit of the pooled rows"
     )
-    if _can_weigh(config):
-        note += '; for that, set course.weights = "examples"'
-    return [note]
+    return [note + weights_advice(config)]
 
 
-def _can_weigh(config: Config[Any]) -> bool:
+def weights_advice(config: Config[Any]) -> str:
+    """The end of a sentence, which says how this gossip course can weigh by rows; empty if it cannot."""
+    if not isinstance(config.course, GossipSettings):
+        return ""
     try:
         weighted = replace(config, course=replace(config.course, weights="examples"))
         check_config(weighted)
         build_topology(weighted)
     except ConfigError:
-        return False
-    return True
+        return ""
+    return '; to weigh by rows, set course.weights = "examples"'

@@ -76,7 +76,7 @@ class Ring:
             for i in range(self.topology.n)
         ]
         for seat, steps in enumerate(self.steps):
-            assert steps.row(self.topology, seat) == {}
+            assert steps.received(steps.row(self.topology, seat), boxes[seat]) == {}
             self.x[seat] = steps.take(self.x[seat], self.x[seat], shared[seat], boxes[seat])
         self.number += 1
 

@@ -100,7 +100,6 @@ class CommonSettings:
     over_selection = Setting(0.0)
     quorum = Setting(1.0)
     min_clients = Setting(0)
-    weights = Setting("examples")
     ask = Setting[tuple[str, ...]](())
     stragglers = Setting(0.0)
     edge_rounds = Setting(0)
@@ -178,9 +177,21 @@ class CommonSettings:
         return value_at(self.tables, "server_trains") is not None
 
     @property
+    def weights(self) -> str:
+        """The setting of this name. A gossip course is sent without it while it is `equal`."""
+        given = value_at(self.tables, "weights")
+        if isinstance(given, str):
+            return given
+        return "equal" if self._is_gossip else "examples"
+
+    @property
     def gossips_by_rows(self) -> bool:
-        """Whether nodes without a server weigh their models by their rows. Only they have `evaluators`."""
-        return value_at(self.tables, "evaluators") is not None and value_at(self.tables, "weights") == "examples"
+        """Whether nodes without a server weigh their models by their rows."""
+        return self._is_gossip and self.weights == "examples"
+
+    @property
+    def _is_gossip(self) -> bool:
+        return value_at(self.tables, "evaluators") is not None  # only gossip has this setting
 
     @property
     def never_evaluates(self) -> bool:

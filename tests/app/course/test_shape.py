@@ -61,7 +61,7 @@ def test_the_hub_and_a_site_derive_the_same_shape_and_it_is_that_of_the_declarat
     ours, theirs = config.shape, CourseShape(as_sent(config))
     for fact in ("flow", "membership", "result", *settings_of(CourseShape)):
         assert getattr(ours, fact) == getattr(theirs, fact), fact
-    for setting in settings_of(CommonSettings).keys() - DERIVED:
+    for setting in {"weights", *settings_of(CommonSettings)} - DERIVED:
         assert getattr(ours.settings, setting) == getattr(theirs.settings, setting), setting
     assert ours.flow == declared_flow(name)
     assert (ours.flow != "tables" and ours.result != "relevance") == ALGORITHMS[name].has_model

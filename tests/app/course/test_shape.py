@@ -25,7 +25,7 @@ from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
 from tests.app.host.test_open_entry import open_course, running
 
 DERIVED = {"has_finale", "trains_personally", "exposed", "exposed_selection", "uncompressed"}
-DERIVED |= {"takes_plain_mean", "has_idle_rule", "server_optimizer"}
+DERIVED |= {"takes_plain_mean", "has_idle_rule", "server_optimizer", "has_only_personal_models"}
 HOMONYMS = {"personal": {"bool"}, "pace": {"AsyncRoundEnd"}}  # of fedex, and of fedbuff
 OWN_GOSSIP = replace(ALGORITHMS["dpsgd"], name="mine")
 

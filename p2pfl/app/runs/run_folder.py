@@ -62,7 +62,6 @@ from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.specs import CLIENT
 from p2pfl.link.address import parse_address
 from p2pfl.node.records import Grant
-from p2pfl.rounds.common_settings import value_at
 from p2pfl.sums.vectors import vector_hash
 from p2pfl.text import one_line
 
@@ -380,7 +379,8 @@ class RunFolder:
         """Write report.json, and before it the files of the result that it has from a method on tables."""
         for name, content in result_files(entries).items():
             self._write(name, content)
-        if any(name.startswith(CLIENT) for name in value_at(entries, "metrics") or ()):
+        metrics = entries.get("metrics")
+        if isinstance(metrics, Mapping) and any(name.startswith(CLIENT) for name in metrics):
             entries = {**entries, HELD_OUT: True}
         self._write(REPORT, orjson.dumps({**entries, "versions": _versions()}, option=orjson.OPT_INDENT_2))
 

@@ -14,7 +14,6 @@ from p2pfl.app.course.config import Config
 from p2pfl.app.simulation.arguments import AlgorithmChoice, Course, config_from, rounds_for
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.common_settings import value_at
 
 __all__ = ["Contender", "made_alike", "unlike_courses", "unlike_work"]
 
@@ -99,7 +98,7 @@ def _weigh_alike(contenders: Mapping[str, Contender], changes: Mapping[str, Chan
 
 
 def _weighs_by_rows(config: Config[Any]) -> bool:
-    return bool(value_at(config.course, "weights") == "examples")
+    return config.shape.kind.shares_model and config.shape.settings.weights == "examples"
 
 
 def _for_sites(contender: Contender, sites: int) -> Changes:

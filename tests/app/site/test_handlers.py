@@ -136,6 +136,8 @@ VARIANTS = {  # settings that bring other roles, beside those of the matrix
     "fedavg, by slices": ("fedavg", {"coordinator": "elect", "keep": "last"}),
     "fedavg, exchanged": ("fedavg", {"coordinator": "elect", "keep": "last"}),
     "fedavg, asking": ("fedavg", {"ask": ["examples"], "sampler": "oort"}),
+    "ditto, keeping the best": ("ditto", {"keep": "best"}),
+    "dpsgd, by rows": ("dpsgd", {"weights": "examples"}),
     "dpsgd, signed": ("dpsgd", {"signed": True}),
     "dpsgd, agreeing": ("dpsgd", {"finish": "agree"}),
     "dpsgd, open": ("dpsgd", {}),
@@ -155,7 +157,7 @@ def tables_under(name, sums, noise, evaluate):
         tables["course"]["evaluate"] = evaluate
     if noise != "plain":
         tables["privacy"] = {"mode": noise, "epsilon": 8.0}
-        tables["course"] |= {"weights": "equal"} if hasattr(usual, "weights") else {}
+        tables["course"] |= {"weights": "equal"} if hasattr(usual, "weights") and "weights" not in settings else {}
     if name.endswith("exchanged"):
         tables["compress"] = {"up": {"select": "top-k", "fraction": 0.01}}
     if name.endswith(("slices", "exchanged")):

@@ -230,6 +230,8 @@ class DataSpec:
     """Tables: new columns, each computed from its own row, as in {bmi = "kg / (m * m)"}."""
     use: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
     """Tables: the only columns to use, besides those with a role, such as the label. Empty: all."""
+    former_reading: bool = field(default=False, repr=False, kw_only=True)
+    """Read labels, images and chats as releases before 0.6.0 did. Their runs have it, so that they keep their data."""
 
     def __post_init__(self) -> None:
         require(bool(self.source), "data.source is empty; name a data set or a path")

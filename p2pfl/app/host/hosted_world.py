@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, ClassVar
+from typing import Any, ClassVar, ParamSpec, TypeVar
 
 from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
@@ -30,8 +31,22 @@ from p2pfl.sim.world import Observer, Seat, World
 
 __all__ = ["HostedWorld"]
 
+ArgumentsP = ParamSpec("ArgumentsP")
+ResultT = TypeVar("ResultT")
+
 _HUB = 0
 _VERSIONS = 1000  # of a node's record in one life; a host takes them from its clock
+
+
+class _BlockingThreads(ThreadPoolExecutor):
+    """Ends each job before the loop goes on. Jobs read and write real files, and must not race for them."""
+
+    def submit(
+        self, fn: Callable[ArgumentsP, ResultT], /, *args: ArgumentsP.args, **kwargs: ArgumentsP.kwargs
+    ) -> Future[ResultT]:
+        job = super().submit(fn, *args, **kwargs)
+        wait([job])
+        return job
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +89,7 @@ class HostedWorld(World):
     _runs: count[int] = field(default_factory=count, init=False)  # numbers the runs that the hub begins
 
     async def run(self, observe: Observer) -> None:
+        asyncio.get_running_loop().set_default_executor(_BlockingThreads())
         with TemporaryDirectory(prefix="p2pfl-fuzz-", ignore_cleanup_errors=True) as folder:
             self._folder = Path(folder)
             await World.run(self, observe)

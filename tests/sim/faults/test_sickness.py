@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from p2pfl.app.commands.fuzz import fuzz_command
 from p2pfl.app.host.hosted_world import HostedWorld
 from p2pfl.app.host.joining.seats import Join
+from p2pfl.app.host.voters import archive
 from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
 from p2pfl.group.agreement import consensus
@@ -136,9 +138,18 @@ def test_what_seeds_have_found_stays_mended(what: str) -> None:
     assert not violations, "\n".join(map(str, violations))
 
 
-def test_a_run_of_hosts_can_be_repeated() -> None:
-    first, second = (hosted(rounds=2).run(0, [LostFolder(0.2, 0.4, 0)]) for _ in range(2))
-    assert [*map(str, first.entries)] == [*map(str, second.entries)]
+def test_a_run_of_hosts_can_be_repeated_also_if_its_threads_are_slower(monkeypatch: pytest.MonkeyPatch) -> None:
+    def timeline() -> list[tuple[float, str]]:
+        history = hosted(rounds=2).run(0, [LostFolder(0.2, 0.4, 0)])
+        return [(entry.seconds, str(entry)) for entry in history.entries]
+
+    def read_late(*arguments: Any) -> Any:
+        time.sleep(0.03)  # a write of the same virtual moment could overtake it
+        return read(*arguments)
+
+    first, read = timeline(), archive.elected_runs
+    monkeypatch.setattr(archive, "elected_runs", read_late)
+    assert timeline() == first
 
 
 def test_other_algorithms_are_spared_sickness() -> None:

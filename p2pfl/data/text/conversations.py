@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
-from string import ascii_uppercase
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
-import orjson
-
+from p2pfl.data.text.choices import ANSWER_COLUMNS, Question, common_readings
+from p2pfl.data.text.messages import REASONING, Message, message_of, tools_of
 from p2pfl.data.text.records import Record
+from p2pfl.data.text.values import as_list, as_text, is_empty, parsed
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["Columns", "Conversation"]
+__all__ = ["Chat", "Columns", "Conversation", "has_answer"]
 
-Conversation = list[dict[str, str]]
+Conversation = list[Message]
 """Messages with `role` and `content`, as chat templates take them."""
 
 _CHATS = ("messages", "conversations", "conversation")
@@ -22,7 +21,19 @@ _PROMPTS = ("instruction", "prompt", "question", "query", "input")
 _MORE = ("input", "context")
 _ANSWERS = ("output", "answer", "completion", "response", "answerkey")
 _CHOICES = ("choices", "options")
-_ROLES = {"human": "user", "gpt": "assistant", "chatgpt": "assistant", "bot": "assistant", "model": "assistant"}
+
+
+class Chat(NamedTuple):
+    """What a record says."""
+
+    messages: Conversation
+    tools: Sequence[Mapping[str, Any]] = ()
+    unused: Sequence[str] = ()  # the other fields of the record that have a value
+
+
+def has_answer(message: Message) -> bool:
+    """Whether the assistant says something, or calls a tool."""
+    return message["role"] == "assistant" and bool(message["content"].strip() or message.get("tool_calls"))
 
 
 class Columns:
@@ -31,14 +42,20 @@ class Columns:
     def __init__(self, source: str, names: Collection[str]) -> None:
         """`source`: the file, for messages. Raises ConfigError if columns are missing."""
         self._source = source
-        self._names = {name.strip().lower(): name for name in reversed([*names])}
+        self._keys = {name: str(name).strip().lower() for name in names}
         self._chat = self._first(_CHATS)
-        self._prompt, self._answer = self._first(_PROMPTS), self._first(_ANSWERS)
-        self._more = self._first(tuple(name for name in _MORE if self._names.get(name) != self._prompt))
-        self._choices, self._system = self._first(_CHOICES), self._first(("system",))
+        self._prompt = self._first(_PROMPTS)
+        self._more = self._first([name for name in _MORE if name != self._prompt])
+        self._choices = self._first(_CHOICES)
+        self._answer = self._first(_ANSWERS)
+        if self._choices:
+            self._answer = self._first([*ANSWER_COLUMNS]) or self._answer
+        self._readings = common_readings(())
+        if self._answer in ANSWER_COLUMNS:
+            self._readings = [ANSWER_COLUMNS[self._answer]]
         if self._chat or (self._prompt and self._answer):
             return
-        there = ", ".join([*names][:40]) or "no columns"
+        there = ", ".join(map(str, [*names][:40])) or "no columns"
         if self._prompt or self._answer:
             has, lacks = ("a prompt", "an answer") if self._prompt else ("an answer", "a prompt")
             known = ", ".join(_ANSWERS[:4] if self._prompt else _PROMPTS[:4])
@@ -53,86 +70,116 @@ class Columns:
         )
 
     def _first(self, names: Sequence[str]) -> str:
-        return next((self._names[name] for name in names if name in self._names), "")
+        return next((name for name in names if name in self._keys.values()), "")
+
+    def compare_answers(self, records: Iterable[Record]) -> list[str]:
+        """Learn from all questions whether answers are letters, indexes or texts. Returns a note if that matters."""
+        if not self._choices or self._answer in ANSWER_COLUMNS:
+            return []
+        questions = []
+        for number, record in enumerate(records, 1):
+            fields = self._fields(record)
+            if self._choices in fields and self._answer in fields:
+                where = f"{self._source}, example {number}"
+                questions.append(Question.of(fields[self._choices], fields[self._answer], where))
+        self._readings = common_readings(questions)
+        if all(len({*each.meanings.values()}) < 2 for each in questions):
+            return []
+        return [f"each {self._answer} is read as the {self._readings[0]} of a choice, as only that suits all examples"]
 
     def conversation(self, record: Record, number: int) -> Conversation | None:
-        """The conversation in a record; None if a cell is empty. `number`: of the record, for error messages."""
+        """The messages of `chat`."""
+        chat = self.chat(record, number)
+        return None if chat is None else chat.messages
+
+    def chat(self, record: Record, number: int) -> Chat | None:
+        """The chat in a record; None if it has no prompt or no answer. `number`: of the record, for error messages."""
         where = f"{self._source}, example {number}"
-        if self._chat:
-            messages = _parsed(record.get(self._chat))
-            return [_message(message, where) for message in _listed(messages, where)] if messages else None
-        prompt, answer = record.get(self._prompt), record.get(self._answer)
-        if self._choices:
-            added, answer = _with_choices(_parsed(record.get(self._choices)), answer, where)
-            prompt = f"{_text(prompt, where)}{added}" if prompt else None
-        if _is_empty(prompt) or _is_empty(answer):
+        fields = self._fields(record)
+        if name := next((name for name in _CHATS if name in fields), ""):
+            messages = [message_of(each, where) for each in as_list(parsed(fields.pop(name)), where)]
+        else:
+            messages = self._pair(fields, where)
+        if not any(map(has_answer, messages)):
             return None
+        start = int(messages[0]["role"] == "system")
+        messages[start:start] = _history(_take_structure(fields, "history"), where)
+        if name := next((name for name in ("system", "system_prompt") if name in fields), ""):
+            _add_system(messages, as_text(fields.pop(name), where))
+        tools = [*_take_structure(fields, "tools"), *_take_structure(fields, "functions")]
+        return Chat(messages, tools_of(tools, where), [*fields])
+
+    def _fields(self, record: Record) -> dict[str, Any]:
+        """The values of a record, by their names in lower case. A second spelling of a name stays as it is."""
+        fields: dict[str, Any] = {}
+        for name, value in record.items():
+            if name in self._keys and not is_empty(value):
+                key = self._keys[name]
+                fields[f"{name} (again)" if key in fields else key] = value
+        return fields
+
+    def _pair(self, fields: dict[str, Any], where: str) -> Conversation:
+        """Take the prompt and the answer out of `fields`."""
+        if not self._prompt or self._prompt not in fields or self._answer not in fields:
+            return []
+        prompt = fields.pop(self._prompt)
+        answer = fields.pop(self._answer)
+        if _are_messages(parsed(prompt)):
+            prompt = parsed(prompt)
+            if _are_messages(parsed(answer)):
+                answer = parsed(answer)
         messages = _turns("user", prompt, where)
-        if self._more and not _is_empty(more := record.get(self._more)):
-            messages[-1]["content"] += f"\n\n{_text(more, where)}"
-        if self._system and not _is_empty(system := record.get(self._system)):
-            messages.insert(0, {"role": "system", "content": _text(system, where)})
-        return messages + _turns("assistant", answer, where)
+        if self._choices and (choices := fields.pop(self._choices, "[]")) != "[]":
+            question = Question.of(choices, answer, where)
+            messages[-1]["content"] += question.lines
+            answer = question.letter(self._readings, self._answer)
+        if self._more and self._more in fields:
+            messages[-1]["content"] += f"\n\n{as_text(fields.pop(self._more), where)}"
+        messages += _turns("assistant", answer, where)
+        name = next((name for name in REASONING if isinstance(fields.get(name), str)), "")
+        if name and "reasoning_content" not in messages[-1]:
+            messages[-1]["reasoning_content"] = fields.pop(name)
+        return messages
+
+
+def _take_structure(fields: dict[str, Any], name: str) -> list[Any]:
+    """Take a list, or a single object, out of `fields`. A plain text of that name means something else, and stays."""
+    value = parsed(fields.get(name))
+    if not isinstance(value, list | tuple | Mapping):
+        return []
+    del fields[name]
+    return [value] if isinstance(value, Mapping) else list(value)
+
+
+def _history(earlier: Sequence[Any], where: str) -> Conversation:
+    """Alpaca has pairs of a prompt and an answer there, and other files have messages."""
+    messages = []
+    for entry in map(parsed, earlier):
+        if isinstance(entry, Mapping):
+            messages.append(message_of(entry, where))
+            continue
+        is_pair = isinstance(entry, list | tuple) and len(entry) == 2
+        require(is_pair, f"{where} has a history that is no list of [prompt, answer]; list history in data.drop")
+        messages += _turns("user", entry[0], where) + _turns("assistant", entry[1], where)
+    return messages
+
+
+def _add_system(messages: Conversation, text: str) -> None:
+    first = messages[0]
+    if first["role"] != "system":
+        messages.insert(0, {"role": "system", "content": text})
+    elif first["content"] != text:  # many templates take only one such message
+        first["content"] = f"{text}\n\n{first['content']}"
+
+
+def _are_messages(value: Any) -> bool:
+    if not isinstance(value, list) or not value:
+        return False
+    return all(isinstance(each, Mapping) and ("role" in each or "from" in each) for each in value)
 
 
 def _turns(role: str, value: Any, where: str) -> Conversation:
     """The messages of a cell: usually a text, but some files have lists of messages there."""
     if isinstance(value, list):
-        return [_message(message, where) for message in value]
-    return [{"role": role, "content": _text(value, where)}]
-
-
-def _message(message: Any, where: str) -> dict[str, str]:
-    require(isinstance(message, Mapping), f"{where} has a message that is not an object with role and content")
-    role = message.get("role", message.get("from"))
-    content = message.get("content", message.get("value", message.get("text")))
-    require(isinstance(role, str), f"{where} has a message without a role; give it user or assistant")
-    if isinstance(content, list):
-        parts: list[Any] = [part.get("text") if isinstance(part, Mapping) else part for part in content]
-        require(all(isinstance(part, str) for part in parts), f"{where} has a message with more than text; remove it")
-        content = "".join(parts)
-    require(isinstance(content, str), f"{where} has a message of {role!r} without a text; give it one")
-    return {"role": _ROLES.get(role, role), "content": content}
-
-
-def _with_choices(choices: Any, answer: Any, where: str) -> tuple[str, Any]:
-    """The lines that list the choices, and the letter of the right one.
-
-    The answer may be a letter, a number from 0, the text of a choice, or one of the choices' own labels.
-    """
-    labels: list[Any] = []
-    if isinstance(choices, Mapping):
-        labels, choices = list(choices.get("label", ())), choices.get("text")
-    texts = [str(each) for each in _listed(choices, where)]
-    require(2 <= len(texts) <= len(ascii_uppercase), f"{where} has {len(texts)} choices; give 2 to 26")
-    letters = ascii_uppercase[: len(texts)]
-    if _is_empty(answer):
-        return "", None
-    named = next((names.index(answer) for names in (labels, texts, [*letters]) if answer in names), None)
-    place = int(answer) if named is None and str(answer).isdecimal() else named
-    sentence = f"{where} has the answer {answer!r}, which is none of its choices; give its letter, or its place from 0"
-    require(place is not None and place < len(texts), sentence)
-    return "".join(f"\n{letter}. {text}" for letter, text in zip(letters, texts, strict=True)), letters[place or 0]
-
-
-def _parsed(value: Any) -> Any:
-    """A list or an object; tables of text have these as JSON."""
-    if isinstance(value, str) and value.lstrip()[:1] in ("[", "{"):
-        with suppress(orjson.JSONDecodeError):
-            return orjson.loads(value)
-    return value
-
-
-def _listed(value: Any, where: str) -> Sequence[Any]:
-    require(isinstance(value, list | tuple), f"{where} has {str(value)[:40]!r} where a list belongs; write one in JSON")
-    found: Sequence[Any] = value
-    return found
-
-
-def _text(value: Any, where: str) -> str:
-    require(isinstance(value, str | int | float), f"{where} has a {type(value).__name__} where a text belongs")
-    return str(value)
-
-
-def _is_empty(value: Any) -> bool:
-    return value is None or value != value or (isinstance(value, str | list) and not value)  # NaN in frames of pandas
+        return [message_of(message, where) for message in value]
+    return [{"role": role, "content": as_text(value, where)}]

@@ -15,7 +15,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from p2pfl.data.text.instructions import _ChatTemplate
+from p2pfl.data.text.chat_template import ChatTemplate
 from p2pfl.errors import ConfigError, MissingPackage
 from p2pfl.learn.models import quantized
 from p2pfl.learn.models.hub_code import plain_config
@@ -120,7 +120,7 @@ def test_classes_and_generate_of_a_model_are_not_imported(folder: Path) -> None:
         (folder / name).write_text(f"open({str(folder / 'ran')!r}, 'w').close()")
     change(folder / "config.json", auto_map={"AutoConfig": "own.Config", "AutoModelForCausalLM": "own.Model"})
     change(folder / "tokenizer_config.json", auto_map={"AutoTokenizer": ["own.Tokenizer", "own.Tokenizer"]})
-    _ChatTemplate(str(folder))
+    ChatTemplate(str(folder))
     LanguageModel(VOCABULARY, str(folder)).continued([[1, 2]], 2, ())
     assert not (folder / "ran").exists()
 
@@ -158,6 +158,6 @@ def test_unsafe_versions_of_transformers_are_refused(
     version: str, llama: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.modules["transformers"], "__version__", version)
-    for load in (lambda: LanguageModel(VOCABULARY, str(llama)), lambda: _ChatTemplate(str(llama))):
+    for load in (lambda: LanguageModel(VOCABULARY, str(llama)), lambda: ChatTemplate(str(llama))):
         with pytest.raises(MissingPackage, match=r"pip install 'transformers>=5\.3'"):
             load()

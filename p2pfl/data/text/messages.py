@@ -1,0 +1,106 @@
+"""Brings the messages and tools of OpenAI's and ShareGPT's formats into the form that chat templates take."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import orjson
+
+from p2pfl.data.text.values import as_list, as_text, is_empty, parsed
+from p2pfl.errors import require
+
+__all__ = ["REASONING", "ROLES", "Message", "message_of", "tools_of"]
+
+Message = dict[str, Any]
+"""Has `role` and the text `content`, and perhaps `tool_calls`, `reasoning_content`, `weight` and other fields."""
+
+REASONING = ("reasoning_content", "reasoning", "thinking")
+ROLES = ("system", "developer", "user", "assistant", "tool")
+_OTHER_NAMES = {
+    "human": "user",
+    **dict.fromkeys(("gpt", "chatgpt", "bot", "model", "ai", "function_call"), "assistant"),
+    **dict.fromkeys(("observation", "function", "function_response"), "tool"),
+}
+
+
+def message_of(given: Any, where: str) -> Message:
+    """A message, with any fields that are unknown here. Raises ConfigError. `where`: the example, for that error."""
+    require(isinstance(given, Mapping), f"{where} has a message that is not an object with role and content")
+    fields = {str(name).strip().lower(): value for name, value in given.items() if value is not None}
+    role = _take(fields, "role", "from")
+    require(isinstance(role, str), f"{where} has a message without a role; give it user or assistant")
+    key = role.strip().lower()
+    if key in ROLES or key in _OTHER_NAMES:
+        role = _OTHER_NAMES.get(key, key)
+    content = _take(fields, "content", "value", "text")
+    fields = {name: value for name, value in fields.items() if not is_empty(value)}
+    calls = parsed(_take(fields, "tool_calls", "function_call"))
+    if key == "function_call" and calls is None:
+        calls = parsed(content)
+        content = ""
+    has_text = content is not None or role == "assistant"
+    require(has_text, f"{where} has a message of {role!r} without a text; give it one")
+    message = {"role": role, "content": _content(content, role, where)}
+    if calls is not None:
+        message["tool_calls"] = [_call(call, where) for call in _one_or_more(calls)]
+    if (reasoning := _take(fields, *REASONING)) is not None:
+        message["reasoning_content"] = as_text(reasoning, where)
+    weight = str(fields.pop("weight", 1)).lower()
+    is_off = weight in ("0", "0.0", "false")
+    require(is_off or weight in ("1", "1.0", "true"), f"{where} has a weight that is neither 0 nor 1; give one of them")
+    if is_off:
+        message["weight"] = 0
+    return fields | message
+
+
+def tools_of(given: Any, where: str) -> list[dict[str, Any]]:
+    """The tools that a chat offers, each as {"type": "function", "function": ...}. Raises ConfigError."""
+    tools = []
+    for tool in _one_or_more(given):
+        require(isinstance(tool, Mapping), f"{where} has tools that are no objects; list that column in data.drop")
+        if "function" in tool or "name" not in tool:
+            tools.append(dict(tool))
+        else:
+            tools.append({"type": "function", "function": dict(tool)})
+    return tools
+
+
+def _take(fields: dict[str, Any], *names: str) -> Any:
+    """Remove the first of these fields, and return its value."""
+    return next((fields.pop(name) for name in names if name in fields), None)
+
+
+def _one_or_more(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def _content(content: Any, role: str, where: str) -> str:
+    content = "" if content is None else content
+    if role == "tool" and isinstance(content, Mapping | list) and not _are_text_parts(content):
+        return orjson.dumps(content).decode()
+    if not isinstance(content, list):
+        return as_text(content, where)
+    require(_are_text_parts(content), f"{where} has a message whose content has more than text; remove those parts")
+    return "".join(part if isinstance(part, str) else part["text"] for part in as_list(content, where))
+
+
+def _are_text_parts(content: Any) -> bool:
+    texts = (part.get("text") if isinstance(part, Mapping) else part for part in content)
+    return isinstance(content, list) and all(isinstance(text, str) for text in texts)
+
+
+def _call(call: Any, where: str) -> dict[str, Any]:
+    """Templates take the arguments as an object. OpenAI's files have them as a text, which would be quoted twice."""
+    sentence = f'{where} has a tool call without a name; write it as {{"name": "...", "arguments": {{...}}}}'
+    require(isinstance(call, Mapping), sentence)
+    outer = {name: value for name, value in call.items() if value is not None}
+    if "function" not in outer:
+        function = {name: outer.pop(name) for name in [*outer] if name not in ("id", "type")}
+    else:
+        function = outer["function"]
+    require(isinstance(function, Mapping) and isinstance(function.get("name"), str), sentence)
+    function = dict(function)
+    arguments = _take(function, "arguments", "parameters", "args")
+    function["arguments"] = {} if is_empty(arguments) else parsed(arguments)
+    return {"type": "function", **outer, "function": function}

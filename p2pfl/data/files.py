@@ -18,7 +18,7 @@ import numpy.typing as npt
 from p2pfl.data.limits import OBJECT_BYTES, SizeLimit, unpacked
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["find_idx", "idx_classes", "is_idx", "read_idx", "read_npz"]
+__all__ = ["find_idx", "idx_classes", "idx_files", "is_idx", "read_idx", "read_npz"]
 
 Array = npt.NDArray[np.generic]
 Bytes = npt.NDArray[np.uint8]
@@ -103,6 +103,11 @@ def find_idx(folder: Path, part: str) -> tuple[Bytes, Bytes]:
 def is_idx(folder: Path) -> bool:
     """Whether a folder has files in MNIST's format."""
     return folder.is_dir() and any(_IDX.fullmatch(entry.name) for entry in folder.iterdir())
+
+
+def idx_files(folder: Path) -> list[Path]:
+    """The four files that `find_idx` reads."""
+    return [_one(folder, part, kind) for part in ("train", "t10k") for kind in ("images", "labels")]
 
 
 def _one(folder: Path, part: str, kind: str) -> Path:

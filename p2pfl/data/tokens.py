@@ -14,13 +14,14 @@ from torch import Tensor
 from p2pfl.errors import ConfigError, MissingPackage, needs_package, pip_install
 
 __all__ = [
-    "PADDING", "Passages", "auto_tokenizer", "has_tokenizer", "import_transformers", "open_tokenizer", "padded_rows",
-    "token_rows",
+    "PADDING", "Passages", "auto_tokenizer", "cut_notes", "has_tokenizer", "import_transformers", "open_tokenizer",
+    "padded_rows", "token_rows",
 ]  # fmt: skip
 
 PADDING = -100
 """Fills up short rows, in inputs and in targets. torch's cross_entropy ignores it."""
 
+_AT_ONCE = 1000  # texts whose tokens are in memory while they are counted
 _OLDEST = (5, 3)  # older versions run code that the config.json of a model names: CVE-2026-4372
 
 
@@ -62,6 +63,19 @@ def token_rows(tokenizer: str, texts: Sequence[str], window: int) -> Tensor:
     encoder = open_tokenizer(tokenizer)
     encoder.enable_truncation(window)
     return padded_rows([found.ids for found in encoder.encode_batch(list(texts))], window)
+
+
+def cut_notes(tokenizer: str, texts: Sequence[str], rows: Tensor) -> tuple[str, ...]:
+    """A note if `token_rows` has cut off some texts to make these rows."""
+    window = rows.shape[1]
+    full = [texts[place] for place in (rows[:, -1] != PADDING).nonzero()[:, 0].tolist()]
+    encoder = open_tokenizer(tokenizer)
+    parts = (full[start : start + _AT_ONCE] for start in range(0, len(full), _AT_ONCE))
+    lengths = [len(found) for part in parts for found in encoder.encode_batch(part) if len(found) > window]
+    if not lengths:
+        return ()
+    cut = f"{len(lengths):,} of {len(texts):,} texts are cut off after {window} tokens"
+    return (f"{cut} (data.window = {max(lengths)} holds the longest, if the model takes so many)",)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -15,7 +15,9 @@ from torch import Tensor
 from p2pfl.data.dataset import Border, Dataset
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["read_border", "read_edges", "read_ends", "read_masks", "unlabelled_nodes", "without_labels"]
+__all__ = [
+    "idle_node_notes", "read_border", "read_edges", "read_ends", "read_masks", "unlabelled_nodes", "without_labels",
+]  # fmt: skip
 
 Array = npt.NDArray[Any]
 Integers = npt.NDArray[np.int64]
@@ -72,6 +74,15 @@ def unlabelled_nodes(y: Array, masks: Mapping[str, Array], *, classes: bool) -> 
     signs = {*np.unique(y[used & ~np.isnan(y)]).tolist()} == {-1, 1}
     blank = np.isnan(y) | ((y == -1) & classes & (not signs))
     return np.flatnonzero(blank & ~blank.all())
+
+
+def idle_node_notes(dataset: Dataset) -> tuple[str, ...]:
+    """A note if the masks of a graph leave labelled nodes out of both parts."""
+    labelled = int((dataset.y >= 0).sum()) if dataset.row_classes else len(dataset.y)
+    idle = labelled - len(dataset.train_indices) - len(dataset.test_indices)
+    if dataset.edges is None or idle <= 0:
+        return ()
+    return (f"the labels of {idle:,} of the nodes are not used (they are neither for training nor for testing)",)
 
 
 def without_labels(dataset: Dataset, nodes: Tensor) -> Dataset:

@@ -18,13 +18,16 @@ from p2pfl.data.held_out import RowUnits
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.stores.linked import NO_LINK, LinkedStore, both_ways
+from p2pfl.data.unused import file_notes, with_notes
 from p2pfl.errors import ConfigError, require
+from p2pfl.text import joined
 
 __all__ = [
     "as_links", "drawn_for", "equal_links", "is_triples", "links_of", "of_edges", "read_triples", "with_negatives",
 ]  # fmt: skip
 
 _STREAM, _DRAWS = 11, 200
+_FILES = ("train.txt", "test.txt", "nodes.txt")
 _VECTOR_BYTES = 4  # of a node, at the least
 
 
@@ -48,7 +51,8 @@ def read_triples(folder: Path, spec: DataSpec) -> Dataset:
     if len(strays := np.setdiff1d(ends, names)):
         raise ConfigError(f"{listed} lacks the node {str(strays[0])!r}; list all nodes there")
     store = _numbered(len(names), torch.from_numpy(np.searchsorted(names, ends)), listed=listed.is_file())
-    return _labelled(folder.name, store, triples[:, 1], len(parts[0]))
+    notes = file_notes(folder, (folder / name for name in _FILES), f"only {joined(_FILES)} are read")
+    return with_notes(_labelled(folder.name, store, triples[:, 1], len(parts[0])), *notes)
 
 
 def _lines(path: Path) -> list[str]:

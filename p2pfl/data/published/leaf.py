@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,11 @@ import torch
 
 from p2pfl.data.arrays.arrays import array_notes
 from p2pfl.data.arrays.from_arrays import features_of, grouped, targets_of
+from p2pfl.data.conversions import Conversions
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec, is_leaf_file
+from p2pfl.data.unused import file_notes, not_used
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["ALPHABET", "is_leaf", "read_leaf"]
@@ -30,6 +33,7 @@ ALPHABET = "\n !\"&'(),-.0123456789:;>?ABCDEFGHIJKLMNOPQRSTUVWXYZ[]abcdefghijklm
 """The characters of LEAF's Shakespeare, in order. They are the same for all hosts."""
 _MAX_BYTES = 8 << 30  # of one file
 _SIDE = 28  # FEMNIST and MNIST have images of 28 x 28, written as 784 numbers
+_FIELDS = ("users", "num_samples", "user_data")  # the first two only repeat the last
 
 
 def is_leaf(path: Path) -> bool:
@@ -60,11 +64,15 @@ def read_leaf(path: Path, spec: DataSpec) -> Dataset:
     Raises ConfigError, with the file and the user, for damaged files and for other kinds of examples.
     """
     xs, ys, users, sizes = list[Array](), list[Array](), list[str](), list[int]()
-    for files in _parts(path):
-        for user, x, y in (examples for file in files for examples in _users(file)):
-            xs.append(x)
-            ys.append(y)
-            users += [user] * len(y)
+    parts, others = _parts(path), set[str]()
+    for files in parts:
+        for file in files:
+            by_user, fields = _content(file)
+            others |= fields
+            for user, x, y in _users(file, by_user):
+                xs.append(x)
+                ys.append(y)
+                users += [user] * len(y)
         sizes.append(len(users))
     require(sizes[0] > 0, f"{path} has no examples for training; check its files")
     forms = {f"{x.dtype} of shape {x.shape[1:]}" for x in xs}
@@ -77,7 +85,10 @@ def read_leaf(path: Path, spec: DataSpec) -> Dataset:
         x = x.reshape(-1, 1, _SIDE, _SIDE) if x.shape[1:] == (_SIDE * _SIDE,) else x
         inputs, (targets, classes) = features_of(path, x), targets_of(path, y, spec.task)
     rows, notes = torch.arange(len(x)), tuple(array_notes(x, 0))
+    notes += not_used("field", others, "only x and y of each user are read")
+    notes += file_notes(path, [*parts[0], *parts[1]], "only .json files are read: those in train and test, if any")
     dataset = Dataset(path.stem, inputs, targets, classes, rows[: sizes[0]], rows[sizes[0] :], notes=notes)
+    dataset = replace(dataset, conversions=Conversions(class_values=bool(classes) and x.dtype != np.uint8))
     return grouped(dataset, {"groups": np.array(users)}, rows)
 
 
@@ -87,15 +98,22 @@ def _require_short(path: Path, rows: int, longest: int) -> None:
     SizeLimit.of(path).require(4 * rows * longest, cause, "shorten it")
 
 
-def _users(path: Path) -> Iterator[tuple[str, Array, Array]]:
+def _content(path: Path) -> tuple[Mapping[str, Any], set[str]]:
+    """The examples of a file by user, and the names of the fields that are left out."""
     size = path.stat().st_size
     require(size <= _MAX_BYTES, f"{path} has {size} bytes, more than the {_MAX_BYTES} allowed; split it")
     try:
-        users = json.loads(path.read_bytes())["user_data"]
+        content = json.loads(path.read_bytes())
+        users = content["user_data"]
         if not isinstance(users, Mapping):
             raise TypeError("user_data is not an object")
     except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read as a JSON file of LEAF ({error!r}); create it again") from error
+    of_users = {name for examples in users.values() if isinstance(examples, Mapping) for name in examples}
+    return users, set(content).difference(_FIELDS) | (of_users - {"x", "y"})
+
+
+def _users(path: Path, users: Mapping[str, Any]) -> Iterator[tuple[str, Array, Array]]:
     for user, examples in users.items():
         try:
             if len(examples["x"]) != len(examples["y"]):

@@ -20,9 +20,10 @@ from torch import Tensor
 
 from p2pfl.data.limits import require_features
 from p2pfl.data.stores.small_graphs import SmallGraphs, degree_features
+from p2pfl.data.unused import file_notes
 from p2pfl.errors import ConfigError, LabelsNotClasses, require
 
-__all__ = ["is_tu", "read_tu"]
+__all__ = ["is_tu", "read_tu", "tu_notes"]
 
 _MARK = "_graph_indicator.txt"
 _MEND = "copy all files of the data set again"
@@ -56,26 +57,56 @@ def read_tu(folder: Path, *, regression: bool) -> tuple[SmallGraphs, npt.NDArray
     return graphs, _labels(stem, len(counts), regression=regression)
 
 
-def _labels(stem: str, graphs: int, *, regression: bool) -> npt.NDArray[Any]:
+def tu_notes(folder: Path, *, regression: bool) -> tuple[str, ...]:
+    """Notes on the files and columns that `read_tu` leaves out."""
+    mark = next(folder.glob(f"*{_MARK}"))
+    stem = str(mark).removesuffix(_MARK)
+    labels = _label_file(stem, regression=regression)
+    used = [mark, Path(f"{stem}_A.txt"), labels, _feature_file(f"{stem}_node"), _feature_file(f"{stem}_edge")]
+    advice = "to train on the attributes of nodes or edges, remove the file of their labels"
+    notes = file_notes(folder, used, advice)
+    if _has_labels(labels) and _numbers(labels, np.int64).shape[1] > 1:
+        notes += (f"only the first column of {labels.name} is used",)
+    return notes
+
+
+def _has_labels(path: Path) -> bool:
+    return path.name.endswith("_labels.txt")
+
+
+def _label_file(stem: str, *, regression: bool) -> Path:
     classes, values = Path(f"{stem}_graph_labels.txt"), Path(f"{stem}_graph_attributes.txt")
     if values.exists() and (regression or not classes.exists()):
-        if not regression:
-            problem = f"{values} has numbers to predict, and there are no classes"
-            raise LabelsNotClasses(problem, remedy="set data.task to regression")
-        found = _numbers(values, np.float32, graphs)
-        return found[:, 0] if found.shape[1] == 1 else found
-    return _numbers(classes, np.int64, graphs)[:, 0]
+        return values
+    return classes
+
+
+def _feature_file(stem: str) -> Path:
+    labels = Path(f"{stem}_labels.txt")
+    return labels if labels.exists() else Path(f"{stem}_attributes.txt")
+
+
+def _labels(stem: str, graphs: int, *, regression: bool) -> npt.NDArray[Any]:
+    path = _label_file(stem, regression=regression)
+    if _has_labels(path):
+        return _numbers(path, np.int64, graphs)[:, 0]
+    if not regression:
+        problem = f"{path} has numbers to predict, and there are no classes"
+        raise LabelsNotClasses(problem, remedy="set data.task to regression")
+    found = _numbers(path, np.float32, graphs)
+    return found[:, 0] if found.shape[1] == 1 else found
 
 
 def _features(stem: str, rows: int) -> Tensor | None:
-    if (path := Path(f"{stem}_labels.txt")).exists():
+    path = _feature_file(stem)
+    if _has_labels(path):
         labels = _numbers(path, np.int64, rows)
         labels -= labels.min(0, initial=0)
         widths = [int(highest) + 1 for highest in labels.max(0, initial=0)]
         require_features(path, rows, sum(widths))
         columns = zip(torch.from_numpy(labels).T, widths, strict=True)
         return torch.cat([torch.zeros(rows, width).scatter_(1, each[:, None], 1.0) for each, width in columns], 1)
-    if (path := Path(f"{stem}_attributes.txt")).exists():
+    if path.exists():
         return torch.from_numpy(_numbers(path, np.float32, rows))
     return None
 

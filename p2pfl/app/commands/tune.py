@@ -13,7 +13,7 @@ from p2pfl.app.commands.main import loading
 from p2pfl.app.commands.tune_options import PAUSING, TuneOptions, plan, warnings_of
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import entry_of
-from p2pfl.app.course.config import Config, check_end, to_mapping
+from p2pfl.app.course.config import Config, check_end
 from p2pfl.app.course.identity import short_name
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.options import parse_options, unnamed_data_notes
@@ -24,7 +24,7 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.tuning.inputs import inputs_of
 from p2pfl.app.tuning.options import Variants
-from p2pfl.app.tuning.record import Record, goal_entries
+from p2pfl.app.tuning.record import Record, goal_entries, has_former_reading, searched_course
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Point, Space
 from p2pfl.app.tuning.worker import TrialWorker
@@ -53,15 +53,17 @@ def tune_command(arguments: list[str]) -> int:
     configs = [variants.config(point) for point in planned.points]
     _check(options, planned, variants.space, configs)
     data_notes = dict.fromkeys(note for config in configs for note in unnamed_data_notes(config, arguments))
-    inputs, read_notes = _prepare(planned, variants.space, configs)
     search = {
-        "course": to_mapping(options.config),
+        "course": searched_course(options.config),
         "over": {name: str(some) for name, some in variants.space.items()},
         "scheduler": [options.scheduler, options.eta, *(rungs[0].rounds for rungs in planned.ladders)],
         "goal": goal_entries(options.goal),
     }
     digest = hashlib.blake2b(orjson.dumps(search), digest_size=3).hexdigest()
     name = options.run or f"tune-{short_name(options.config.course.name)}-{digest}"
+    if has_former_reading(options.runs / name) and not options.config.data.former_reading:
+        return tune_command([*arguments, "--data.former-reading", "true"])
+    inputs, read_notes = _prepare(planned, variants.space, configs)
     with (
         Record(options.runs / name, search) as record,
         ExitStack() as ending,

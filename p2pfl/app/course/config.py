@@ -21,10 +21,11 @@ from p2pfl.app.course.formula_settings import with_formula, written_where
 from p2pfl.app.course.identity import (
     agreed_hash,
     as_released,
-    former_splits,
+    former_readings,
     has_former_words,
     is_local_source,
     own_table,
+    with_named_reading,
     with_named_words,
 )
 from p2pfl.app.course.kinds import kind_of_family
@@ -301,8 +302,8 @@ def _read(path: Path) -> dict[str, Any]:
         content = path.read_bytes()
         if path.suffix == ".json":
             tables = _with_former_dates(path, msgspec.json.decode(content, type=dict[str, Any]))
-            if path.name == "course.json" and any((splits := former_splits(tables)).values()):
-                tables["data"] |= splits
+            if path.name == "course.json" and any((readings := former_readings(tables)).values()):
+                tables["data"] |= readings
             return as_released(tables) if path.name == "course.json" else tables
         return tomllib.loads(decode_text(content))
     except FileNotFoundError:
@@ -533,9 +534,10 @@ def _nearest(name: str, choices: Iterable[str]) -> str:
 def to_mapping(config: Config[Any]) -> dict[str, Any]:
     """The whole configuration as nested tables of plain values, for `from_mapping` and `agreed_hash`.
 
-    A setting that is newer than 0.5.0 is left out while it has its default; but see `with_named_words`.
+    A setting that is newer than 0.5.0 is left out while it has its default, except those two whose absence marks an
+    older run; see `with_named_words` and `with_named_reading`.
     """
-    return with_named_words(without_unused(every_setting(config), config))
+    return with_named_reading(with_named_words(without_unused(every_setting(config), config)))
 
 
 def with_words_of(config: Config[Any], run: Mapping[str, Any]) -> Config[Any]:

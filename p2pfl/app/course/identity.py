@@ -25,8 +25,8 @@ from p2pfl.sums.encoding import MIN_BITS
 
 __all__ = [
     "ADDED", "FORMER", "agreed_hash", "agreed_settings", "as_released", "check_names", "chooses_bounds", "differences",
-    "former_splits", "has_bounds", "has_former_split", "has_former_words", "is_local_source", "own_table", "portable",
-    "short_name", "stored_differences", "with_named_words",
+    "former_readings", "has_bounds", "has_former_split", "has_former_words", "is_local_source", "own_table", "portable",
+    "short_name", "stored_differences", "with_named_reading", "with_named_words",
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
@@ -67,6 +67,7 @@ ADDED: Mapping[str, Any] = {
         "use": (),
         "former_split": False,
         "former_visits": False,
+        "former_reading": False,  # newer, but stored courses spell it out too; see `with_named_reading`
     },
     "DefendedSettings": {"robust": _NO_RULE},
     "dpsgd": {"personal": "none", "personal_epochs": 0, "pull": 0.1, "secagg": {"packed": False}},
@@ -122,7 +123,7 @@ Those of [course] are listed under their algorithm, or under the shared class th
 MixingSettings, GossipSettings or VerticalSettings. Such an entry covers all algorithms that inherit the field,
 except those that list it with None, because they had it before.
 """
-_FORMER_SPLITS = ("former_split", "former_visits")
+_FORMER_READINGS = ("former_split", "former_visits", "former_reading")
 FORMER: Mapping[str, Mapping[str, Any]] = {
     "apfl": {"adapt": True},
     "boost": {"bins": 256, "depth": 6},
@@ -158,7 +159,7 @@ def _idle_fractions(course: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _without_newer(course: Mapping[str, Any]) -> dict[str, Any]:
-    kept = _without(_without(course, ADDED), {"data": dict.fromkeys(_FORMER_SPLITS, True)})
+    kept = _without(_without(course, ADDED), {"data": dict.fromkeys(_FORMER_READINGS, True)})
     if isinstance(kept.get("course"), Mapping) and (name := kept["course"].get("name")) in CATALOGUE:
         added = ChainMap(*(ADDED.get(owner, {}) for owner in (name, *entry_of(name).bases)))
         kept["course"] = _without(kept["course"], added)
@@ -234,17 +235,22 @@ def _is_written_by_a_run(stored: Mapping[str, Any]) -> bool:
     return isinstance(data, dict) and "hops" in data
 
 
-def former_splits(stored: Mapping[str, Any]) -> dict[str, bool]:
-    """The settings of [data] with which the course.json of a run keeps its held-out rows.
+def former_readings(stored: Mapping[str, Any]) -> dict[str, bool]:
+    """The settings of [data] with which the course.json of a run keeps its examples and its held-out rows.
 
-    A release writes all settings that it has, so one that is absent is newer than the run.
+    A release writes all of these that it has, so one that is absent is newer than the run.
     """
-    return {name: _is_written_by_a_run(stored) and bool(stored["data"].get(name, True)) for name in _FORMER_SPLITS}
+    return {name: _is_written_by_a_run(stored) and bool(stored["data"].get(name, True)) for name in _FORMER_READINGS}
+
+
+def with_named_reading(course: dict[str, Any]) -> dict[str, Any]:
+    """A course with `data.former_reading` also at its default. So a stored run that lacks it is older than 0.6.0."""
+    return {**course, "data": {**course["data"], "former_reading": course["data"].get("former_reading", False)}}
 
 
 def has_former_split(stored: Mapping[str, Any]) -> bool:
     """Whether the course.json of a run is from before equal rows were held out together, or keeps that split."""
-    return former_splits(stored)["former_split"]
+    return former_readings(stored)["former_split"]
 
 
 def own_table(table: Mapping[str, Any], settings: Any) -> dict[str, Any]:

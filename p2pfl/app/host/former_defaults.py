@@ -9,7 +9,14 @@ from typing import Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
-from p2pfl.app.course.identity import FORMER, chooses_bounds, differences, has_bounds, has_former_words
+from p2pfl.app.course.identity import (
+    FORMER,
+    chooses_bounds,
+    differences,
+    former_readings,
+    has_bounds,
+    has_former_words,
+)
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
@@ -52,8 +59,8 @@ def with_stored_defaults(
                 display.line(f"{path} was begun by an earlier release, whose defaults it keeps: {changed}")
             if has_former_words(to_mapping(begun)) and not has_former_words(to_mapping(config)):
                 display.line(f"{path} keeps the words with which it began; a new run has narrow ones")
-            data = replace(begun.data, former_split=stored.data.former_split, former_visits=stored.data.former_visits)
-            return replace(begun, data=data)
+            readings: dict[str, Any] = former_readings(to_mapping(stored))
+            return replace(begun, data=replace(begun.data, **readings))
     return config
 
 

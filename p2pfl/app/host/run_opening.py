@@ -13,7 +13,7 @@ from typing import Any
 from p2pfl.app.course.building.seats import told_kind
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, to_mapping, with_host_trains, with_words_of
-from p2pfl.app.course.identity import former_splits
+from p2pfl.app.course.identity import former_readings
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
@@ -92,8 +92,8 @@ class RunOpener(Joiner):
             source = source or NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
         data = replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
-        splits: dict[str, Any] = former_splits({} if before is None else before.course)
-        return with_words_of(replace(config, data=replace(data, **splits)), to_mapping(agreed))
+        readings: dict[str, Any] = former_readings({} if before is None else before.course)
+        return with_words_of(replace(config, data=replace(data, **readings)), to_mapping(agreed))
 
     async def prepared(
         self,

@@ -20,6 +20,8 @@ from typing import Any, Self
 import msgspec
 import orjson
 
+from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.course.identity import former_readings
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.tuning.space import Point
 from p2pfl.atomic import lock_file, whole_file
@@ -30,7 +32,7 @@ from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 
-__all__ = ["Record", "TrialResult", "goal_entries", "judge"]
+__all__ = ["Record", "TrialResult", "goal_entries", "has_former_reading", "judge", "searched_course"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,18 @@ class TrialResult:
 def goal_entries(goal: Goal) -> dict[str, Any]:
     """A goal as search.json has it: without `of_clients`, which follows from the course."""
     return {name: value for name, value in asdict(goal).items() if name != "of_clients"}
+
+
+def searched_course(config: Config[Any]) -> dict[str, Any]:
+    """A course as search.json has it: without `data.former_reading`, which the folders of the trials tell."""
+    course = to_mapping(config)
+    del course["data"]["former_reading"]
+    return course
+
+
+def has_former_reading(search: Path) -> bool:
+    """Whether the trials in the folder of a search read their data as releases before 0.6.0 did."""
+    return any(former_readings(object_of(file))["former_reading"] for file in search.glob("trial-*/course.json"))
 
 
 def judge(rounds: Sequence[Round], goal: Goal, course: Any) -> tuple[float | None, Round]:

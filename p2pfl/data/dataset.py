@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 
 from p2pfl.data.changes import DataRecord
+from p2pfl.data.conversions import Conversions
 from p2pfl.data.dealing import largest_remainder
 from p2pfl.data.described import ColumnRead
 from p2pfl.data.held_out import RowUnits, held_out
@@ -128,7 +129,9 @@ class Dataset:
     record: DataRecord = field(default_factory=DataRecord)  # of a table: what was changed as it was read
     expression_inputs: ExpressionInputs | None = field(default=None, kw_only=True)  # of a table
     stated: int = 0  # the training records before any was left out for its content; 0: not counted
+    has_deep_images: bool = False  # whether images have more than 8 bits, of which they may use few
     history: RowHistory | None = None  # on a host that reads data of its own
+    conversions: Conversions = field(default_factory=Conversions)  # of arrays: what the reader has made of them
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:
         """Raise ConfigError if the examples are in a store. `needs`: the setting or command that needs rows of x."""

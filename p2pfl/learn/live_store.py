@@ -22,6 +22,7 @@ from torch.utils.data import (
     default_collate,
 )
 
+from p2pfl.data.arrays.arrays import conversions_of, has_channels_last
 from p2pfl.data.arrays.field_rows import padded_labels
 from p2pfl.data.arrays.from_arrays import features_of, labelled
 from p2pfl.data.arrays.items import as_array, split_item
@@ -29,6 +30,7 @@ from p2pfl.data.arrays.labels import WHITE
 from p2pfl.data.arrays.redraws import draws_anew, indexed, parts_of
 from p2pfl.data.arrays.repeats import refuse_repeats
 from p2pfl.data.arrays.streams import Given, class_names
+from p2pfl.data.conversions import Conversions
 from p2pfl.data.dataset import Batch, Dataset, Shard, widened
 from p2pfl.data.names import places_of
 from p2pfl.data.schema import FieldKind
@@ -88,6 +90,17 @@ class LiveStore:
     uneven_targets: bool = False
     classes: tuple[str, ...] = ()  # as they were read; hosts may agree on other numbers later
     numbers: Mapping[Any, int] = field(default_factory=dict)  # of each label among them, if an example has one
+    conversions: Conversions = field(default_factory=Conversions)  # of the inputs that were read so far
+    moved: frozenset[str] = frozenset()  # the fields of floats among them whose channels are last
+    keeps_axes: bool = False  # see `features_of`
+
+    def with_channels_last(self) -> LiveStore:
+        """The store whose floats keep the order of their axes."""
+        fields = {each.name: each for each in self.fields}
+        for name in self.moved:
+            each = fields.get(name) or self.fields[0]  # a single tensor has no name of its own
+            fields[each.name] = replace(each, shape=(*each.shape[1:], each.shape[0]))
+        return replace(self, fields=tuple(fields.values()), keeps_axes=True)
 
     def __getstate__(self) -> dict[str, Any]:
         """A worker calls `data.source` itself, because a `Dataset` may hold open files, or gigabytes."""
@@ -144,7 +157,10 @@ class LiveStore:
         texts = f"{self.name} has texts in the field {key!r}; make numbers of them, or list it in data.drop"
         require(array.dtype.kind in "biuf", texts)
         if array.ndim > 1 and (array.dtype.kind == "f" or (array.dtype == np.uint8 and array.ndim > 2)):
-            return features_of(Path(self.name), array)
+            self.conversions |= conversions_of(array)
+            if array.dtype.kind == "f" and has_channels_last(array):
+                self.moved |= {key}
+            return features_of(Path(self.name), array, keeps_axes=self.keeps_axes)
         return torch.from_numpy(array.astype({"f": np.float32, "b": np.bool_}.get(array.dtype.kind, np.int64)))
 
     def _targets(self, labels: Array, dataset: Dataset, *, soft: bool) -> Tensor:
@@ -194,6 +210,7 @@ def read_live(given: Given, spec: DataSpec, source: Callable[[], Any] | None = N
     if dataset.row_classes and labels.size == len(labels):
         store.numbers = dict(zip(labels.ravel().tolist(), dataset.y.tolist(), strict=True))
     note = f"the test examples are a part of {given.name}, so they are augmented too; return a second Dataset for them"
+    dataset = replace(dataset, conversions=dataset.conversions | store.conversions)
     return replace(dataset, store=store, notes=(*dataset.notes, *[note] * changing))
 
 

@@ -7,21 +7,26 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.conversions import Conversions
 from p2pfl.errors import LabelsNotClasses, require
 
 __all__ = [
+    "CHANNELS_NOTE",
+    "PIXELS_NOTE",
     "array_notes",
     "channels_first",
     "class_name",
     "class_numbers",
+    "conversions_of",
     "has_channels_last",
+    "is_channels_last",
     "role_of",
     "with_usual_names",
 ]
@@ -38,6 +43,9 @@ _PIXELS = 49  # an example with at least this many numbers may be an image, even
 _CLOSE = 2.0**-15  # as a share of a number's size: 32-bit floats have only some 256 steps for it
 _CHANNELS = (1, 3, 4)  # of images: grey, colour, colour with transparency
 
+CHANNELS_NOTE = "x has its channels last"
+PIXELS_NOTE = "x is uint8, so it is divided by 255 like pixels; save it as float32 if it holds other numbers"
+
 
 def array_notes(x: Array, classes: int) -> Iterator[str]:
     """Notes on an array with one example in each row. `classes` is their number; 0 for regression."""
@@ -48,7 +56,7 @@ def array_notes(x: Array, classes: int) -> Iterator[str]:
     as_images = x.ndim > 2 or x.shape[1] >= _PIXELS
     if x.dtype == np.uint8:
         if not as_images:
-            yield "x is uint8, so it is divided by 255 like pixels; save it as float32 if it holds other numbers"
+            yield PIXELS_NOTE
         return
     if as_images and x.min() >= 0 and 128 <= x.max() <= 255 and not (x[:100] % 1).any():
         yield f"x has numbers from 0 to 255 as {x.dtype}, not scaled; save pixels as uint8, or set data.standardise"
@@ -97,7 +105,18 @@ def _meaning(name: str) -> tuple[str, str]:
 
 def has_channels_last(x: Array) -> bool:
     """Whether images or films have the shape (rows, ..., channels): only the last axis fits colours."""
-    return x.ndim in (4, 5) and x.shape[-1] in _CHANNELS and x.shape[1] > max(_CHANNELS)
+    return is_channels_last(x.shape[1:])
+
+
+def is_channels_last(shape: Sequence[int]) -> bool:
+    """`has_channels_last` for the shape of one example, in which 0 is an uneven length."""
+    return len(shape) in (3, 4) and shape[-1] in _CHANNELS and shape[0] not in range(1, max(_CHANNELS) + 1)
+
+
+def conversions_of(x: Array) -> Conversions:
+    """The changes that `features_of` makes to inputs, besides their type."""
+    pixels = x.dtype == np.uint8
+    return Conversions(pixels=pixels, moved_channels=has_channels_last(x), added_channel=pixels and x.ndim == 3)
 
 
 def channels_first(x: Array) -> Array:

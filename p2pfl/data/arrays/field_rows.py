@@ -12,7 +12,9 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from p2pfl.data.arrays.arrays import conversions_of
 from p2pfl.data.arrays.from_arrays import features_of, joined_labels
+from p2pfl.data.conversions import Conversions
 from p2pfl.data.on_disk import DiskRows
 from p2pfl.data.stores.fields import Fields, Uneven
 from p2pfl.data.tokens import PADDING
@@ -39,9 +41,11 @@ class _Field:
 class FieldRows:
     """The fields of the examples that were read so far."""
 
-    def __init__(self, name: str) -> None:
-        """`name`: that of the source, for error messages."""
+    def __init__(self, name: str, *, keeps_axes: bool = True) -> None:
+        """`name`: that of the source, for error messages. `keeps_axes`: see `features_of`."""
         self._name = name
+        self._keeps_axes = keeps_axes
+        self.conversions = Conversions()
         self._fields: dict[str, _Field] = {}
         self._count = 0
 
@@ -79,7 +83,10 @@ class FieldRows:
         """Flags and codes as they are, and numbers as float32. Images of uint8 become numbers from 0 to 1."""
         if values.dtype.kind == "f" or (values.dtype == np.uint8 and values.ndim > 2):
             path = Path(f"{self._name}, field {key}")
-            features: Array = features_of(path, values if values.ndim > 1 else values[:, None], self._count).numpy()
+            if values.dtype == np.uint8:
+                self.conversions |= conversions_of(values)
+            rows = values if values.ndim > 1 else values[:, None]
+            features: Array = features_of(path, rows, self._count, keeps_axes=self._keeps_axes).numpy()
             return features if values.ndim > 1 else features[:, 0]
         return values if values.dtype.kind == "b" else values.astype(np.int64)
 

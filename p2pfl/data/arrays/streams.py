@@ -17,11 +17,12 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
 from torch.utils.data import Dataset as TorchDataset
 
-from p2pfl.data.arrays.arrays import array_notes, has_channels_last
+from p2pfl.data.arrays.arrays import CHANNELS_NOTE, array_notes, conversions_of, has_channels_last
 from p2pfl.data.arrays.field_rows import FieldRows, is_uneven, padded_labels
 from p2pfl.data.arrays.from_arrays import features_of, labelled
 from p2pfl.data.arrays.items import as_array, holds_codes, split_item
 from p2pfl.data.arrays.repeats import refuse_repeats, watched_loader
+from p2pfl.data.conversions import Conversions
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.on_disk import DiskRows
 from p2pfl.data.specs import DataSpec
@@ -79,7 +80,7 @@ def read_streams(given: Given, parts: Sequence[Any], spec: DataSpec) -> Dataset:
 
     All inputs go into a temporary file. Labels stay in memory. Raises ConfigError for examples that do not fit.
     """
-    reader = _Reader(given, FieldRows(given.name))
+    reader = _Reader(given, FieldRows(given.name, keeps_axes=not spec.former_reading))
     with closing(reader.rows), closing(reader.fields):
         sizes: list[int] = []
         for part in parts:
@@ -96,7 +97,8 @@ def read_streams(given: Given, parts: Sequence[Any], spec: DataSpec) -> Dataset:
         size = f"{reader.rows.bytes / 1e9:.1f} GB"
         notes += (f"x is in a temporary file of {size} in {reader.rows.folder}; TMPDIR names another folder",)
     notes += tuple(array_notes(np.empty((len(labels), 0)), dataset.row_classes))
-    return replace(dataset, on_disk=store is None, store=store, notes=notes)
+    done = dataset.conversions | reader.conversions | reader.fields.conversions
+    return replace(dataset, on_disk=store is None, store=store, notes=notes, conversions=done)
 
 
 @dataclass(slots=True, eq=False)
@@ -108,6 +110,7 @@ class _Reader:
     rows: DiskRows = field(default_factory=DiskRows)
     labels: list[npt.NDArray[Any]] = field(default_factory=list)
     notes: tuple[str, ...] = ()
+    conversions: Conversions = field(default_factory=Conversions)
     _form: tuple[tuple[int, ...], bool, bool] | None = None  # of each example: the shape; whether codes, or pixels
     _told: float = field(default_factory=time.monotonic)
 
@@ -129,8 +132,10 @@ class _Reader:
             return
         form = x.shape[1:], codes, x.dtype == np.uint8
         if self._form is None:
-            last = ("x has its channels last",) if has_channels_last(x) else ()
+            last = (CHANNELS_NOTE,) if has_channels_last(x) else ()
             self._form, self.notes = form, () if codes else (*last, *array_notes(x, 0))
+            if not codes:
+                self.conversions = conversions_of(x)
         shape, *kind = self._form
         if is_uneven(x.shape[1:], shape) and [*form[1:]] == kind and x.dtype != np.uint8:
             before = self.rows.tensor().numpy().astype(x.dtype)  # integers are codes from now on

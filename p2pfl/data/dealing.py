@@ -59,7 +59,7 @@ def _dealt_by(name: str, keys: RowKeys, spec: PartitionSpec) -> Integers:
     """The natural ids, the scaffolds or the labels: whichever the scheme looks at."""
     if spec.scheme == "natural":
         ids = keys.groups
-        lack = f"partition.scheme is natural, but {name} has no natural ids; set data.group if it is a table"
+        lack = f"partition.scheme is natural, but {name} has no natural ids; set data.group"
     elif spec.scheme == "scaffold":
         ids, lack = keys.scaffolds, f"partition.scheme is scaffold, but {name} has no molecules; set data.smiles"
     elif spec.by == "group":

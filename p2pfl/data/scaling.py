@@ -22,6 +22,7 @@ LARGE = 10.0
 _BLOCK = 1 << 16  # rows that are summed up at a time, if they are short
 _NUMBERS = 1 << 20  # numbers that are summed up at a time
 _NARROWEST = 1e-3  # smallest divisor, as a share of the feature's mean: other hosts may have a wider spread
+_FLATTEST = 0.05  # smallest divisor of a pixel, as a share of its channel's: other images may vary where these do not
 _CONSTANT = 1e-6  # largest deviation of a constant, as a share of its mean: float32 rounding causes it
 
 
@@ -59,10 +60,28 @@ class Scaling:
         ]
         return cls(tuple(mean for mean, _ in pairs), tuple(divisor for _, divisor in pairs))
 
+    @classmethod
+    def of_images(cls, x: Tensor, rows: Tensor, *, by_pixel: bool) -> Scaling:
+        """The scaling of these rows of images: for each channel, or for each pixel. It is rounded as in `needed`."""
+        means, squares, _ = _moments(x.flatten(1).numpy(), rows.numpy())
+        channels = x.shape[1]
+        centres, spreads = (each.reshape(channels, -1).mean(1) for each in (means, squares))
+        spreads = np.sqrt(np.maximum(spreads - centres**2, 0))
+        spreads[spreads <= _CONSTANT * np.abs(centres)] = 1
+        if by_pixel:
+            deviations = np.sqrt(np.maximum(squares - means**2, 0))
+            centres, spreads = means, np.maximum(deviations, _FLATTEST * spreads.repeat(len(means) // channels))
+        return cls(*zip(*map(_rounded, centres.tolist(), spreads.tolist()), strict=True))
+
     def apply(self, x: Tensor) -> Tensor:
-        """The same examples, scaled. Images have one mean and one divisor for each channel."""
-        shape = (-1, 1, 1) if x.dim() == 4 else x.shape[1:]
+        """The same examples, scaled. Images have a mean and a divisor for each channel, or for each pixel."""
+        shape = self.shape_for(x.shape[1:])
         return (x - x.new_tensor(self.means).reshape(shape)).div_(x.new_tensor(self.divisors).reshape(shape))
+
+    def shape_for(self, example: Sequence[int]) -> tuple[int, ...]:
+        """The shape in which the means and the divisors fit an example of this shape."""
+        is_by_channel = len(example) == 3 and example[0] == len(self.means)
+        return (-1, 1, 1) if is_by_channel else tuple(example)
 
     def without(self, places: Collection[int]) -> Scaling:
         """The same scaling, but features at these places stay as they are."""

@@ -79,7 +79,7 @@ class WholeModel(nn.Module):
             return torch.zeros(rows, *kind.shape, dtype=torch.int64)
         x = torch.randn(rows, *kind.shape, generator=draws)
         for scaling in filter(None, (self._trained.inputs.standardised, kind.scaling)):
-            shape = (-1, 1, 1) if x.dim() == 4 else x.shape[1:]
+            shape = scaling.shape_for(x.shape[1:])
             x = x * torch.tensor(scaling.divisors).reshape(shape) + torch.tensor(scaling.means).reshape(shape)
         if not self.columns:
             return x

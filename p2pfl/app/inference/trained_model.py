@@ -131,7 +131,9 @@ def _has_numbers(inputs: ModelInputs) -> bool:
 
 def _means(dataset: Dataset) -> dict[str, float]:
     """The mean of each column of numbers, as it was before scaling."""
-    means = dataset.x.double().mean(0).tolist() if dataset.features else []
+    if not dataset.features:
+        return {}
+    means = dataset.x.double().mean(0).tolist()
     for scaling in filter(None, (dataset.scaling, dataset.standardised)):
         means = [mean * by + at for mean, at, by in zip(means, scaling.means, scaling.divisors, strict=True)]
     numbers = {column.name for column in dataset.columns if column.kind == "number"}

@@ -1,216 +1,153 @@
-"""Reads folders of images, with one sub-folder for each class, as viewers show them: upright, on white."""
+"""Makes a data set of a folder of images, which has a sub-folder for each class."""
 
 from __future__ import annotations
 
-import re
-import unicodedata
-import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
+import torch
 
+from p2pfl.data.arrays.former_images import former_files, former_paths
+from p2pfl.data.arrays.from_arrays import grouped
+from p2pfl.data.arrays.image_files import FolderWalk, ImageFile, class_of, find_parts, is_image, is_part, sub_folders
+from p2pfl.data.arrays.image_ids import keys_of, pattern_of, person_notes
+from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
+from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.described import ColumnRead, alike_notes
-from p2pfl.data.limits import SizeLimit, within_memory
-from p2pfl.errors import ConfigError, needs_package, require
+from p2pfl.data.specs import DataSpec, SiteSpec
+from p2pfl.data.unused import IMAGE_SETTINGS, setting_notes
+from p2pfl.errors import ConfigError
 
-__all__ = [
-    "Images", "as_pixels", "class_notes", "even_depth", "find_parts", "highest_value", "is_image", "level_notes",
-    "read_image", "read_image_folder",
-]  # fmt: skip
-
-Bytes = npt.NDArray[np.uint8]
-
-_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff"}
-_SUFFIXES |= {".pgm", ".ppm", ".pnm", ".pbm", ".jp2", ".avif", ".tga"}
-_UNREAD = {
-    ".heic",
-    ".heif",
-    ".dcm",
-    ".nii",
-    ".nef",
-    ".cr2",
-    ".cr3",
-    ".arw",
-    ".dng",
-}  # images that Pillow cannot read: they must not be left out silently
-_TRAIN = ("train", "training")
-_TEST = ("test", "testing", "val", "valid", "validation")
-_DEEP = ("I;16", "I;16B", "I;16L", "I;16N", "I", "F")  # Pillow's modes with more than 8 bits for each pixel
-_ORIENTATION = 0x0112  # EXIF's tag for the orientation of the camera
+__all__ = ["ImageFolder", "image_dataset", "list_folder", "read_files", "unlabelled_files"]
 
 
-class Images(NamedTuple):
-    """The images of a folder."""
+class ImageFolder(NamedTuple):
+    """The content of a folder, before any image is opened."""
 
-    pixels: Bytes  # (n, channels, height, width)
-    labels: npt.NDArray[np.int64]  # (n,) places in `classes`
-    classes: tuple[str, ...]  # the sub-folders' names
-    highest: npt.NDArray[np.int64]  # (n,) the `highest_value` of each image
+    files: list[ImageFile]
+    train: int  # so many of the first are for training, the others for testing
+    classes: tuple[str, ...]
+    notes: tuple[str, ...]
 
 
-def find_parts(folder: Path, labels: Sequence[str] = ()) -> tuple[Path, Path | None]:
-    """The training and the test part of an image folder, if it has a sub-folder for each; else the folder itself.
+def image_dataset(folder: Path, spec: DataSpec) -> Dataset:
+    """A data set from sub-folders of images by class, or from `train` and `test` (or `val`) with such sub-folders.
 
-    If a folder holds nothing but one folder of folders, it is one level too high, and the inner one is used, unless
-    `labels` has its name as a class.
+    Raises ConfigError if there are no images, or if one cannot be read, and MissingPackage without Pillow.
     """
-    folders = _folders(folder)
-    by_name = {_part_name(entry): entry for entry in folders} | {entry.name: entry for entry in folders}
-    train = next((by_name[name] for name in _TRAIN if name in by_name), None)
-    test = next((by_name[name] for name in _TEST if name in by_name), None)
-    if train is not None and test is not None:
-        return train, test
-    if len(folders) != 1 or _class_name(folders[0]) in labels or not _folders(folders[0]):
-        return folder, None
-    return (folder, None) if any(map(is_image, folders[0].iterdir())) else find_parts(folders[0], labels)
-
-
-def _part_name(folder: Path) -> str:
-    """The name of a part without endings: `train` for `Train`, `train_data` and `Train Set`."""
-    return re.sub(r"[\W_]*(set|data|images)$", "", folder.name.lower())
-
-
-def class_notes(images: Images, folder: Path) -> tuple[str, ...]:
-    """Warnings about classes without images, and about similar names that may mean the same class."""
-    counts = np.bincount(images.labels, minlength=len(images.classes))
-    empty = [name for name, count in zip(images.classes, counts, strict=True) if not count]
-    notes = [f"class {name!r} of {folder} has no images; remove its folder if it is not a class" for name in empty[:1]]
-    if 0 < images.highest.max() <= 255:
-        sentence = f"images of {folder} have 16 bits but no values above 255, so they are read as 8-bit images"
-        notes.append(f"{sentence}; all hosts must do the same")
-    return (*notes, *alike_notes(ColumnRead("", "categories", images.classes), str(folder)))
-
-
-def level_notes(folder: Path) -> tuple[str, ...]:
-    """A warning if the folder's classes look like parts of a data set, each with the same classes in it."""
-    folders = _folders(folder)
-    inner = {tuple(_class_name(entry) for entry in _folders(part)) for part in folders}
-    if len(folders) < 2 or len(inner) > 1 or len(names := inner.pop()) < 2:
-        return ()
-    outer = " and ".join(_class_name(part) for part in folders[:2])
-    sentence = f"the classes {outer} of {folder} have the same sub-folders, such as {' and '.join(names[:2])}"
-    return (f"{sentence}; if those are the classes, the folder is one level too high",)
-
-
-def _folders(folder: Path) -> list[Path]:
-    """The sub-folders in order, without those that operating systems and editors create."""
-    return sorted(entry for entry in folder.iterdir() if entry.is_dir() and not _is_hidden(entry))
-
-
-def _is_hidden(path: Path) -> bool:
-    return path.name.startswith((".", "__MACOSX", "@eaDir"))
-
-
-def _class_name(folder: Path) -> str:
-    return unicodedata.normalize("NFC", folder.name)  # macOS may write é as two characters
-
-
-def is_image(path: Path) -> bool:
-    """Whether a file is an image, by its name. Raises ConfigError for an image in a format that cannot be read."""
-    suffix = path.suffix.lower()
-    if _is_hidden(path) or not path.is_file():
-        return False
-    require(
-        suffix not in _UNREAD, f"{path} is in an image format that is not supported; convert it to .png, or remove it"
+    found = list_folder(folder, spec)
+    names = _ids(found.files, spec, "person")
+    groups = _ids(found.files, spec, "group")
+    pixels = read_files([file.path for file in found.files], spec, str(folder))
+    numbers = {name: number for number, name in enumerate(found.classes)}
+    y = torch.tensor([numbers[file.label] for file in found.files])
+    rows = torch.arange(len(y))
+    dataset = Dataset(
+        folder.name, torch.from_numpy(pixels.x), y, found.classes, rows[: found.train], rows[found.train :]
     )
-    return suffix in _SUFFIXES
+    notes = [*found.notes, *pixels.notes]
+    if groups:
+        dataset = grouped(dataset, {"groups": np.array(groups)}, rows)
+    if names:
+        dataset = replace(dataset, persons=torch.from_numpy(keys_of(names)))
+        notes += _shared_notes(dataset, folder)
+    elif not spec.former_reading:
+        notes += person_notes(found.files, str(folder))
+    if isinstance(spec, SiteSpec) and spec.by_place and not (spec.former_reading or spec.train_per_class):
+        dataset = replace(dataset, origin=_origin(found, names))
+    notes += setting_notes(spec, dataset, "a folder of images", ("group", *IMAGE_SETTINGS))
+    return replace(dataset, notes=tuple(notes), has_deep_images=pixels.is_deep)
 
 
-def read_image_folder(
-    folder: Path, size: Sequence[int], *, colour: bool, classes: tuple[str, ...] | None = None
-) -> Images:
-    """Images of a folder with one sub-folder for each class, at any depth in it, scaled to `size` (height, width).
+def list_folder(folder: Path, spec: DataSpec) -> ImageFolder:
+    """The images of a folder with their classes. Raises ConfigError if a part has none, or the test another class."""
+    patterns = [] if spec.former_reading else [pattern_of(spec, "person"), pattern_of(spec, "group")]
+    levels = max((pattern.levels for pattern in patterns if pattern), default=0)
+    parts = [part for part in find_parts(folder, spec.labels, levels) if part is not None]
+    walk = FolderWalk(folder)
+    walk.pass_over(parts)
+    folders = [sub_folders(part) if spec.former_reading else walk.classes(part) for part in parts]
+    known = {*map(class_of, folders[0]), *spec.labels}
+    if strange := next((each for each in folders[-1] if class_of(each) not in known), None):
+        mend = "add it there, or remove it here"
+        raise ConfigError(f"{strange}: the training part has no class {class_of(strange)!r}; {mend}")
+    files = [_former(each) if spec.former_reading else list(walk.labelled(each)) for each in folders]
+    for part, found in zip(parts, files, strict=True):
+        if not found:
+            flat = any(map(is_image, part.iterdir()))
+            mend = "move its images into sub-folders named by class" if flat else "check the path"
+            raise ConfigError(f"{part} has neither idx files nor a sub-folder of images for each class; {mend}")
+    classes = tuple(sorted({class_of(each) for of_part in folders for each in of_part}))
+    notes = [*_level_notes(parts[0], folders[0]), *_class_notes(parts[0], classes, files[0]), *walk.notes()]
+    if len(parts) == 1 and parts[0] != folder and not is_part(parts[0]):
+        notes.append(f"the classes are the folders in {parts[0]}; if that is a class itself, list all in data.labels")
+    return ImageFolder([file for found in files for file in found], len(files[0]), classes, tuple(notes))
 
-    `classes`: the allowed classes; by default the sub-folders, in order. Raises ConfigError if there are no images, if
-    one cannot be read, or if one has another class, and MissingPackage without Pillow.
-    """
-    with needs_package(f"the image folder {folder}", "pillow"):
-        import PIL.Image  # noqa: F401, PLC0415 - optional: only image folders need it
-    found = {_class_name(entry): entry for entry in _folders(folder)}
-    classes = tuple(sorted(found)) if classes is None else classes
-    if strange := next((name for name in found if name not in classes), None):
-        raise ConfigError(
-            f"{folder / strange}: the training part has no class {strange!r}; add it there, or remove it here"
-        )
-    paths = [
-        (path, label)
-        for label, name in enumerate(classes)
-        if name in found
-        for path in sorted(found[name].rglob("*"))
-        if is_image(path)
+
+def unlabelled_files(folder: Path, spec: DataSpec) -> tuple[list[Path], list[str]]:
+    """All images in a folder, at any depth, and a note on what else it has."""
+    if spec.former_reading:
+        return former_paths(folder), []
+    walk = FolderWalk(folder)
+    return walk.images(folder), walk.notes()
+
+
+def read_files(paths: Sequence[Path], spec: DataSpec, name: str) -> Pixels:
+    """These images as the course reads them. `name`: that of their source. Raises ConfigError, MissingPackage."""
+    return former_files(paths, spec) if spec.former_reading else ImageReader(name, spec).files(paths)
+
+
+def _former(classes: Sequence[Path]) -> list[ImageFile]:
+    return [
+        ImageFile(path, class_of(folder), path.relative_to(folder).parts)
+        for folder in sorted(classes, key=class_of)
+        for path in former_paths(folder)
     ]
-    if not paths:
-        flat = any(map(is_image, folder.iterdir()))
-        mend = "move its images into sub-folders named by class" if flat else "check the path"
-        raise ConfigError(f"{folder} has neither idx files nor a sub-folder of images for each class; {mend}")
-    pixels = np.empty((len(paths), 3 if colour else 1, *size), np.uint8)
-    highest = np.zeros(len(paths), np.int64)
-    for row, (path, _) in enumerate(paths):
-        pixels[row], highest[row] = read_image(path, size, colour=colour)
-    labels = np.array([label for _, label in paths], np.int64)
-    return Images(even_depth(pixels, highest), labels, classes, highest)
 
 
-def read_image(path: Path, size: Sequence[int], *, colour: bool) -> tuple[Bytes, int]:
-    """The `as_pixels` and the `highest_value` of a file. Raises ConfigError if it is damaged or too large."""
-    from PIL import Image  # noqa: PLC0415 - optional: only images need it
-
-    try:
-        with (
-            within_memory(path),
-            warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning),  # `SizeLimit` decides
-            Image.open(path) as image,
-        ):
-            cause = f"has {image.width:,} x {image.height:,} pixels"
-            SizeLimit.of(path).require(4 * image.width * image.height, cause, "scale it down")
-            return as_pixels(image, size, colour=colour), highest_value(image)
-    except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
-        raise ConfigError(f"{path} cannot be read as an image ({error}); remove or replace it") from error
+def _ids(files: Sequence[ImageFile], spec: DataSpec, setting: str) -> list[str]:
+    """The id of each image by `person` or `group`; empty if that is not set."""
+    pattern = None if spec.former_reading else pattern_of(spec, setting)
+    return [] if pattern is None else [pattern.id_of(file) for file in files]
 
 
-def as_pixels(image: Any, size: Sequence[int], *, colour: bool) -> Bytes:
-    """A Pillow image as (channels, height, width), scaled to `size` (height, width).
+def _origin(found: ImageFolder, persons: Sequence[str]) -> Origin:
+    """Places that follow from each image's own person or path, by which DP-SGD at a site chooses the parts.
 
-    The image is turned as its EXIF data say. Transparent parts become white. Of 16 bits the upper 8 are kept, unless
-    all values fit into 8. Raises ValueError for values that are not a brightness in 8 or 16 bits.
+    The order of the files would not do: an image that changes its class would move all that lie between.
     """
-    from PIL import Image, ImageOps  # noqa: PLC0415 - optional: whoever has an image has it
-
-    height, width = size
-    if image.getexif().get(_ORIENTATION, 1) != 1:
-        image = ImageOps.exif_transpose(image)
-    if highest_value(image) > 255:
-        image = Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
-    elif image.has_transparency_data and image.mode not in _DEEP:
-        layer = image.convert("RGBA")
-        if layer.getchannel("A").getextrema()[0] < 255:
-            image = Image.alpha_composite(Image.new("RGBA", layer.size, "white"), layer)
-    scaled = np.asarray(image.convert("RGB" if colour else "L").resize((width, height)))
-    return scaled.reshape(height, width, -1).transpose(2, 0, 1)
+    names = persons or ["/".join((file.label, *file.below)) for file in found.files]
+    keys, count = torch.from_numpy(keys_of(names)), len(names)
+    places = keys % found.train
+    if count > found.train:
+        places[found.train :] = found.train + keys[found.train :] % (count - found.train)
+    return Origin(places, count, found.train)
 
 
-def highest_value(image: Any) -> int:
-    """The highest value of a Pillow image with more than 8 bits for each pixel; 0 for others.
-
-    Raises ValueError for values that are not a brightness in 8 or 16 bits.
-    """
-    if image.mode not in _DEEP:
-        return 0
-    lowest, highest = (float(value) for value in image.getextrema())
-    if lowest < 0 or highest > (255 if image.mode == "F" else 65535) or (image.mode == "F" and 0 < highest <= 1):
-        raise ValueError(f"its values go from {lowest:g} to {highest:g}, not from 0 to 255 or 65535")
-    return int(highest)
+def _shared_notes(dataset: Dataset, folder: Path) -> Iterator[str]:
+    trained, tested = (set(part.persons or ()) for part in (dataset.train, dataset.test))
+    if shared := len(trained & tested):
+        both = f"{shared:,} of the {len(tested):,} persons in the test part of {folder} are in the training part too"
+        yield f"{both}, so the test is too easy; keep each person in one part"
 
 
-def even_depth(pixels: Bytes, highest: npt.NDArray[np.int64]) -> Bytes:
-    """The same images, all on one scale. `highest`: the `highest_value` of each.
+def _class_notes(part: Path, classes: tuple[str, ...], files: Sequence[ImageFile]) -> Iterator[str]:
+    """Warnings about classes without images, and about similar names that may mean the same class."""
+    if empty := sorted({*classes} - {file.label for file in files}):
+        names = ", ".join(map(repr, empty))
+        yield f"{part} has no images of {names}; remove each folder that is not a class"
+    yield from alike_notes(ColumnRead("", "categories", classes), str(part))
 
-    A dark image with 16 bits looks like one with 8 bits. If other images have 16 bits, it has them too, and its upper 8
-    bits are zero.
-    """
-    if highest.max(initial=0) > 255:
-        pixels[(highest > 0) & (highest <= 255)] = 0
-    return pixels
+
+def _level_notes(part: Path, classes: Sequence[Path]) -> Iterator[str]:
+    """A warning if the classes look like parts of a data set: by their names, or by the same folders in each."""
+    inner = {tuple(map(class_of, sub_folders(each))) for each in classes}
+    if len(classes) > 1 and len(inner) == 1 and len(inner.pop()) > 1:
+        outer = " and ".join(map(class_of, classes[:2]))
+        same = f"the classes {outer} of {part} have the same sub-folders"
+        yield f"{same}; if those are the classes, the folder is one level too high"
+    elif named := next(filter(is_part, classes), None):
+        yield f"{named} counts as a class; if it is a part, name it in data.source, or give both train and test"

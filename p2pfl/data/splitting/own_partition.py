@@ -29,7 +29,7 @@ def offered(dataset: Dataset, clients: int, seed: int) -> Mapping[str, Callable[
     def groups() -> npt.NDArray[np.str_]:
         if dataset.groups is None:
             lack = f"partition.scheme asks for groups, but {dataset.name} has none"
-            raise ConfigError(f"{lack}; set data.group if it is a table")
+            raise ConfigError(f"{lack}; set data.group")
         names: npt.NDArray[np.str_] = np.array(dataset.group_names)[dataset.groups[rows].numpy()]
         return names
 

@@ -1,0 +1,46 @@
+"""Scans of 12 bits are learnt with the default settings, and new ones are read as the run read its own."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import p2pfl
+from p2pfl.app.course.build import prepare
+from tests.data.arrays.image_kit import scans
+
+
+def course(source: str, **tables: Any) -> Any:
+    data = {"source": source, "image_size": [8, 8], **tables.pop("data", {})}
+    return p2pfl.from_mapping({"course": {"name": "fedavg"}, "data": data, **tables})
+
+
+def test_default_settings_learn_small_contrasts(tmp_path: Path) -> None:
+    assert "accuracy 1.0000" in repr(p2pfl.simulate(course(scans(tmp_path))))
+
+
+@pytest.mark.parametrize(
+    ("tables", "scales"),
+    [
+        ({}, 64),
+        ({"model": {"name": "cnn"}}, 1),
+        ({"data": {"augment": ["flip"]}}, 1),
+        ({"data": {"standardise": False}}, 0),
+        ({"data": {"former_reading": True}}, 0),
+    ],
+)
+def test_what_is_standardised(tmp_path: Path, tables: dict[str, Any], scales: int) -> None:
+    scaling = prepare(course(scans(tmp_path, 10), **tables)).dataset.scaling
+    assert len(scaling.means if scaling else ()) == scales
+
+
+def test_sites_and_public_images_have_one_scale(tmp_path: Path) -> None:
+    for seat in range(3):
+        scans(tmp_path / str(seat), 15, seed=seat)
+    tables = {"partition": {"scheme": "own"}, "topology": {"n": 3}}
+    setup = prepare(course(f"{tmp_path}/{{seat}}", **tables))
+    assert {shard.dataset.scaling for shard in setup.shards.values()} == {setup.dataset.scaling} != {None}
+    source = str(tmp_path / "0")
+    setup = prepare(course(source, course={"name": "feddf"}, data={"public": source}))
+    assert torch.equal(setup.public.shard.dataset.x, setup.dataset.x)

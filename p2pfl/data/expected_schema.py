@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from p2pfl.data.changes import DataChange, as_other, is_mostly_other
+from p2pfl.data.classes import are_class_numbers, named, united_classes
 from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.input_comparison import check_inputs, difference_notes
-from p2pfl.data.names import coded_differently, columns_of, is_number, lacking, listed, matches, places_of
+from p2pfl.data.names import as_setting, coded_differently, columns_of, is_number, lacking, listed, matches, places_of
 from p2pfl.data.schema import DataSchema, FieldKind, is_withheld, level_of
 from p2pfl.data.withheld import matched
 from p2pfl.errors import ConfigError, require
@@ -19,9 +20,8 @@ if TYPE_CHECKING:
 
     from p2pfl.data.dataset import Dataset
 
-__all__ = ["ExpectedSchema", "kind_of", "with_labels"]
+__all__ = ["ExpectedSchema", "kind_of", "outline_of", "with_labels"]
 
-_SHOWN = 8  # classes in a setting
 _OFTEN = 10  # rows
 
 
@@ -34,6 +34,10 @@ class ExpectedSchema:
     """The node whose data define it, for error messages."""
     outline: bool = False
     """Whether the sites have yet to prepare their data together. Then only the columns are known, if anything."""
+    only_classes: bool = field(default=False, kw_only=True)
+    """Whether the sites complete this outline by their classes alone, without a sum."""
+    further_classes: tuple[str, ...] = field(default=(), kw_only=True)
+    """Classes that other sites are known to have. An advised `data.labels` includes them."""
 
     @classmethod
     def of(cls, dataset: Dataset, whose: str) -> ExpectedSchema:
@@ -56,16 +60,19 @@ class ExpectedSchema:
         own = dataset.expression_inputs
         return [self.kind.inputs, own.described(_OFTEN)] if self.kind.inputs and own is not None else []
 
-    def fit(self, dataset: Dataset, whose: str) -> Dataset:
+    def fit(self, dataset: Dataset, whose: str, *, is_site: bool = False) -> Dataset:
         """The same examples with the features, classes and scale of this kind. Raises ConfigError; see `check`.
 
         A category that the kind does not have counts as "other": all features of its column are 0.
+        `is_site`: whether these are the data of one of several sites that each have their own.
         """
         kind, notes = matched(self.kind, dataset)
         replace(self, kind=kind).check(dataset, whose)
         notes += difference_notes(self._inputs(dataset))
         own = set(places_of(dataset.classes, kind.classes))
-        if kind.rows and (others := [name for place, name in enumerate(kind.classes) if place not in own]):
+        others = [name for place, name in enumerate(kind.classes) if place not in own]
+        may_be_misspelt = kind.features or not are_class_numbers(kind.classes)
+        if others and may_be_misspelt and (kind.rows or is_site):
             notes.append(f"only other sites have the classes {listed(others)}; write classes that mean the same alike")
         dataset = replace(
             dataset, notes=(*dataset.notes, *notes), pooled_rows=kind.rows, fills=kind.fills, dates=kind.dates
@@ -77,7 +84,7 @@ class ExpectedSchema:
         return dataset.scaled(kind.scaling).with_label_scale(kind.label_scale)
 
     def _differences(self, dataset: Dataset, whose: str) -> Iterator[str]:
-        kind = self.kind
+        kind, awaits_sum = self.kind, self.outline and not self.only_classes
         if dataset.edges is not None and level_of(kind.fields):  # its nodes are still rows of a table
             kind = replace(kind, fields=(), shape=kind.shape if kind.fields[0].holds == "numbers" else (0,))
         elif kind.shape or kind.fields:
@@ -86,25 +93,50 @@ class ExpectedSchema:
             yield from self._other_columns(dataset, whose)
             yield from self._other_codes(dataset, whose)
             yield from self._other_labels(dataset, whose)
-        elif kind.shape and not kind.fields and (len(kind.shape) == 1 or kind.scaling is not None or self.outline):
+        elif kind.shape and not kind.fields and (len(kind.shape) == 1 or kind.scaling is not None or awaits_sum):
             images = len(kind.shape) == len(dataset.input_shape) == 3  # may have any size that the model accepts
             if dataset.input_shape[: 1 if images else None] != kind.shape[: 1 if images else None]:
                 shapes = f"{whose} has examples of shape {dataset.input_shape}, but {self.whose} has {kind.shape}"
                 yield f"{shapes}; give all hosts the same features"
-        places = places_of(dataset.classes, kind.classes)
-        if kind.classes and not self.outline and -1 in places:
-            odd = [name for name, place in zip(dataset.classes, places, strict=True) if place < 0]
-            setting = str([*kind.classes, *odd][:_SHOWN]).replace("'", '"')
-            yield (
-                f"{whose} has the classes {listed(odd)}, but {self.whose} has only {listed(kind.classes)}; write them "
-                f"alike, or give all hosts the same data.labels, such as {setting}"
-            )
+        if self.outline and not kind.features:
+            yield from self._other_coding(dataset, whose)
+        elif kind.classes and not self.outline:
+            yield from self._other_classes(dataset, whose)
+
+    def _other_classes(self, dataset: Dataset, whose: str) -> Iterator[str]:
+        """The classes for which the model has no output."""
+        places = places_of(dataset.classes, self.kind.classes)
+        if odd := [name for name, place in zip(dataset.classes, places, strict=True) if place < 0]:
+            differ = f"{whose} has the classes {listed(odd)}, but {self.whose} has only {listed(self.kind.classes)}"
+            yield f"{differ}; write them alike, or begin a new run with {self._all_labels(dataset)}"
+
+    def _other_coding(self, dataset: Dataset, whose: str) -> Iterator[str]:
+        """The classes of data that are no table, if they seem to be those of the outline under other names."""
+        own, others = dataset.classes, named(self.kind.classes)
+        are_numbers = [{*map(is_number, each)} for each in (own, others)]
+        has_codes_and_names = are_numbers in ([{True}, {False}], [{False}, {True}])
+        is_other_flag = are_numbers != [{True}, {True}] and coded_differently(own, self.kind.classes)
+        if has_codes_and_names or (is_other_flag and len(others) == len(self.kind.classes)):
+            differ = f"{whose} has the classes {listed(own)}, but {self.whose} has {listed(others)}"
+            yield f"{differ}; name them alike, or if they mean different things, set {self._all_labels(dataset)}"
+
+    def _all_labels(self, dataset: Dataset) -> str:
+        """The setting that lists every class that this host knows of."""
+        known = replace(self.kind, classes=tuple(named(self.kind.classes)) or dataset.classes)
+        known = replace(known, class_values=dataset.conversions.class_values)
+        setting = as_setting(("data", "labels"), united_classes(known, [self.further_classes, dataset.classes]))
+        if any(map(is_withheld, self.kind.classes)):
+            return f"{setting}, to which other sites add the classes that they withhold"
+        return setting
 
     def _other_fields(self, dataset: Dataset, whose: str) -> Iterator[str]:
         own, theirs = kind_of(dataset), self.kind
         if own.task != theirs.task:
             tasks = (each.task or "one label for each row" for each in (own, theirs))
             yield f"{whose} has labels for {next(tasks)}, but {self.whose} for {next(tasks)}; set data.task"
+        elif own.task == "multilabel" and theirs.targets and own.targets != theirs.targets:
+            differ = f"{whose} has {own.targets[0]} labels for each row, but {self.whose} has {theirs.targets[0]}"
+            yield f"{differ}; give y the same columns at all sites"
         mine, others = (sorted(each.fields, key=lambda field: field.name) for each in (own, theirs))
         if len(mine) != len(others) or not all(map(FieldKind.suits, mine, others)):
             said = (f"the fields {', '.join(map(str, each))}" if each else "one tensor" for each in (mine, others))
@@ -248,6 +280,11 @@ def kind_of(dataset: Dataset) -> DataSchema:
     )
 
 
+def outline_of(dataset: Dataset) -> DataSchema:
+    """The description of a data set, with what is needed to unite its classes with those of other sites."""
+    return replace(kind_of(dataset), class_values=dataset.conversions.class_values)
+
+
 def with_labels(dataset: Dataset, labels: tuple[str, ...]) -> Dataset:
     """The same examples, with classes numbered by their places in `labels`. Raises ConfigError for other classes."""
     if dataset.classes == labels or not dataset.classes:
@@ -255,6 +292,9 @@ def with_labels(dataset: Dataset, labels: tuple[str, ...]) -> Dataset:
     places = places_of(dataset.classes, labels)
     odd = [name for name, place in zip(dataset.classes, places, strict=True) if place < 0]
     sentence = f"data.labels is {listed(labels)}, but {dataset.name} has the class {listed(odd)}"
-    require(not odd, f"{sentence}; add it there, or correct the data")
+    if odd:
+        raise ConfigError(f"{sentence}; correct the data, or set {as_setting(('data', 'labels'), (*labels, *odd))}")
+    if dataset.y.dim() > 1 and places == list(range(len(places))):  # masks of bytes stay as small as they are
+        return replace(dataset, classes=labels)
     y = dataset.y.long()
     return replace(dataset, y=y.new_tensor(places)[y.clamp(min=0)].where(y >= 0, y), classes=labels)  # y < 0: ignored

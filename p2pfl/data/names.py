@@ -12,10 +12,12 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from p2pfl.text import name_key
+from p2pfl.topology.file import toml_value
 
 __all__ = [
-    "FLAG_WORDS", "TRUTHS", "code_name", "coded_differently", "columns_of", "in_order", "is_number", "is_odd_truth",
-    "lacking", "listed", "matches", "names_codes", "one_spelling", "places_of", "told_apart", "value_key",
+    "FLAG_WORDS", "TRUTHS", "as_setting", "code_name", "coded_differently", "columns_of", "in_order", "is_number",
+    "is_odd_truth", "lacking", "listed", "matches", "names_codes", "one_spelling", "places_of", "told_apart",
+    "value_key",
 ]  # fmt: skip
 
 _SHOWN = 8  # names in a sentence
@@ -24,6 +26,7 @@ TRUTHS = {"true": 1.0, "yes": 1.0, "false": 0.0, "no": 0.0}
 """The number that each word for a truth value counts as."""
 FLAG_WORDS = frozenset({"0", "1", "no", "yes", "n", "y", "false", "true", "f", "t", "m", "female", "male"})
 """The keys of values by which people write a column of two values."""
+_BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 _WHOLE = re.compile(r"([+-]?\d+)[.,]0{0,2}")
 
 
@@ -168,13 +171,23 @@ def listed(names: Sequence[str]) -> str:
     return ", ".join(map(repr, names[:_SHOWN])) + more
 
 
+def as_setting(keys: Sequence[str], values: Sequence[str]) -> str:
+    """A setting with all these values, to be pasted into a course file. Invisible characters are escaped.
+
+    >>> print(as_setting(("data", "categories", "home town"), ["L'Aquila", "Zürich"]))
+    data.categories."home town" = ["L'Aquila", "Zürich"]
+    """
+    key = ".".join(each if _BARE_KEY.fullmatch(each) else toml_value(each) for each in keys)
+    return "".join(each if each.isprintable() else f"\\U{ord(each):08X}" for each in f"{key} = {toml_value(values)}")
+
+
 def lacking(whose: str, missing: Sequence[str], unused: Sequence[str]) -> str:
     """A sentence about missing columns, with the option that names them if they may be among the unused ones."""
     sentence = f"{whose} lacks the column{'s' * (len(missing) > 1)} {', '.join(map(repr, missing[:40]))}"
     if not unused:
         return f"{sentence}; add them to the table, or ask the hub to list them in data.drop"
     several = len(missing) + len(unused) > 2
-    guesses = ((name, _meant(name, unused) if several else unused[0]) for name in missing[:_SHOWN])
+    guesses = ((name, _meant(name, unused) if several else unused[0]) for name in missing)
     pairs = " ".join(shlex.quote(f"{name}={own}") for name, own in guesses)
     mend = f"rename those that mean the same in the table, or join with --column {pairs}"
     return f"{sentence}, and has {listed(unused)} instead; {mend}"

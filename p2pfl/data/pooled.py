@@ -14,11 +14,11 @@ from typing import Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.classes import union, united_classes
 from p2pfl.data.dataset import Dataset, Shard
-from p2pfl.data.names import columns_of, in_order, places_of
+from p2pfl.data.names import columns_of
 from p2pfl.data.scaling import LARGE, Scaling
-from p2pfl.data.schema import DataSchema, is_withheld
-from p2pfl.data.withheld import guesses
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import require
 
 __all__ = ["ColumnMoments", "Sums", "is_total", "label_moments", "label_scale", "prepared", "summand", "united"]
@@ -148,27 +148,15 @@ def united(outline: DataSchema, sites: Sequence[DataSchema]) -> DataSchema:
     theirs = [columns_of(site.features) for site in sites]
     features: list[str] = []
     for name, values in columns.items():
-        named = _union([values, *(each.get(name, []) for each in theirs)])
+        named = union([values, *(each.get(name, []) for each in theirs)])
         features += [f"{name}={value}" for value in named] if values else [name]
     rare = "every value of every column has too few rows to leave its site; list the values in data.categories"
     require(bool(features) or not outline.features, rare)
-    lists = [outline.classes, *(site.classes for site in sites)] if outline.classes else [()]
-    classes, longest = _union(lists), max(lists, key=len)
-    if len(longest) > len(classes):  # no site may name one of them, so it keeps its placeholder
-        known = guesses(longest, classes)
-        classes = [known.get(name, name) for name in longest]
+    classes = united_classes(outline, [site.classes for site in sites])
     shape = (len(features),) if features else outline.shape
     codebook = next((site.codebook for site in (outline, *sites) if site.codebook), "")
-    return replace(outline, features=tuple(features), classes=tuple(classes), shape=shape, codebook=codebook)
-
-
-def _union(lists: Sequence[Sequence[str]]) -> list[str]:
-    """The named values of all lists: in the order of the first list if that has them all, and otherwise sorted."""
-    first, *others = ([value for value in values if not is_withheld(value)] for values in lists)
-    found = list(first)
-    for values in others:
-        found += [value for value, place in zip(values, places_of(values, found), strict=True) if place < 0]
-    return first if found == first else in_order(found)
+    kind = replace(outline, features=tuple(features), classes=classes, shape=shape, codebook=codebook)
+    return replace(kind, class_values=False)
 
 
 def prepared(

@@ -94,6 +94,8 @@ class DataSchema:
     """The columns that data.derive and data.where read at the site that has described its data."""
     codebook: str = field(default="", kw_only=True)
     """A hash of the label's value labels, if the model learns their codes as a quantity."""
+    class_values: bool = field(default=False, repr=False, kw_only=True)
+    """Only in an outline: whether the classes are numbers in an array, and not names that may look like numbers."""
 
     @property
     def is_one_tensor(self) -> bool:
@@ -120,7 +122,7 @@ class DataSchema:
         require(len(set(self.classes)) == len(self.classes), "two classes have the same name")
         require(math.isfinite(self.level), "the mean of ratings is not a finite number")
         if (scaling := self.scaling) is not None:
-            alike = len(scaling.means) == len(scaling.divisors) == self.width
+            alike = len(scaling.means) == len(scaling.divisors) and len(scaling.means) in (self.width, width)
             sound = all(map(math.isfinite, (*scaling.means, *scaling.divisors))) and min(scaling.divisors) > 0
             require(alike and sound, "the means and divisors of features do not fit the examples")
         filled = len(self.fills) in (0, len(self.features)) and all(map(math.isfinite, self.fills))

@@ -52,7 +52,7 @@ def test_other_classes_are_refused_with_both_lists_and_the_setting(tmp_path: Pat
     other = read(tmp_path, "age,iron,label", [f"{age},{iron},{label}?" for age, iron, label in ROWS])
     with pytest.raises(ConfigError, match=r"'ill\?', but seat 1 has only 'healthy', 'ill'; .*data.labels") as found:
         ExpectedSchema.of(first, "seat 1").fit(other, "seat 2")
-    assert '["healthy", "ill", "healthy?", "ill?"]' in str(found.value)
+    assert '["healthy", "healthy?", "ill", "ill?"]' in str(found.value)
 
 
 @pytest.mark.parametrize("kind", ["csv", "npz"])

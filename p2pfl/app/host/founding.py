@@ -18,7 +18,7 @@ from p2pfl.app.course.permission import reaches
 from p2pfl.app.course.run_files import store_host_train
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import draft_of
-from p2pfl.app.host.joining.description import DraftServer
+from p2pfl.app.host.joining.description import DescribeData, DraftServer
 from p2pfl.app.host.joining.first_model import first_of_client, stored_first
 from p2pfl.app.host.joining.listed_seats import ListedSeats
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, store_course
@@ -143,7 +143,10 @@ class Founder:
         """
         kept, draft, (seat, grant) = await self.opener.folder(seated, config), seated.course, seated.own
         signer, holders = self.node.transport.signer, holders_of(config)
-        told = draft if raw is None else draft.describing(self.site.description(raw, seat))
+        told = draft
+        if raw is not None:
+            told = draft.describing(self.site.description(raw, seat))
+            told = replace(told, only_classes=self.site.lacks_only_classes(raw))
         enrolled: Enrolled | None = None
 
         async def finish(kind: DataSchema, whose: str, setup: Setup | None = None) -> CourseText:
@@ -156,9 +159,10 @@ class Founder:
             enrolled = ready
             return course
 
-        async def adopt(kind: DataSchema, pools: bool) -> CourseText:
-            pools = pools and may_pool(config, len(holders))
-            return draft.describing(kind).signed(signer) if pools else await finish(kind, "the first client")
+        async def adopt(first: DescribeData) -> CourseText:
+            if (first.pools or first.only_classes) and may_pool(config, len(holders)):
+                return replace(draft.describing(first.kind), only_classes=first.only_classes).signed(signer)
+            return await finish(replace(first.kind, class_values=False), "the first client")
 
         await Agreement(DataSchema(), config.data.standardise, config.data.prepare).keep(kept.journal)
         drafts = DraftServer(told.signed(signer), holders, (await self._receive(config, draft, kept)).seat_of, adopt)

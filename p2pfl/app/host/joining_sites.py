@@ -14,7 +14,7 @@ from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, every_setting, from_mapping, seat_tables, to_mapping
 from p2pfl.app.course.identity import differences
 from p2pfl.app.host.course_text import check_model, expected_by, named_as_in
-from p2pfl.app.host.joining.description import describe_data, refuse_older_hub
+from p2pfl.app.host.joining.description import DescribeData, describe_data, refuse_older_hub
 from p2pfl.app.host.joining.driver import JoiningSite
 from p2pfl.app.host.joining.first_model import (
     ModelLayout,
@@ -96,7 +96,8 @@ class _DataHost(_Host):
             setup = await self.opener.prepared(config, seat, ExpectedSchema.unknown(), seated.before, describes=True)
             refuse_older_hub(self.node, course, ours := self.site.description(setup, seat))
             await self.opener.folder(seated, config)  # it records what leaves
-            course = await describe_data(self.node, course, ours, pools=self.site.is_raw(setup))
+            request = DescribeData(ours, self.site.lacks_statistics(setup), self.site.lacks_only_classes(setup))
+            course = await describe_data(self.node, course, request)
             self._setup = setup if course.kind == ours else None  # before a restart it may have described other data
         kept = await self.opener.folder(seated, config)
         if course.lacks_description:
@@ -113,11 +114,14 @@ class _DataHost(_Host):
             raw = self._setup = self._setup or await self.opener.prepared(
                 config, seat, expected_by(draft), self.offered.before, describes=True
             )
-            if not self.site.is_raw(raw):
-                raise CourseError("the hub asks for pooled statistics, but its course does not pool such data")
+            can_answer = self.site.is_raw(raw) if draft.only_classes else self.site.lacks_statistics(raw)
+            if not can_answer:
+                raise CourseError("the hub asks to prepare the data together, but its course does not pool such data")
             pooling = JointPreparation(self.node, draft, self.options.rows, hides_statistics(config))
             await pooling.contribute(raw.dataset, kept.journal, self.policy.floors(self.terms, draft.run))
             kind = self.site.description(raw, seat)
+            if draft.only_classes:  # the rest of its description stays here
+                kind = replace(draft.kind, classes=kind.classes)
         self.opener.display.line(f"seat {seat} waits for the other sites, to prepare the data together")
         with remembering(self.node, kept.mark, kept.folder):
             return await offer_data(self.node, draft, kind)

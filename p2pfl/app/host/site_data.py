@@ -18,7 +18,9 @@ from p2pfl.app.course.building.seats import (
     AlreadyRead,
     build_topology,
     hides_statistics,
+    is_as_read,
     pools,
+    pools_only_classes,
     settled,
     told_kind,
     training_seats,
@@ -90,15 +92,15 @@ class SiteData:
     ) -> Setup:
         """Prepare the course for this seat, and settle what the course file leaves to the hub.
 
-        `raw`: the course as it was prepared for an outline. Its data are not read again. `folder`: that of the run, if
-        this host resumes it.
+        `raw`: the course as it was prepared for an outline. Its data are used again, if that has not changed them.
+        `folder`: that of the run, if this host resumes it.
         """
 
         def prepared() -> Setup:
             spec = SiteSpec.of(self._own(config), self.export(config, None if blank else seat))
             spec = replace(spec, first=like is None or (like.outline and not like.kind.shape))
             spec = replace(spec, run_folder=str(folder or ""))
-            data = None if raw is None else AlreadyRead(raw.dataset)
+            data = AlreadyRead(raw.dataset) if raw is not None and is_as_read(raw.dataset) else None
             nodes, table = dict(config.nodes), tables.name_of(seat)
             if tables.has_data(seat) and self.data.label:
                 nodes[table] = replace(nodes[table], data={**nodes[table].data, "label": self.data.label})
@@ -129,6 +131,14 @@ class SiteData:
         if not setup.kind.trains:
             return False
         return not setup.dataset.pooled_rows and pools(setup.config, len(holders_of(setup.config)), setup.dataset)
+
+    def lacks_only_classes(self, setup: Setup) -> bool:
+        """Whether the data wait for the classes of other sites, and for no sum."""
+        return self.is_raw(setup) and pools_only_classes(setup.config, len(holders_of(setup.config)), setup.dataset)
+
+    def lacks_statistics(self, setup: Setup) -> bool:
+        """Whether the data wait for the sum of all sites."""
+        return self.is_raw(setup) and not self.lacks_only_classes(setup)
 
     def export(self, config: Config[Any], seat: int | None) -> OwnExport:
         """The differences between this host's table and the course's. With a seat, it lacks what the policy bars."""
@@ -196,14 +206,15 @@ class SiteData:
         """The description of this host's own data that may leave it. Prints which columns have withheld values."""
         withheld = self._withheld(setup, seat)
         for column, values in withheld.items():
-            if column is not None and self.is_raw(setup):  # a later note tells which values count as other
+            if column is not None and self.lacks_statistics(setup):  # a later note tells which values count as other
                 continue
             where, setting = (f"column {column!r}", "categories") if column else ("the classes", "labels")
             self.display.line(
                 f"note: {counted(len(values), 'value')} of {where} must not leave this site (see min_rows), so others "
                 f"get placeholders; if they may leave, list all values in data.{setting}"
             )
-        return replace(withhold(told_kind(setup.config, setup.dataset), withheld), inputs=self._inputs(setup))
+        kind = replace(withhold(told_kind(setup.config, setup.dataset), withheld), inputs=self._inputs(setup))
+        return replace(kind, class_values=self.is_raw(setup) and setup.dataset.conversions.class_values)
 
     def _inputs(self, setup: Setup) -> tuple[InputColumn, ...]:
         """The columns that expressions read, as far as the policy lets them leave. Noise would not cover them."""
@@ -239,7 +250,7 @@ class SiteData:
         named, hidden = tuple(filterfalse(is_withheld, values)), tuple(filter(is_withheld, values))
         named += tuple(f"{column.name}={value}" for column in self._inputs(setup) for value in column.named)
         facts = replace(facts, describes=True, values=tuple(dict.fromkeys(named)), withheld=hidden)
-        adds = self.is_raw(setup) and (seat in setup.shards or not hides_statistics(config))
+        adds = self.lacks_statistics(setup) and (seat in setup.shards or not hides_statistics(config))
         if adds or ((kind.scaling or kind.label_scale) and not config.data.ranges):
             facts = replace(facts, scaling_rows=dataset.train.units)
         if self._hides_values(setup, seat) and config.partition.scheme == "own":

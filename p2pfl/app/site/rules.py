@@ -8,10 +8,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 
-import orjson
-
 from p2pfl.app.site.exposure import exposures
 from p2pfl.app.site.terms import WEAK_EPSILON, Terms
+from p2pfl.data.names import as_setting, in_order
 from p2pfl.errors import PolicyError
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.secure_settings import HOOD
@@ -320,6 +319,11 @@ def single_rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
             yield Breach("single_rows", f"{each.sentence}; {ask}{own} with --min-rows {policy.rows}", binding=False)
 
 
+def _is_same_person(named: str, own: str) -> bool:
+    """Whether two settings name the same persons. In a pattern for images, spaces and underscores count."""
+    return named == own if "{id}" in own else name_key(named) == name_key(own)
+
+
 def _person(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     if not (policy.person and site.trains):
         return
@@ -328,7 +332,7 @@ def _person(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         yield Breach("person", "the policy has person, but your own code reads the data; use p2pfl join with --data")
     elif terms.data_of(site.seat).names and not site.own_course:
         yield Breach("person", "the policy has person, but data.names renames the columns; ask the hub to remove it")
-    elif name_key(site.person or named) != name_key(policy.person):
+    elif not _is_same_person(site.person or named, policy.person):
         fix = "ask the hub to set data.person"
         if named:
             fix = f"if it means the same, give --column {shlex.quote(f'{named}={policy.person}')}"
@@ -400,9 +404,12 @@ def _values(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         sentence = f"values has {value!r}, but the course uses no such column; check its spelling"
         yield Breach("values", sentence, binding=False)
     for column, values in site.unlisted.items():
-        shown = ", ".join(orjson.dumps(value).decode() for value in values[:_SHOWN]) + ", ..." * (len(values) > _SHOWN)
-        setting = "data.labels" if column == site.label else f"data.categories.{column}"
-        fix = f"set {setting} = [{shown}]" if site.own_course else f"ask the hub to list them in {setting}"
+        keys = ("data", "labels") if column == site.label else ("data", "categories", column)
+        fix = f"ask the hub to list them in {'.'.join(keys)}"
+        if site.own_course:
+            allowed = [each.removeprefix(f"{column}=") for each in site.values if each.startswith(f"{column}=")]
+            every = in_order((*values, *allowed)) if allowed else values
+            fix = f"set {as_setting(keys, every)} and add any that only other sites have"
         yield Breach(
             "values",
             f"with noise, only listed values leave this site, but nobody lists those of {column!r}; {fix}, or allow "

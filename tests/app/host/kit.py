@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -39,6 +39,17 @@ def patients(file: Path, rows: int = 60, **columns: list[str]) -> str:
     table = usual | columns
     file.write_text("\n".join(map(",".join, (table, *zip(*table.values(), strict=True)))) + "\n")
     return str(file)
+
+
+def image_folder(folder: Path, classes: Iterable[str], images: int = 14) -> str:
+    """Write small images into a sub-folder for each class. The name of a class decides their brightness."""
+    from PIL import Image
+
+    for name in classes:
+        (folder / name).mkdir(parents=True)
+        for number in range(images):
+            Image.new("L", (4, 4), random.Random(name).randrange(200) + number).save(folder / name / f"{number}.png")
+    return str(folder)
 
 
 def course(source: str = "digits", **tables: dict[str, Any]) -> Config[Any]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pfl.app.course.building.public_data import public_examples
 from p2pfl.app.course.building.seat_data import SeatData, read_seats
-from p2pfl.app.course.building.seats import training_seats
+from p2pfl.app.course.building.seats import pools_only_classes, training_seats
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.building.variants import read_variants
 from p2pfl.app.course.catalogue import ALGORITHMS
@@ -16,6 +16,7 @@ from p2pfl.app.course.config import Config, seat_tables
 from p2pfl.attacks.poison import check_poison
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.schema import placeholder
 from p2pfl.errors import require
 from p2pfl.learn.evaluation.answers import check_language_metrics
 from p2pfl.learn.evaluation.metrics import check_metrics
@@ -33,14 +34,23 @@ def by_examples(
 ) -> Setup:
     """Read the examples and build the model; see `prepare`."""
     course, seats = ALGORITHMS[config.course.name], training_seats(config, topology.union)
+
+    def awaits_classes(dataset: Dataset) -> bool:
+        is_outline = like is not None and like.outline and dataset.scaling is None
+        return is_outline and pools_only_classes(config, len(seats), dataset)
+
+    def build(own: Config[Any], dataset: Dataset) -> Model:
+        return _provisional_model(own, dataset) if awaits_classes(dataset) else _model(own, dataset)
+
     if seat_tables(config).varied:
-        variants, found = read_variants(config, seats, _model, (seat, like, blank), data)
+        variants, found = read_variants(config, seats, build, (seat, like, blank), data)
         model = (variants.general if seat is None else variants[seat]).model
     else:
         assert like is not None or not blank, "a host without data is told what the others have"
         found = SeatData(like.blank()) if like is not None and blank else read_seats(config, seats, seat, like, data)
-        check_metrics(config.metrics.own, found.dataset)
-        variants, model = None, _model(config, found.dataset)
+        if not awaits_classes(found.dataset):
+            check_metrics(config.metrics.own, found.dataset)
+        variants, model = None, build(config, found.dataset)
     public = public_examples(config.data, found.dataset, found.public)
     setup = Setup(
         config, course, topology, found.dataset, model, found.shards, found.tests, variants=variants, public=public,
@@ -64,6 +74,13 @@ def _check_attack(setup: Setup, seats: Sequence[int], seat: int | None) -> None:
     sentence = f"attack.name is {spec.name!r}, and this host does not have the examples of seat {unseen}"
     alone = f"{sentence}; choose an attack that goes by its own update, such as sign-flip"
     require(unseen is None or seat not in spec.seats, alone)
+
+
+def _provisional_model(config: Config[Any], dataset: Dataset) -> Model:
+    """The model of a host that knows only its own classes yet. Existing weights have outputs for those of all."""
+    if len(dataset.classes) == 1:
+        dataset = replace(dataset, classes=(*dataset.classes, placeholder(1)))
+    return _model(replace(config, model=replace(config.model, start="")), dataset)
 
 
 def _model(config: Config[Any], dataset: Dataset) -> Model:

@@ -7,10 +7,12 @@ from dataclasses import replace
 from fractions import Fraction
 from typing import Any
 
+from p2pfl.app.course.building.as_given import keeps_scale
 from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.config import Config
+from p2pfl.data.classes import united_classes
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.expected_schema import ExpectedSchema, kind_of
+from p2pfl.data.expected_schema import ExpectedSchema, kind_of, outline_of
 from p2pfl.data.names import listed, matches
 from p2pfl.data.pooled import Sums, label_moments, label_scale, prepared, summand, united
 from p2pfl.data.scaling import Scaling
@@ -23,7 +25,10 @@ from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.embedded import embedded_features
 from p2pfl.privacy.policy import MIN_ROWS
 
-__all__ = ["agreed", "scaled_alone", "simulated", "standardised_alone"]
+__all__ = ["agreed", "agreed_classes", "scaled_alone", "simulated", "standardised_alone"]
+
+_FLAT_MODELS = ("logistic", "mlp")
+_MOST_PIXELS = 64 * 64  # with a scale of their own; the description that all hosts get has two numbers for each
 
 
 def agreed(
@@ -35,7 +40,15 @@ def agreed(
     """
     kind = united(outline, sites)
     raw = _ids(config, ExpectedSchema(kind, "").blank())
-    kind = prepared(kind, total, config.data.standardise, raw=raw, label=whole and _scales_label(config))
+    standardise = False if keeps_scale(config, kind.features) else config.data.standardise
+    kind = prepared(kind, total, standardise, raw=raw, label=whole and _scales_label(config))
+    kind.check()
+    return kind
+
+
+def agreed_classes(outline: DataSchema, sites: Sequence[Sequence[str]]) -> DataSchema:
+    """The description that all sites use where only their classes differ."""
+    kind = replace(outline, classes=united_classes(outline, sites), class_values=False)
     kind.check()
     return kind
 
@@ -45,7 +58,7 @@ def simulated(config: Config[Any], first: Dataset, sites: Sequence[Dataset]) -> 
 
     def described(dataset: Dataset) -> DataSchema:
         rare = unlisted_values(dataset, config.data, lambda column, value, rows: rows >= MIN_ROWS)
-        return withhold(kind_of(dataset), {column: values for column, values in rare.items() if column is not None})
+        return withhold(outline_of(dataset), {name: values for name, values in rare.items() if name is not None})
 
     outline = described(first)
     parts = [summand(site, outline, MIN_ROWS) for site in sites]
@@ -80,14 +93,27 @@ def scaled_alone(config: Config[Any], dataset: Dataset) -> Dataset:
         return dataset
     if config.data.ranges and config.data.standardise is not False:
         return _by_ranges(config, dataset)
-    if hides_statistics(config):
+    if hides_statistics(config) or keeps_scale(config, dataset.features):
         return dataset
     if config.data.standardise == "auto":
         needed = Scaling.needed(dataset.x, dataset.features, dataset.train_indices)
         dataset = dataset.scaled(needed and needed.without(_ids(config, dataset)))
+        dataset = dataset.scaled(_of_deep_images(config, dataset))
     if config.data.prepare == "together" and _scales_label(config):
         dataset = dataset.with_label_scale(label_scale(label_moments(dataset), config.data.standardise))
     return dataset
+
+
+def _of_deep_images(config: Config[Any], dataset: Dataset) -> Scaling | None:
+    """The scaling of images with more than 8 bits, whose contrasts may be a thousandth of their range.
+
+    A model that takes pixels as the columns of a table gets each scaled by itself, unless pixels are moved later.
+    """
+    if not dataset.has_deep_images or config.model.name not in (*_FLAT_MODELS, "cnn", "resnet8", "resnet18"):
+        return None
+    are_moved = bool(config.data.augment) or config.partition.shift != "none" or config.data.task == "contrastive"
+    by_pixel = config.model.name in _FLAT_MODELS and not are_moved and dataset.x[0].numel() <= _MOST_PIXELS
+    return Scaling.of_images(dataset.x, dataset.train_indices, by_pixel=by_pixel)
 
 
 def _by_ranges(config: Config[Any], dataset: Dataset) -> Dataset:

@@ -9,18 +9,26 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2pfl.app.course.building.as_given import AsGiven, with_current_numbering
 from p2pfl.app.course.building.cell_uses import listed_uses
 from p2pfl.app.course.building.course_tests import joined_tests
 from p2pfl.app.course.building.data_function import OwnDataError, takes_seat
 from p2pfl.app.course.building.graph_data import dealt_graphs, own_graphs, uses_graph
 from p2pfl.app.course.building.own_data import load_examples, load_of_seat, own_places
-from p2pfl.app.course.building.preparation import scaled_alone, simulated, standardised_alone
+from p2pfl.app.course.building.preparation import agreed_classes, scaled_alone, simulated, standardised_alone
 from p2pfl.app.course.building.public_data import set_aside
-from p2pfl.app.course.building.seats import AlreadyRead, has_source, pools, source_of_seat
+from p2pfl.app.course.building.seats import (
+    AlreadyRead,
+    has_source,
+    pools_only_classes,
+    pools_statistics,
+    source_of_seat,
+)
 from p2pfl.app.course.config import Config, seat_tables
 from p2pfl.app.course.stored_rows import stored_rows
+from p2pfl.data.classes import united_classes
 from p2pfl.data.dataset import Dataset, Shard
-from p2pfl.data.expected_schema import ExpectedSchema, kind_of
+from p2pfl.data.expected_schema import ExpectedSchema, kind_of, outline_of
 from p2pfl.data.graphs.linked import propagated, settle
 from p2pfl.data.input_comparison import absence_notes, check_inputs, difference_notes
 from p2pfl.data.partition import partition, partition_test
@@ -75,6 +83,7 @@ def _dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | Non
     """Partition one data set, which every host has, among the seats."""
     reading = _reading(config, None if like is None else like.kind)
     dataset = _as_before(load_examples(reading, config.seed, data), reading)
+    dataset = AsGiven(config)(dataset, None if like is None else like.kind)
     dataset, public = set_aside(config.data, dataset, config.seed)
     dataset = standardised_alone(config, _compared(config, {0: dataset}, is_host=False)[0])
     places = own_places(config.partition, dataset, len(seats), config.seed)
@@ -102,18 +111,12 @@ def read_seats(
         return _divided(config, holders)
     datasets = _read(config, holders, seat, like, data)
     datasets = _compared(config, datasets, is_host=seat is not None)
-    first = next(iter(datasets.values()))
-    together = pools(config, len(holders), first)
-    if together and like is not None and like.outline:
-        like.check(first, "this host")
+    if like is not None and like.outline:
+        _outline(config, holders, datasets, like)
     else:
-        if together and seat is None and like is None:
-            outline = ExpectedSchema(kind_of(first), f"seat {next(iter(datasets))}", outline=True)
-            for at, dataset in datasets.items():
-                outline.check(dataset, f"seat {at}")
-            like = simulated(config, first, [datasets[at] for at in holders])
-        del first  # each data set is freed when its fitted copy replaces it
-        _fit_all(config, datasets, None if like is None or like.outline else like, alone=seat is not None)
+        if seat is None and like is None:
+            like = _prepared_together(config, holders, datasets)
+        _fit_all(config, datasets, like, alone=seat is not None)
     if uses_graph(config, next(iter(datasets.values()))):
         datasets = own_graphs(config, datasets, holders, complete=seat is None)
     else:
@@ -122,6 +125,38 @@ def read_seats(
     if seat is None and len(datasets) == len(found.shards):  # no server has brought test rows of its own
         return replace(found, course_tests=joined_tests(datasets.values()))
     return found
+
+
+def _outline(config: Config[Any], holders: Sequence[int], datasets: dict[int, Dataset], like: ExpectedSchema) -> None:
+    """Check a host's data against an outline. Without a sum, the host that gives the outline decides the scale."""
+    first = next(iter(datasets.values()))
+    only_classes = pools_only_classes(config, len(holders), first)
+    if pools_statistics(config, len(holders), first) or (only_classes and like.kind.shape):
+        replace(like, only_classes=only_classes).check(first, "this host")
+    else:
+        del first  # each data set is freed when its fitted copy replaces it
+        _fit_all(config, datasets, None, alone=True)
+
+
+def _prepared_together(
+    config: Config[Any], holders: Sequence[int], datasets: dict[int, Dataset]
+) -> ExpectedSchema | None:
+    """The description on which hosts with these data would agree; None if the first of them decides."""
+    if config.data.files and not config.data.former_reading:  # data.source may still name the default data
+        config = replace(config, data=replace(config.data, source=config.data.files[0]))
+    seat, first = next(iter(datasets.items()))
+    only_classes = pools_only_classes(config, len(holders), first)
+    if not (only_classes or pools_statistics(config, len(holders), first)):
+        return None
+    classes = [each.classes for each in datasets.values()]
+    outline = ExpectedSchema(outline_of(first), f"seat {seat}", outline=True, only_classes=only_classes)
+    outline = replace(outline, further_classes=united_classes(outline.kind, classes))
+    for at, dataset in datasets.items():
+        outline.check(dataset, f"seat {at}")
+    if only_classes:
+        scaled = scaled_alone(config, standardised_alone(config, first))
+        return ExpectedSchema(agreed_classes(outline_of(scaled), classes), f"seat {seat}")
+    return simulated(config, first, [datasets[at] for at in holders])
 
 
 def _compared(config: Config[Any], datasets: dict[int, Dataset], *, is_host: bool) -> dict[int, Dataset]:
@@ -155,6 +190,7 @@ def _read(
     several = f"data.files has {len(files)} files, but {len(holders)} seats train"
     require(len(files) in (0, len(holders)), f"{several}; change topology.n, or name one file for each")
     sources, datasets = dict(zip(holders, files, strict=False)), {}
+    as_given = AsGiven(config)
 
     def read(at: int) -> Dataset | None:
         nonlocal kind
@@ -163,6 +199,7 @@ def _read(
         where = "data" if data is not None else f"the function {config.data.source!r}"
         if dataset is not None:
             dataset = _as_before(dataset, spec)
+            dataset = dataset if isinstance(data, AlreadyRead) else as_given(dataset, kind)
             datasets[at], kind = dataset, kind if kind is not None and kind.shape else kind_of(dataset)
         elif at in holders:
             raise ConfigError(f"{where} has no examples for seat {at}, which trains; give it some")
@@ -205,12 +242,14 @@ def _reading(config: Config[Any], kind: DataSchema | None) -> DataSpec:
 
 def _fit_all(config: Config[Any], datasets: dict[int, Dataset], like: ExpectedSchema | None, *, alone: bool) -> None:
     """Fit each data set to `like`, or else to the first. `alone`: there is only that of this host."""
+    classes = [each.classes for each in datasets.values()]
     for at, dataset in datasets.items():
         whose = "this host" if alone else f"seat {at}"
         found = dataset if like is not None and like.kind.rows else standardised_alone(config, dataset)
-        found = scaled_alone(config, found) if like is None else like.fit(found, whose)
-        like = like or ExpectedSchema.of(found, whose)
-        datasets[at] = found
+        found = scaled_alone(config, found) if like is None else like.fit(found, whose, is_site=True)
+        if like is None:
+            like = ExpectedSchema(kind_of(found), whose, further_classes=united_classes(outline_of(found), classes))
+        datasets[at] = with_current_numbering(found)
 
 
 def is_divided(config: Config[Any], data: Any) -> bool:
@@ -224,7 +263,7 @@ def _divided(config: Config[Any], holders: Sequence[int]) -> SeatData:
     """Divide a single file among the seats at random."""
     datasets = _compared(config, _read(config, holders[:1], None, None, None), is_host=False)
     (dataset,) = datasets.values()
-    like = simulated(config, dataset, [dataset]) if pools(config, len(holders), dataset) else None
+    like = simulated(config, dataset, [dataset]) if pools_statistics(config, len(holders), dataset) else None
     _fit_all(config, datasets, like, alone=True)
     (dataset,) = datasets.values()
     spec = replace(config.partition, scheme="iid")

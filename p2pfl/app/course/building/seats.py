@@ -11,7 +11,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, TopologySpec, seat_tables
 from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.data.expected_schema import kind_of
-from p2pfl.data.schema import DataSchema
+from p2pfl.data.schema import DataSchema, level_of
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.rounds.open_seats import OpenSeats
@@ -25,8 +25,9 @@ if TYPE_CHECKING:
     from p2pfl.data.dataset import Dataset
 
 __all__ = [
-    "AlreadyRead", "build_topology", "has_source", "hides_statistics", "may_pool", "pools", "settled", "source_of_seat",
-    "told_kind", "training_seats", "trains_in_part", "why_without_data",
+    "AlreadyRead", "build_topology", "has_source", "hides_statistics", "is_as_read", "may_pool", "pools",
+    "pools_only_classes", "pools_statistics", "settled", "source_of_seat", "told_kind", "training_seats",
+    "trains_in_part", "why_without_data",
 ]  # fmt: skip
 
 
@@ -143,7 +144,24 @@ def may_pool(config: Config[Any], sites: int) -> bool:
 
 
 def pools(config: Config[Any], sites: int, dataset: Dataset) -> bool:
-    """Whether so many sites prepare such data together: tables, and numbers that may need a scale."""
+    """Whether so many sites prepare such data together."""
+    return pools_statistics(config, sites, dataset) or pools_only_classes(config, sites, dataset)
+
+
+def pools_only_classes(config: Config[Any], sites: int, dataset: Dataset) -> bool:
+    """Whether so many sites agree on the classes of such data, and need no sum. `data.labels` makes that needless."""
+    has_own_classes = bool(dataset.classes) and not config.data.labels
+    return has_own_classes and may_pool(config, sites) and not pools_statistics(config, sites, dataset)
+
+
+def is_as_read(dataset: Dataset) -> bool:
+    """Whether data that were prepared for an outline can stand in for their file. A graph has been changed."""
+    is_graph = dataset.edges is not None or bool(level_of(kind_of(dataset).fields))
+    return not is_graph and dataset.scaling is None and dataset.standardised is None
+
+
+def pools_statistics(config: Config[Any], sites: int, dataset: Dataset) -> bool:
+    """Whether so many sites prepare such data by a sum: tables, and numbers that may need a scale."""
     if not may_pool(config, sites) or not dataset.x.is_floating_point() or dataset.edges is not None:
         return False
     needs = config.data.standardise == "auto" and (dataset.x.dim() == 2 or dataset.y.is_floating_point())

@@ -18,11 +18,13 @@ __all__ = ["DescribeData", "DraftServer", "describe_data", "refuse_older_hub"]
 
 
 class DescribeData(Request[CourseText], reveals=Reveals.DESCRIPTION):
-    """My data are of this kind. Answer with the complete course, or with an outlined draft if `pools`."""
+    """My data are of this kind. Answer with the complete course, or with an outlined draft if sites take part."""
 
     kind: DataSchema
     pools: bool = False
-    """Whether sites prepare such data together."""
+    """Whether sites prepare such data together, by a sum."""
+    only_classes: bool = False
+    """Whether they agree on the classes of such data, without a sum."""
 
 
 @dataclass(eq=False)
@@ -37,13 +39,13 @@ class DraftServer:
     holders: Sequence[int]
     """The seats that train."""
     seat_of: Callable[[str], int | None]
-    adopt: Callable[[DataSchema, bool], Awaitable[CourseText]]
+    adopt: Callable[[DescribeData], Awaitable[CourseText]]
     """Makes the course, or the outlined draft, for data of this kind. Raises ConfigError if they have no model."""
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @FetchDraft.handler
     async def fetch(self, request: FetchDraft, peer: Peer) -> CourseText:
-        return self.course.for_peer(placeholders=request.placeholders)
+        return self.course.for_peer(placeholders=request.placeholders, classes=request.classes)
 
     @DescribeData.handler
     async def describe(self, request: DescribeData, peer: Peer) -> CourseText:
@@ -53,7 +55,7 @@ class DraftServer:
                     raise CourseError("only the node in the first seat that trains describes its data")
                 try:
                     request.kind.check()
-                    self.course = await self.adopt(request.kind, request.pools)
+                    self.course = await self.adopt(request)
                 except ConfigError as error:
                     raise CourseError(
                         f"the course cannot begin with the data that this client described: {error}"
@@ -69,6 +71,6 @@ def refuse_older_hub(node: Node, draft: CourseText, ours: DataSchema) -> None:
     require(signs or not any(map(is_withheld, (*ours.features, *ours.classes))), older)
 
 
-async def describe_data(node: Node, draft: CourseText, ours: DataSchema, *, pools: bool) -> CourseText:
+async def describe_data(node: Node, draft: CourseText, ours: DescribeData) -> CourseText:
     """Describe this site's data to the hub, and return its answer; see DescribeData. Raises RunReplaced."""
-    return await later_state(node, draft, await ask_hub(node, draft.hub, DescribeData(ours, pools)))
+    return await later_state(node, draft, await ask_hub(node, draft.hub, ours))

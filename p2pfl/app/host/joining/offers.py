@@ -91,6 +91,8 @@ class CourseText(Message, reveals=Reveals.COURSE):
     """A digest of the examples of data.public."""
     trial: AnnouncedTrial | None = None
     """The search of which this run is a trial, if any."""
+    only_classes: bool = field(default=False, repr=False, kw_only=True)
+    """Whether the sites complete this draft by their classes alone, without a sum."""
 
     @property
     def hub(self) -> str:
@@ -119,8 +121,11 @@ class CourseText(Message, reveals=Reveals.COURSE):
         """Whether this is the course and the run of that draft."""
         return (self.run, self.hash) == (draft.run, draft.hash)
 
-    def for_peer(self, *, placeholders: bool) -> CourseText:
-        """This course. Raises CourseError if it has placeholders or pooled statistics, and the peer is too old."""
+    def for_peer(self, *, placeholders: bool, classes: bool = False) -> CourseText:
+        """This course. Raises CourseError if the peer is too old for it; see FetchCourse."""
+        if self.only_classes and not classes:
+            mend = "upgrade the asking host, or start the hub with --data.prepare alone"
+            raise CourseError(f"the sites agree on their classes, which needs a newer p2pfl; {mend}")
         if not placeholders and self.data is not None and (self.draft or self.data.rows or self.data.label_scale):
             mend = "upgrade the asking host, or start the hub with --data.prepare alone"
             raise CourseError(f"the sites prepare their data together, which needs a newer p2pfl; {mend}")
@@ -149,6 +154,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
         fields = msgspec.to_builtins(replace(self, signature=""))
         fields["data"] = {name: value for name, value in (fields["data"] or {}).items() if value}
         fields["data"].pop("inputs", None)  # earlier releases could not check the signature; they only cause refusals
+        fields["data"].pop("class_values", None)  # nor with this, which only the hub uses
         given = {name: value for name, value in fields.items() if value}
         return b"p2pfl course v1\0" + msgspec.json.encode(given, order="sorted")
 
@@ -162,12 +168,15 @@ class FetchCourse(Request[CourseText], reveals=Reveals.NOTHING, task="send the c
     """Send me the course. `placeholders`: I can match withheld values to my own."""
 
     placeholders: bool = False
+    classes: bool = False
+    """I can agree on classes without a sum."""
 
 
 class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):
     """Send me the draft of the course, as far as it is known without any data. See FetchCourse."""
 
     placeholders: bool = False
+    classes: bool = False
 
 
 class CourseServer:
@@ -178,7 +187,7 @@ class CourseServer:
 
     @FetchCourse.handler
     async def fetch(self, request: FetchCourse, peer: Peer) -> CourseText:
-        return self.course.for_peer(placeholders=request.placeholders)
+        return self.course.for_peer(placeholders=request.placeholders, classes=request.classes)
 
 
 async def fetch_offer(
@@ -291,11 +300,11 @@ def _refusal(peer: Peer, error: Exception) -> str:
 
 async def _asked(peer: Peer, *, drafts: bool) -> CourseText:
     try:
-        return await peer.ask(FetchCourse(placeholders=True))
+        return await peer.ask(FetchCourse(placeholders=True, classes=True))
     except RemoteUnready as unready:
         if drafts:
             with suppress(RemoteError):
-                return await peer.ask(FetchDraft(placeholders=True))
+                return await peer.ask(FetchDraft(placeholders=True, classes=True))
         raise unready from None
 
 

@@ -1,4 +1,4 @@
-"""The one sum by which sites prepare their data together. A site offers its data, and waits for the complete course."""
+"""Sites prepare their data together: each offers its data, adds to one sum if they need it, and awaits the course."""
 
 from __future__ import annotations
 
@@ -115,6 +115,8 @@ class JointPreparation:
 
     async def contribute(self, dataset: Dataset, journal: Journal, floors: SiteMinimums) -> None:
         """Answer the hub's sum from these data. Raises ConfigError if this site has answered from others."""
+        if self.draft.only_classes:
+            return
         from p2pfl.data.pooled import summand  # noqa: PLC0415 - only courses that pool need sums
         from p2pfl.sums.exact.contributor import Contributor, SumRules  # noqa: PLC0415 - the same
 
@@ -135,12 +137,14 @@ class JointPreparation:
 
         `own`: the hub's data. They count only if no site that trains lets p2pfl read its own.
         """
-        from p2pfl.app.course.building.preparation import agreed  # noqa: PLC0415 - only courses that pool need it
-        from p2pfl.data.pooled import is_total, summand  # noqa: PLC0415 - the same
+        from p2pfl.app.course.building.preparation import agreed, agreed_classes  # noqa: PLC0415 - loads torch
+        from p2pfl.data.pooled import is_total, summand  # noqa: PLC0415 - only courses that pool need sums
         from p2pfl.sums.exact.adder import SumAdder  # noqa: PLC0415 - the same
 
         offers, outline = await self._present(config, collected), self.draft.kind
         sites = {offer.peer: offer.kind for offer in offers if offer.kind is not None}
+        if self.draft.only_classes:
+            return await asyncio.to_thread(agreed_classes, outline, [kind.classes for kind in sites.values()])
         if self.is_masked and len(sites) < MIN_MASKED:
             raise CourseError(
                 f"only {len(sites)} sites offer data, too few to hide their statistics; start with --fresh"
@@ -161,7 +165,8 @@ class JointPreparation:
         node, spec, least = self.node, config.topology, config.shape.settings.min_clients
         holders = len(collected.drafts.holders)
         first = holders - spec.n + spec.least if spec.open else least or holders  # a server may not train
-        least = max(first, least, MIN_MASKED if self.is_masked else 1)
+        has_hidden_sum = self.is_masked and not self.draft.only_classes
+        least = max(first, least, MIN_MASKED if has_hidden_sum else 1)
         least = least if spec.open else min(holders, least)
         with node.waiting("sites") as reword:
             while True:

@@ -20,7 +20,8 @@ def peer(name: str) -> Any:
     return SimpleNamespace(id=name, node=SimpleNamespace(notify_change=lambda: None))
 
 
-async def adopted(kind: DataSchema, pools: bool) -> CourseText:
+async def adopted(first: DescribeData) -> CourseText:
+    kind = first.kind
     await asyncio.sleep(1)
     if kind.shape == (13,):
         raise ConfigError("no model takes this")

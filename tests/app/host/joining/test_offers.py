@@ -42,7 +42,7 @@ def test_the_signature_covers_every_field() -> None:
     text = CourseText("{}", "hash", hub.peer_id, "run", data=DataSchema(shape=(1,))).signed(hub)
     changes = {
         "trial": AnnouncedTrial(1, 2, ()),
-        "state": (StateEntry("tied", "w"),), "first": "x", "public": "x",
+        "state": (StateEntry("tied", "w"),), "first": "x", "public": "x", "only_classes": True,
         "text": "[]", "hash": "x", "registrar": other.peer_id, "run": "x", "layout": (("w", (1,), (1,)),),
         "frozen": "x", "shape": "x", "columns": ["x"], "classes": ["x"], "draft": True, "signature": "x",
         "data": DataSchema(shape=(1,), scaling=Scaling((0.0,), (1.0,))),
@@ -103,9 +103,9 @@ async def test_a_draft_is_completed_only_to_the_same_course(tmp_path: Path) -> N
         draft = await a.peer(hub.id).ask(FetchDraft())
         [inquiry] = [role for role in hub._roles if hasattr(role, "adopt")]
 
-        async def other(kind: DataSchema, pools: bool) -> CourseText:
+        async def other(first: DescribeData) -> CourseText:
             plain = draft_of(course("absent.csv"), hub.id, draft.run)
-            return replace(plain, draft=False, data=kind).signed(hub.transport.signer)
+            return replace(plain, draft=False, data=first.kind).signed(hub.transport.signer)
 
         inquiry.adopt = other
         with pytest.raises(RunReplaced):

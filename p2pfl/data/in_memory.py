@@ -16,13 +16,15 @@ from p2pfl.data.arrays.from_arrays import graph_or_arrays, grouped, of_arrays
 from p2pfl.data.arrays.graph_objects import graph_parts, members_of, read_graph_objects, single_graph
 from p2pfl.data.arrays.items import NoLabelError, inputs_of_item, is_several, split_item
 from p2pfl.data.arrays.redraws import frozen_notes
-from p2pfl.data.arrays.saved import arrays_of
+from p2pfl.data.arrays.saved import arrays_of, saved_notes, saved_settings
 from p2pfl.data.arrays.streams import ExamplesApart, Given, as_array, holds_codes, is_stream, read_streams
+from p2pfl.data.arrays.unused_arrays import unused_notes
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.specs import DataSpec
+from p2pfl.data.unused import setting_notes, with_notes
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["read_given", "unused_notes"]
+__all__ = ["of_datasets", "read_given"]
 
 _FORMS = "it must give x and y; x_train, y_train, x_test and y_test; a data frame; a torch Dataset; or batches (x, y)"
 _ARRAYS = (
@@ -38,7 +40,8 @@ _ARRAYS = (
     "common_ids",
     "num_nodes",
 )
-_BESIDES = ("edge_index", "val_mask", "class_names", "target_names", "feature_names")
+_LISTS_OF_NAMES = ("class_names", "target_names", "feature_names")
+_BESIDES = ("edge_index", "val_mask", *_LISTS_OF_NAMES)
 _PARTS = (("x", "y"), ("x_test", "y_test"))
 
 
@@ -56,8 +59,7 @@ def read_given(given: Given, spec: DataSpec) -> Dataset:
     elif isinstance(value, tuple | list):
         dataset = _of_several(given, value, spec)
     elif _is_of_datasets(value):
-        found = arrays_of(value, spec)
-        dataset = of_arrays(Path(name), found.members, spec, found.classes)
+        dataset = of_datasets(Path(name), value, spec)
     elif _is_frame(value):
         dataset = _of_frames(name, [value], spec)
     elif isinstance(value, Mapping):
@@ -66,6 +68,15 @@ def read_given(given: Given, spec: DataSpec) -> Dataset:
         what = "None" if value is None else f"an object of type {type(value).__name__}"
         raise ConfigError(f"{name} gives {what}; {_FORMS}")
     return replace(dataset, name=name.rpartition(":")[2], notes=(*dataset.notes, *frozen_notes(given)))
+
+
+def of_datasets(path: Path, value: Any, spec: DataSpec, folder: Path | None = None) -> Dataset:
+    """The data set in a `Dataset` or `DatasetDict` of Hugging Face. `folder`: where it was saved."""
+    found = arrays_of(value, spec)
+    dataset = of_arrays(path, found.members, spec, found.classes)
+    dataset = with_notes(replace(dataset, has_deep_images=found.has_deep_images), *found.notes)
+    settings = setting_notes(spec, dataset, "these data of `datasets`", saved_settings(value, spec))
+    return with_notes(dataset, *saved_notes(value, spec, folder), *settings)
 
 
 def _of_several(given: Given, values: Sequence[Any], spec: DataSpec) -> Dataset:
@@ -79,8 +90,7 @@ def _of_several(given: Given, values: Sequence[Any], spec: DataSpec) -> Dataset:
         return _of_members(given.name, dict(zip(order, values, strict=True)), spec)
     first, second = values
     if _is_of_datasets(first) and _is_of_datasets(second):
-        found = arrays_of({"train": first, "test": second}, spec)
-        return of_arrays(Path(given.name), found.members, spec, found.classes)
+        return of_datasets(Path(given.name), {"train": first, "test": second}, spec)
     if _is_frame(first) and _is_frame(second) and len(second.columns) > 1:
         return _of_frames(given.name, values, spec)
     if is_stream(first) and is_stream(second):
@@ -116,17 +126,10 @@ def _of_members(name: str, given: Mapping[Any, Any], spec: DataSpec) -> Dataset:
         require(arrays[key].ndim > 0, f"{name}: {key} is a {type(members[key]).__name__}; {_FORMS}")
         require(len(arrays[key]) > 0, f"{name} gives no examples: {key} is empty; check what it reads")
     dataset = graph_or_arrays(Path(name), arrays, spec, _names(named, "class_names", "target_names"), codes=codes)
-    dataset = replace(dataset, notes=(*dataset.notes, *unused_notes(kept, spec)))
+    settings = setting_notes(spec, dataset, "these arrays", ("label", "drop", "text", "window"))
+    dataset = with_notes(dataset, *unused_notes(kept, spec, _LISTS_OF_NAMES), *settings)
     features = _names(named, "feature_names")
     return replace(dataset, features=features) if dataset.input_shape == (len(features),) else dataset
-
-
-def unused_notes(given: Mapping[str, Any], spec: DataSpec) -> tuple[str, ...]:
-    """A note if arrays with names have further ones beside x and y, with a row for each example."""
-    rows = {len(value) for key, value in given.items() if role_of(key) == "y" and _axes(value)}
-    left = sorted({key for count in rows for key in _unused(given, count, spec)})
-    mend = "to train on them, return all inputs as a dict from a function; else list them in data.drop"
-    return (f"the arrays {', '.join(left)} are not used; {mend}",) if left else ()
 
 
 def _unused(given: Mapping[str, Any], rows: int, spec: DataSpec) -> list[str]:

@@ -18,40 +18,47 @@ import torch
 from torch import Tensor
 
 from p2pfl.data.arrays.arrays import with_usual_names
-from p2pfl.data.arrays.from_arrays import graph_or_arrays, labelled, of_arrays, passages, undivided
-from p2pfl.data.arrays.images import class_notes, even_depth, find_parts, level_notes, read_image_folder
-from p2pfl.data.arrays.saved import arrays_of, is_saved, load_saved
+from p2pfl.data.arrays.from_arrays import graph_or_arrays, labelled, passages, undivided
+from p2pfl.data.arrays.images import image_dataset
+from p2pfl.data.arrays.saved import is_saved, load_saved
 from p2pfl.data.arrays.streams import Given
+from p2pfl.data.arrays.unused_arrays import unused_notes
 from p2pfl.data.changes import DataChange
+from p2pfl.data.conversions import Conversions
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import with_labels
-from p2pfl.data.files import find_idx, idx_classes, is_idx, read_npz
+from p2pfl.data.files import find_idx, idx_classes, idx_files, is_idx, read_npz
 from p2pfl.data.generated.bookings import bookings
+from p2pfl.data.graphs.edges import idle_node_notes
 from p2pfl.data.graphs.links import as_links, equal_links, is_triples, read_triples, with_negatives
 from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.data.id_names import FEWEST_PATIENTS
-from p2pfl.data.in_memory import read_given, unused_notes
+from p2pfl.data.in_memory import of_datasets, read_given
 from p2pfl.data.limits import within_memory
 from p2pfl.data.published.cifar import is_cifar, read_cifar
 from p2pfl.data.published.leaf import is_leaf, read_leaf
-from p2pfl.data.published.planetoid import is_planetoid, read_planetoid
-from p2pfl.data.published.tu import is_tu, read_tu
+from p2pfl.data.published.planetoid import is_planetoid, planetoid_files, read_planetoid, require_one_graph
+from p2pfl.data.published.tu import is_tu, read_tu, tu_notes
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.specs import TABLES, DataSpec, SiteSpec, is_table
 from p2pfl.data.splitting.equal_rows import equal_rows
 from p2pfl.data.text.plain_text import read_plain_text
 from p2pfl.data.text.speeches import read_plays, windows_of
+from p2pfl.data.unused import file_notes, setting_notes, with_notes
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require, unknown
 
 if TYPE_CHECKING:
     from p2pfl.data.tables.ratings import Ratings
 
-__all__ = ["SOURCES", "load_dataset", "standardised"]
+__all__ = ["SOURCES", "is_image_folder", "load_dataset", "standardised"]
+
+_Reader = Callable[[Path, DataSpec], Dataset]
 
 _FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 _FORMATS = (is_planetoid, is_idx, is_cifar, is_leaf, is_tu)
 _ROWS = 256  # of data on disk that are in memory at a time
 _SPLIT, _SUBSAMPLE = 1, 2  # random streams, one for each purpose
+_OF_RUNNING_TEXT = ("window", "test_share")  # the settings that cut it into rows and parts
 _APART = "privacy.unit is 'example', but"
 
 
@@ -66,17 +73,28 @@ def load_dataset(spec: DataSpec, seed: int = 0, given: Given | None = None) -> D
         return _load(spec, seed, given)
 
 
-def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
+def _examples(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
+    """The examples, from the reader that fits their source."""
     if spec.is_plain_text and given is None:
         dataset = read_plain_text(spec)
+        dataset = with_notes(dataset, *setting_notes(spec, dataset, "plain text", _OF_RUNNING_TEXT))
     elif spec.task == "language" and not spec.text and (given is not None or spec.source not in SOURCES):
         from p2pfl.data.text.instructions import read_instructions  # noqa: PLC0415 - few courses have them
 
         dataset = read_instructions(spec, given)
     elif given is not None:
         dataset = read_given(given, spec)
+    elif spec.source in SOURCES:
+        dataset = _built_in(spec)
     else:
-        dataset = SOURCES[spec.source](spec) if spec.source in SOURCES else _load_path(spec, seed)
+        dataset = _load_path(spec, seed)
+    if spec.task != "links" and not spec.train_per_class:
+        dataset = with_notes(dataset, *idle_node_notes(dataset))
+    return dataset
+
+
+def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
+    dataset = _examples(spec, seed, given)
     if spec.task == "contrastive":
         dataset = replace(dataset, task=spec.task)
     many = spec.task in ("multilabel", "segmentation", "tagging", "spans", "sequences") and not dataset.task
@@ -85,7 +103,7 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
         dataset = as_links(dataset)
     parsed = not spec.smiles or dataset.scaffolds is not None
     require(parsed, f"data.smiles is {spec.smiles!r}, but {dataset.name} is no table, such as a CSV file; leave it out")
-    unnamed = f"data.person is {spec.person!r}, but {dataset.name} is no table of features, texts or molecules"
+    unnamed = f"data.person is {spec.person!r}, but {dataset.name} is neither a table nor a folder of images"
     require(not spec.person or dataset.persons is not None, f"{unnamed}; leave it out")
     timeless = f"data.timeline is {spec.timeline!r}, but {dataset.name} is no table of features; leave it out"
     require(not spec.holds_latest or dataset.row_units is not None, timeless)
@@ -177,6 +195,12 @@ def _by_place(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
     return replace(dataset, train_indices=train, test_indices=test, stated=len(source.train_indices), split=split)
 
 
+def _built_in(spec: DataSpec) -> Dataset:
+    dataset = SOURCES[spec.source](spec)
+    read = _OF_RUNNING_TEXT if spec.source in ("shakespeare", "bookings") else ()
+    return with_notes(dataset, *setting_notes(spec, dataset, f"the built-in {spec.source}", read))
+
+
 def _digits(spec: DataSpec) -> Dataset:
     """8 x 8 images of digits, with values from 0 to 16: see DIGITS-LICENSE."""
     members = read_npz(Path(__file__).with_name("digits.npz"))
@@ -208,7 +232,7 @@ def _fashion_mnist(spec: DataSpec) -> Dataset:
     if not _FASHION_MNIST.is_dir():
         raise MissingPackage("data.source fashion-mnist", "apt-get install dataset-fashion-mnist")
     names = "T-shirt,Trouser,Pullover,Dress,Coat,Sandal,Shirt,Sneaker,Bag,Ankle boot"
-    return replace(_idx_folder(_FASHION_MNIST), name="fashion-mnist", classes=tuple(names.split(",")))
+    return replace(_idx_folder(_FASHION_MNIST), name="fashion-mnist", classes=tuple(names.split(",")), notes=())
 
 
 def _shakespeare(spec: DataSpec) -> Dataset:
@@ -264,15 +288,27 @@ def _load_path(spec: DataSpec, seed: int) -> Dataset:
         from p2pfl.data.tables.ratings import find_ratings, read_ratings  # noqa: PLC0415 - polars takes 30 MB
 
         if (file := find_ratings(path, spec)) is not None:
-            return _ratings(path.stem, read_ratings(file, spec, seed))
+            ratings = _ratings(path.stem, read_ratings(file, spec, seed))
+            return with_notes(ratings, *file_notes(path, [file], f"only {file.name} is read"))
     if spec.negatives and spec.task != "links":
         raise ConfigError(f"data.negatives is set, but {path} has no columns user and item; leave it out")
     if path.is_dir() and is_saved(path):
-        found = arrays_of(load_saved(path), spec)
-        return of_arrays(path, found.members, spec, found.classes)
+        return of_datasets(path, load_saved(path), spec, folder=path)
     kinds = "neither a table, such as a CSV file, nor a folder of `datasets`"
     require(not spec.text or is_table(path), f"data.text is {spec.text!r}, but {path} is {kinds}; leave it out")
-    return _read(_inner(path) if path.is_dir() else path, spec)
+    inner = _inner(path) if path.is_dir() else path
+    return with_notes(_read(inner, spec), *file_notes(path, [inner], f"only {inner.relative_to(path)} is read"))
+
+
+def is_image_folder(spec: DataSpec) -> bool:
+    """Whether the source is read as a folder of images."""
+    from p2pfl.data.tables.ratings import find_ratings  # noqa: PLC0415 - polars takes 30 MB
+
+    path = Path(spec.source).expanduser()
+    if spec.source in SOURCES or not path.is_dir() or is_saved(path) or find_ratings(path, spec) is not None:
+        return False
+    inner = _inner(path)
+    return next(fits for fits, _ in _READERS if fits(inner)) is Path.is_dir
 
 
 def _read(path: Path, spec: DataSpec) -> Dataset:
@@ -294,7 +330,25 @@ def _table(path: Path, spec: DataSpec) -> Dataset:
 def _npz(path: Path, spec: DataSpec) -> Dataset:
     members = read_npz(path)
     dataset = graph_or_arrays(path, with_usual_names(path, members), spec)
-    return replace(dataset, notes=(*dataset.notes, *unused_notes(members, spec)))
+    settings = setting_notes(spec, dataset, "this .npz file, whose arrays have roles by their names", ("drop",))
+    return with_notes(dataset, *unused_notes(members, spec), *settings)
+
+
+def _published(name: str, read: _Reader) -> _Reader:
+    """The reader of a format that leaves nothing to choose. It names the settings that have no effect."""
+
+    def noting(path: Path, spec: DataSpec) -> Dataset:
+        dataset = read(path, spec)
+        return with_notes(dataset, *setting_notes(spec, dataset, f"these files of {name}"))
+
+    return noting
+
+
+def _planetoid(folder: Path, spec: DataSpec) -> Dataset:
+    if not spec.former_reading:
+        require_one_graph(folder)
+    notes = file_notes(folder, planetoid_files(folder).values(), "only the eight files of one graph are read")
+    return with_notes(graph_or_arrays(folder, read_planetoid(folder), spec), *notes)
 
 
 def _inner(folder: Path) -> Path:
@@ -312,7 +366,9 @@ def _inner(folder: Path) -> Path:
 
 def _tu(path: Path, spec: DataSpec) -> Dataset:
     graphs, labels = read_tu(path, regression=spec.task == "regression")
-    return replace(labelled(path, torch.arange(len(graphs)), labels, len(graphs), spec), store=graphs)
+    dataset = replace(labelled(path, torch.arange(len(graphs)), labels, len(graphs), spec), store=graphs)
+    dataset = replace(dataset, conversions=Conversions())  # its labels are codes, which PyG too numbers from 0
+    return with_notes(dataset, *tu_notes(path, regression=spec.task == "regression"))
 
 
 def _ratings(name: str, found: Ratings) -> Dataset:
@@ -331,35 +387,20 @@ def _idx_folder(folder: Path) -> Dataset:
     y, classes = idx_classes(folder, np.concatenate([train_labels, test_labels]))
     rows, size = torch.arange(len(x)), len(train)
     pixels = torch.from_numpy(x).unsqueeze(1).float().div_(255)
-    return Dataset(folder.name, pixels, torch.from_numpy(y), classes, rows[:size], rows[size:])
+    notes = file_notes(folder, idx_files(folder), "only the four idx files are read")
+    return Dataset(folder.name, pixels, torch.from_numpy(y), classes, rows[:size], rows[size:], notes=notes)
 
 
-def _image_folder(folder: Path, spec: DataSpec) -> Dataset:
-    """A data set from sub-folders of images by class, or from `train` and `test` (or `val`) with such sub-folders."""
-    of_train, of_test = find_parts(folder, spec.labels)
-    train = read_image_folder(of_train, spec.image_size, colour=spec.colour)
-    parts = [train]
-    if of_test is not None:
-        parts.append(read_image_folder(of_test, spec.image_size, colour=spec.colour, classes=train.classes))
-    highest = np.concatenate([part.highest for part in parts])
-    pixels = even_depth(np.concatenate([part.pixels for part in parts]), highest)
-    x = torch.from_numpy(pixels).float().div_(255)
-    y = torch.from_numpy(np.concatenate([part.labels for part in parts]))
-    rows, size = torch.arange(len(x)), len(train.pixels)
-    notes = (*level_notes(of_train), *class_notes(train._replace(highest=highest), of_train))
-    return Dataset(folder.name, x, y, train.classes, rows[:size], rows[size:], notes=notes)
-
-
-_READERS: Sequence[tuple[Callable[[Path], bool], Callable[[Path, DataSpec], Dataset]]] = (
+_READERS: Sequence[tuple[Callable[[Path], bool], _Reader]] = (
     (lambda path: not path.is_dir() and is_table(path), _table),
-    (is_planetoid, lambda path, spec: graph_or_arrays(path, read_planetoid(path), spec)),
-    (is_triples, read_triples),
-    (is_tu, _tu),
-    (is_idx, lambda path, spec: _idx_folder(path)),
-    (is_cifar, read_cifar),
-    (is_leaf, read_leaf),
+    (is_planetoid, _published("Planetoid", _planetoid)),
+    (is_triples, _published("triples", read_triples)),
+    (is_tu, _published("TUDataset", _tu)),
+    (is_idx, _published("MNIST's format", lambda path, spec: _idx_folder(path))),
+    (is_cifar, _published("CIFAR", read_cifar)),
+    (is_leaf, _published("LEAF", read_leaf)),
     (lambda path: not path.is_dir() and path.suffix.lower() == ".npz", _npz),
-    (Path.is_dir, _image_folder),
+    (Path.is_dir, image_dataset),
 )
 """For each format of a file or a folder, its test and its reader. The first that fits reads."""
 

@@ -9,11 +9,14 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.arrays.images import as_pixels, even_depth, highest_value
+from p2pfl.data.arrays.former_images import former_pixels
+from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
+from p2pfl.data.names import listed
 from p2pfl.data.specs import DataSpec
+from p2pfl.data.unused import IMAGE_SETTINGS, file_notes, not_used
 from p2pfl.errors import ConfigError, needs_package
 
-__all__ = ["Arrays", "arrays_of", "is_saved", "load_saved"]
+__all__ = ["Arrays", "arrays_of", "is_saved", "load_saved", "saved_notes", "saved_settings"]
 
 _TESTS = ("test", "validation", "val")  # splits for testing; the first that exists is used
 
@@ -23,6 +26,8 @@ class Arrays(NamedTuple):
 
     members: dict[str, npt.NDArray[Any]]  # x, y; with a split for testing x_test, y_test; with data.group groups
     classes: tuple[str, ...]  # names of the classes, if the data set has some
+    notes: tuple[str, ...] = ()  # on images
+    has_deep_images: bool = False
 
 
 def is_saved(folder: Path) -> bool:
@@ -47,30 +52,94 @@ def arrays_of(found: Any, spec: DataSpec) -> Arrays:
     as it is (images scaled to `data.image_size`), or several columns of numbers side by side. With `data.text`, x holds
     the texts of that column. Raises ConfigError for columns that do not fit.
     """
-    splits: Mapping[str, Any] = found if isinstance(found, Mapping) else {"train": found}
-    if "train" not in splits:
-        raise ConfigError(f"data.source has the splits {', '.join(splits)}; it needs one named train")
-    train = splits["train"]
+    train, *tests = _used_splits(found).values()
     members = {"groups": _column(train, spec.group, "data.group")} if spec.group else {}
-    test = next((splits[name] for name in _TESTS if name in splits), None)
+    test = next(iter(tests), None)
     if spec.task == "language":
         members["x"] = _texts(train, spec)
         return Arrays(members if test is None else members | {"x_test": _texts(test, spec)}, ())
-    members["x"], members["y"] = _examples(train, spec)
+    images: list[Pixels] = []
+    members["x"], members["y"] = _examples(train, spec, train.column_names, images)
     if test is not None:
-        members["x_test"], members["y_test"] = _examples(test, spec)
-    return Arrays(members, tuple(getattr(train.features[spec.label], "names", ())))
+        order = test.column_names if spec.former_reading else train.column_names
+        members["x_test"], members["y_test"] = _examples(test, spec, order, images)
+    classes = _class_names(train, spec)
+    if test is not None and not spec.former_reading:
+        members["y_test"] = _numbered_as(classes, _class_names(test, spec), members["y_test"])
+    notes = tuple(note for part in images for note in part.notes)
+    return Arrays(members, classes, notes, any(part.is_deep for part in images))
 
 
-def _examples(split: Any, spec: DataSpec) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
+def _class_names(split: Any, spec: DataSpec) -> tuple[str, ...]:
+    return tuple(getattr(split.features[spec.label], "names", ()))
+
+
+def _numbered_as(classes: tuple[str, ...], own: tuple[str, ...], y: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """The labels of a test split with classes of its `own`, under the numbers of the training's `classes`."""
+    if not classes or not own or own == classes:
+        return y
+    numbers = {name: number for number, name in enumerate(classes)}
+    if others := [name for name in own if name not in numbers]:
+        mend = "encode the labels of all rows before you split them"
+        raise ConfigError(f"data.source has the classes {listed(others)} only in its test split; {mend}")
+    return np.where(y < 0, y, np.array([numbers[name] for name in own])[y])
+
+
+def saved_notes(found: Any, spec: DataSpec, folder: Path | None = None) -> tuple[str, ...]:
+    """Notes on the splits and columns that `arrays_of` leaves out, and on other files in their folder."""
+    splits = _used_splits(found)
+    read = [spec.group, *spec.label_columns, *([spec.text] if spec.text else splits["train"].column_names)]
+    columns = {name for split in splits.values() for name in split.column_names}
+    notes = not_used("column", columns.difference(read, spec.drop), "data.drop hides this note")
+    if absent := [name for name in spec.drop if name not in columns]:
+        notes += (f"data.drop has {listed(absent)}, but data.source has no such column",)
+    if isinstance(found, Mapping):
+        notes += not_used("split", found.keys() - splits.keys(), f"the course reads {' and '.join(splits)}")
+    if folder is not None:
+        notes += file_notes(folder, _own_files(found, folder), "save_to_disk has not written them")
+    return notes
+
+
+def saved_settings(found: Any, spec: DataSpec) -> list[str]:
+    """The settings that `arrays_of` uses for these data."""
+    settings = ["group", "drop", "text"]
+    if spec.label_columns:
+        settings.append("label")
+    if spec.text:
+        settings.append("window")
+    elif any(type(kind).__name__ == "Image" for kind in _used_splits(found)["train"].features.values()):
+        settings += IMAGE_SETTINGS
+    return settings
+
+
+def _own_files(found: Any, folder: Path) -> list[Path]:
+    if isinstance(found, Mapping):
+        return [folder / name for name in ("dataset_dict.json", *found)]
+    return [folder / "state.json", folder / "dataset_info.json", *folder.glob("*.arrow")]
+
+
+def _used_splits(found: Any) -> dict[str, Any]:
+    """The split for training and, if there is one, that for testing."""
+    splits: Mapping[str, Any] = found if isinstance(found, Mapping) else {"train": found}
+    if "train" not in splits:
+        raise ConfigError(f"data.source has the splits {', '.join(splits)}; it needs one named train")
+    tests = [name for name in _TESTS if name in splits]
+    return {name: splits[name] for name in ("train", *tests[:1])}
+
+
+def _examples(
+    split: Any, spec: DataSpec, names: Iterable[str], images: list[Pixels]
+) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
+    """The inputs and the labels of a split. If the inputs are images, they are also added to `images`."""
     y = _column(split, spec.label, "data.label")
     if spec.text:
         return _texts(split, spec), y
-    left = [name for name in split.column_names if name not in (spec.label, spec.group, *spec.drop)]
+    left = [name for name in names if name not in (spec.label, spec.group, *spec.drop)]
     if not left:
         raise ConfigError("data.source has no column besides the label, the group and those in data.drop; keep one")
-    if len(left) == 1 and type(split.features[left[0]]).__name__ == "Image":
-        return _pixels(split[left[0]], spec), y
+    if len(left) == 1 and type(split.features.get(left[0])).__name__ == "Image":
+        images.append(_pixels(split[left[0]], len(y), spec, "the test split" if images else "the split train"))
+        return images[-1].x, y
     columns = [_numbers(split, name) for name in left]
     if len(left) == 1 and columns[0].ndim > 1:
         return columns[0], y
@@ -81,16 +150,13 @@ def _examples(split: Any, spec: DataSpec) -> tuple[npt.NDArray[Any], npt.NDArray
     return np.stack(columns, 1).astype(np.float32), y
 
 
-def _pixels(images: Iterable[Any], spec: DataSpec) -> npt.NDArray[np.uint8]:
+def _pixels(images: Iterable[Any], count: int, spec: DataSpec, name: str) -> Pixels:
     from PIL.Image import DecompressionBombError  # noqa: PLC0415 - optional: only images need it
 
     try:
-        found = [(as_pixels(image, spec.image_size, colour=spec.colour), highest_value(image)) for image in images]
-    except ValueError as error:
-        raise ConfigError(f"data.source has an image that cannot be read ({error}); save it with 8 bits") from error
-    except (OSError, DecompressionBombError) as error:
+        return former_pixels(images, spec) if spec.former_reading else ImageReader(name, spec).images(images, count)
+    except (OSError, ValueError, DecompressionBombError) as error:
         raise ConfigError(f"data.source has an image that cannot be read ({error}); remove or replace it") from error
-    return even_depth(np.stack([pixels for pixels, _ in found]), np.array([highest for _, highest in found]))
 
 
 def _texts(split: Any, spec: DataSpec) -> npt.NDArray[Any]:

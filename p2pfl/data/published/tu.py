@@ -63,7 +63,7 @@ def tu_notes(folder: Path, *, regression: bool) -> tuple[str, ...]:
     stem = str(mark).removesuffix(_MARK)
     labels = _label_file(stem, regression=regression)
     used = [mark, Path(f"{stem}_A.txt"), labels, _feature_file(f"{stem}_node"), _feature_file(f"{stem}_edge")]
-    advice = "to train on the attributes of nodes or edges, remove the file of their labels"
+    advice = "nodes and edges use their attributes only without a file of labels, and graphs in a regression"
     notes = file_notes(folder, used, advice)
     if _has_labels(labels) and _numbers(labels, np.int64).shape[1] > 1:
         notes += (f"only the first column of {labels.name} is used",)

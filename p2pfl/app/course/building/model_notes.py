@@ -20,6 +20,7 @@ from p2pfl.learn.training.backends import gains_together
 from p2pfl.learn.training.flops import sketched_flops
 from p2pfl.learn.training.private import private_notes
 from p2pfl.rounds.gossip.settings import GossipSettings
+from p2pfl.text import joined
 
 __all__ = ["example_notes", "hash_entries", "scaling_entries", "training_notes"]
 
@@ -35,6 +36,9 @@ def example_notes(setup: Setup, record: DataRecord) -> list[str]:
     hidden = config.data.standardise is not False and hides_statistics(config) and not dataset.pooled_rows
     why_not = "as the course hides what others could learn, hosts share no means of features" if hidden else ""
     read = reading_notes(dataset.columns, dataset.notes, standardised=scaled, why_not=why_not)
+    read += _notes_of_other_sites(setup)
+    if setup.public is not None and isinstance(config.data.public, str):
+        read += [f"data.public: {note}" for note in setup.public.shard.dataset.notes]
     read += record.lines()
     scales = " and ".join(what for what, by in (("features", dataset.scaling), ("labels", dataset.label_scale)) if by)
     if scales:
@@ -57,6 +61,18 @@ def example_notes(setup: Setup, record: DataRecord) -> list[str]:
     read += packing_notes(setup.model.module, dataset)
     read += private_notes(setup.model, dataset.train) if config.privacy.per_example else []
     return [*summary(dataset.columns), *read, *crossing_notes(dataset, config.partition), *_output_notes(setup)]
+
+
+def _notes_of_other_sites(setup: Setup) -> list[str]:
+    """In a simulation in which seats have their own data: the notes of their readers that `setup.dataset` lacks."""
+    if setup.config.partition.scheme != "own" and setup.variants is None:
+        return []
+    seats: dict[str, list[str]] = {}
+    for seat, shard in setup.shards.items():
+        for note in shard.dataset.notes:
+            if note not in setup.dataset.notes:
+                seats.setdefault(note, []).append(str(seat))
+    return [f"how the data of seat {joined(some)} were read: {note}" for note, some in seats.items()]
 
 
 def _output_notes(setup: Setup) -> list[str]:

@@ -65,7 +65,7 @@ _GROUPS = {
     },
     "prepare and test a course": {
         "sample FILE.csv": "write a table of made-up patients, to try things with",
-        "data show COURSE.toml": "how the data are partitioned among the clients",
+        "data show COURSE.toml": "one example as the model gets it, and each client's share",
         "topology show FILE": "table, spectral gap and drawing of a topology",
         "topology list": "all built-in topologies and topology families",
         "check COURSE.toml | MODULE": "check the settings of a course, and draw its message flow",

@@ -1,42 +1,68 @@
-"""The commands `p2pfl data`, which shows how data are partitioned, and `p2pfl check`, which checks a course."""
+"""The commands `p2pfl data`, which shows how data are read and divided, and `p2pfl check`, which checks a course."""
 
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass, replace
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import attack_notes, data_notes, privacy_notes
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import is_course_file, load_config, to_mapping
+from p2pfl.app.course.config import Config, from_mapping, is_course_file, load_config, to_mapping
+from p2pfl.app.course.options import names_course, parse_options
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.terms import Terms
-from p2pfl.app.terminal.console import table, writing
-from p2pfl.app.terminal.options import Positional
-from p2pfl.app.terminal.parser import parse
+from p2pfl.app.terminal.console import plain_console, table, writing
+from p2pfl.app.terminal.help import HelpPage
+from p2pfl.app.terminal.options import Flat, Positional
+from p2pfl.app.terminal.parser import parse, wants_help
 from p2pfl.app.terminal.shared_options import CodeOptions
 from p2pfl.compute.inline import Inline
+from p2pfl.data.described import reading_notes
+from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import one_line
 
+if TYPE_CHECKING:
+    from p2pfl.data.dataset import Dataset, Shard
+    from p2pfl.learn.tasks.task import Task
+
 __all__ = ["check_command", "data_command"]
+
+_SHOW = "p2pfl data show"
+_OF_DATA = ("--data", "--label", "--time")  # the beginnings of the options for [data]
+_HELP = HelpPage(
+    "data.source data.label data.task data.text data.tokenizer data.window data.image-size partition.scheme topology.n "
+    "to code",
+    usage=f"{_SHOW} [COURSE.toml]",
+)
 
 
 @dataclass(frozen=True, slots=True)
 class DataOptions(CodeOptions):
-    """Show how a course reads and partitions its data: columns, and the size, classes and skew of each shard."""
+    """Show how a course reads its data: the columns, the reader's notes, one example as the model gets it, and the
+    size, classes and skew of each shard.
 
-    action: Positional[Literal["show"]]
-    """Show the shards of a course."""
-    course: Positional[Path]
-    """A course file."""
+    Without a course, as in `p2pfl data show --data images`, it takes only the settings of [data]. It then scales the
+    example as for a built-in model, and shows no shards.
+    """
+
+    config: Flat[Config[Any]]
     to: Path | None = None
     """Draw the partition into this .svg file."""
+
+
+@dataclass(frozen=True, slots=True)
+class _DataAlone:
+    """The options of `p2pfl data show` without a course."""
+
+    data: DataSpec = field(default_factory=DataSpec)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,22 +77,56 @@ class CheckOptions(CodeOptions):
 
 def data_command(arguments: list[str]) -> int:
     """Run `p2pfl data`. Returns the exit code; raises UserError."""
-    options = parse(DataOptions, arguments, "p2pfl data")
+    console = plain_console()
+    rest = _after_show(arguments)
+    if not names_course(rest) and not wants_help(rest):
+        _show_alone(console, rest)
+        return 0
+    options: DataOptions = parse_options(DataOptions, rest, _SHOW, _HELP)
     if options.to is not None and options.to.suffix != ".svg":
         raise ConfigError(f"--to is {options.to}; name a file that ends in .svg")
-    config = load_config(options.course, code=options.code)
-    refuse_code_from_elsewhere(options.course, config, options.code)
-    setup = prepare(config)
-    console = Console(highlight=False, soft_wrap=True)
-    for note in code_notes(config):
-        console.print(f"note: {one_line(note)}", markup=False)
+    setup = prepare(options.config)
+    _show_notes(console, code_notes(options.config))
     return setup.kind.own(show_data)(console, setup, options.to)
+
+
+def _after_show(arguments: list[str]) -> list[str]:
+    """The arguments without the word `show`, and with --to after the course. Raises ConfigError."""
+    rest = list(arguments)
+    require("show" in rest or wants_help(rest), f"the action is missing; write {_SHOW} COURSE.toml")
+    if "show" in rest:
+        rest.remove("show")
+    if rest[:1] == ["--to"] and len(rest) > 2:
+        return [*rest[2:], *rest[:2]]
+    return rest
+
+
+def _show_alone(console: Console, arguments: list[str]) -> None:
+    """Show data that only options name, as a course with one client and a built-in model reads them."""
+    from p2pfl.app.course.building.seat_data import read_seats  # noqa: PLC0415 - loads torch
+    from p2pfl.learn.tasks.task import Task  # noqa: PLC0415 - the same
+
+    missing = f"the course file is missing; name one, as in {_SHOW} digits, or only data: {_SHOW} --data FILE"
+    require(any(each.startswith("--data") for each in arguments), missing)
+    others = [each for each in arguments if each.startswith("--") and not each.startswith(_OF_DATA)]
+    require(not others, f"{', '.join(others)} can only be given with a course; name one, as in {_SHOW} digits")
+    spec = parse(_DataAlone, arguments, _SHOW).data
+    require(not spec.files, "data.files needs a course; name its file, or give one of the files as --data")
+    model = "gcn" if spec.task == "links" else "mlp"
+    config = replace(from_mapping({"course": {"name": "fedavg"}, "model": {"name": model}}), data=spec)
+    found = read_seats(config, [1], None, None)
+    dataset = found.dataset
+    _show_columns(console, dataset)
+    notes = reading_notes(dataset.columns, dataset.notes, standardised=spec.standardise is not False)
+    _show_notes(console, [*notes, *dataset.record.lines()])
+    console.print(one_line(repr(dataset)), markup=False)
+    _show_example(console, found.shards[1], Task(), spec)
 
 
 def show_data(console: Console, setup: Setup, to: Path | None) -> int:
     """Show the examples of a course that trains. `to`: the file for a picture. Returns the exit code."""
-    _show_columns(console, setup)
     if setup.parts:
+        _show_reading(console, setup)
         require(
             to is None,
             "--to draws how rows are partitioned, but the parties of this course hold columns; leave --to out",
@@ -77,9 +137,9 @@ def show_data(console: Console, setup: Setup, to: Path | None) -> int:
         return 0
     parts = _by_dataset(setup)
     require(to is None or len(parts) == 1, "--to draws one data set, but [nodes] has others; leave --to out")
-    for place, part in enumerate(parts):
-        if place:
-            _show_columns(console, part)
+    for part in parts:
+        _show_reading(console, part)
+        _show_example_of(console, part)
         _show_shards(console, part, to)
     return 0
 
@@ -114,17 +174,46 @@ def _show_shards(console: Console, setup: Setup, picture: Path | None) -> None:
         console.print(f"drawn in {picture}", markup=False)
 
 
-def _show_columns(console: Console, setup: Setup) -> None:
+def _show_reading(console: Console, setup: Setup) -> None:
+    _show_columns(console, setup.dataset)
+    notes = data_notes(setup)
+    _show_notes(console, notes[1:] if setup.dataset.columns else notes)  # the first note repeats the columns
+
+
+def _show_columns(console: Console, dataset: Dataset) -> None:
     """Every column of a table, and what was read from it."""
-    dataset = setup.dataset
     rows = [
         [read.name, "date" if read.date else read.kind, read.describe(), str(read.missing or "")]
         for read in dataset.columns
     ]
     if rows:
         console.print(table(f"columns of {dataset.name}", ["column", "read as", "values", "missing cells"], rows))
-    for note in data_notes(setup)[bool(rows) :]:  # the first note repeats the table above
+
+
+def _show_notes(console: Console, notes: Iterable[str]) -> None:
+    for note in notes:
         console.print(f"note: {one_line(note)}", markup=False)
+
+
+def _show_example_of(console: Console, setup: Setup) -> None:
+    """Show an example that the first client trains on."""
+    for place, seat in enumerate(setup.shards):
+        shard, _ = setup.divided(seat)
+        if shard and not setup.has_external_model:
+            own = setup.at(seat)
+            spec = own.config.data
+            source = spec.files[place] if spec.files else spec.source
+            spec = replace(spec, source=source.replace("{seat}", str(seat)))
+            _show_example(console, shard, own.model.task, spec)
+            return
+
+
+def _show_example(console: Console, shard: Shard, task: Task, spec: DataSpec) -> None:
+    from p2pfl.app.terminal.example import example_lines  # noqa: PLC0415 - loads torch
+
+    console.print("one example, as the model gets it:")
+    for line in example_lines(shard, task, spec):
+        console.print(f"  {one_line(line)}", markup=False, emoji=False)
 
 
 def _more(setup: Setup) -> dict[str, list[str]]:

@@ -16,7 +16,7 @@ from p2pfl.app.terminal.parser import last_value, parse, values_of, wants_help
 from p2pfl.app.terminal.shared_options import CodeOptions
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["CourseOptions", "parse_course", "parse_options", "unnamed_data_notes"]
+__all__ = ["CourseOptions", "names_course", "parse_course", "parse_options", "unnamed_data_notes"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +52,11 @@ def unnamed_data_notes(config: Config[Any], arguments: list[str]) -> list[str]:
     assert at is not None, "parse_options has found it"
     is_typed = any(each.startswith("--data") for each in arguments)
     return [] if is_typed or "data" in written_tables(Path(arguments[at])) else default_data_notes(config)
+
+
+def names_course(arguments: list[str]) -> bool:
+    """Whether a course file is among the arguments."""
+    return _place_of_course(arguments) is not None
 
 
 def _place_of_course(arguments: list[str]) -> int | None:

@@ -39,13 +39,13 @@ class Question:
         texts = tuple(as_text(each, where) for each in as_list(choices, where))
         require(2 <= len(texts) <= len(ascii_uppercase), f"{where} has {len(texts)} choices; give 2 to 26")
         said = _key(as_text(answer, where))
-        if said in (own := [_key(str(label)) for label in labels[: len(texts)]]):
-            return cls(texts, {"letter": own.index(said), "index": own.index(said)}, where)
         spellings = {
             "letter": [*ascii_uppercase[: len(texts)].lower()],
             "index": [str(place) for place in range(len(texts))],
             "text": [_key(text) for text in texts],
         }
+        if said in (own := [_key(str(label)) for label in labels[: len(texts)]]):
+            spellings["letter"] = spellings["index"] = own
         meanings = {reading: keys.index(said) for reading, keys in spellings.items() if said in keys}
         if str(answer) in texts:  # choices may differ only in capitals
             meanings["text"] = texts.index(str(answer))

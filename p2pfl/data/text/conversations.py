@@ -79,7 +79,7 @@ class Columns:
         questions = []
         for number, record in enumerate(records, 1):
             fields = self._fields(record)
-            if self._choices in fields and self._answer in fields:
+            if self._answer in fields and not is_empty(parsed(fields.get(self._choices))):
                 where = f"{self._source}, example {number}"
                 questions.append(Question.of(fields[self._choices], fields[self._answer], where))
         self._readings = common_readings(questions)
@@ -129,7 +129,7 @@ class Columns:
             if _are_messages(parsed(answer)):
                 answer = parsed(answer)
         messages = _turns("user", prompt, where)
-        if self._choices and (choices := fields.pop(self._choices, "[]")) != "[]":
+        if self._choices and not is_empty(choices := parsed(fields.pop(self._choices, None))):
             question = Question.of(choices, answer, where)
             messages[-1]["content"] += question.lines
             answer = question.letter(self._readings, self._answer)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import orjson
 
-from p2pfl.data.text.values import as_list, as_text, is_empty, parsed
+from p2pfl.data.text.values import as_text, is_empty, parsed
 from p2pfl.errors import require
 
 __all__ = ["REASONING", "ROLES", "Message", "message_of", "tools_of"]
@@ -17,6 +18,8 @@ Message = dict[str, Any]
 
 REASONING = ("reasoning_content", "reasoning", "thinking")
 ROLES = ("system", "developer", "user", "assistant", "tool")
+_OFF = ("0", "0.0", "false")
+_ON = ("1", "1.0", "true", "none")
 _OTHER_NAMES = {
     "human": "user",
     **dict.fromkeys(("gpt", "chatgpt", "bot", "model", "ai", "function_call"), "assistant"),
@@ -35,6 +38,8 @@ def message_of(given: Any, where: str) -> Message:
         role = _OTHER_NAMES.get(key, key)
     content = _take(fields, "content", "value", "text")
     fields = {name: value for name, value in fields.items() if not is_empty(value)}
+    if role == "assistant" and isinstance(content, list):
+        content = _move_parts(content, fields)
     calls = parsed(_take(fields, "tool_calls", "function_call"))
     if key == "function_call" and calls is None:
         calls = parsed(content)
@@ -46,10 +51,9 @@ def message_of(given: Any, where: str) -> Message:
         message["tool_calls"] = [_call(call, where) for call in _one_or_more(calls)]
     if (reasoning := _take(fields, *REASONING)) is not None:
         message["reasoning_content"] = as_text(reasoning, where)
-    weight = str(fields.pop("weight", 1)).lower()
-    is_off = weight in ("0", "0.0", "false")
-    require(is_off or weight in ("1", "1.0", "true"), f"{where} has a weight that is neither 0 nor 1; give one of them")
-    if is_off:
+    weight = str(_take(fields, "weight", "loss_weight")).lower()
+    require(weight in (*_OFF, *_ON), f"{where} has a weight that is neither 0 nor 1; give one of them")
+    if weight in _OFF and role == "assistant":
         message["weight"] = 0
     return fields | message
 
@@ -75,19 +79,42 @@ def _one_or_more(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
+def _move_parts(parts: list[Any], fields: dict[str, Any]) -> list[Any]:
+    """Move the parts of an answer that are reasoning or tool calls into `fields`. Returns the other parts."""
+    others = []
+    for part in parts:
+        kind = part.get("type") if isinstance(part, Mapping) else "text"
+        if kind in REASONING and isinstance(thought := part.get(kind, _text_of(part)), str):
+            fields["reasoning_content"] = f"{fields.get('reasoning_content', '')}{thought}"
+        elif kind == "tool_call":
+            fields["tool_calls"] = [*_one_or_more(fields.get("tool_calls", [])), parsed(_text_of(part))]
+        else:
+            others.append(part)
+    return others
+
+
 def _content(content: Any, role: str, where: str) -> str:
-    content = "" if content is None else content
-    if role == "tool" and isinstance(content, Mapping | list) and not _are_text_parts(content):
-        return orjson.dumps(content).decode()
-    if not isinstance(content, list):
-        return as_text(content, where)
-    require(_are_text_parts(content), f"{where} has a message whose content has more than text; remove those parts")
-    return "".join(part if isinstance(part, str) else part["text"] for part in as_list(content, where))
+    if content is None:
+        return ""
+    if isinstance(content, list) and all(map(_is_text, content)):
+        return "".join(map(_text_of, content))
+    if role == "tool" and isinstance(content, Mapping | list):
+        return orjson.dumps(content, default=str).decode()
+    require(
+        not isinstance(content, list), f"{where} has a message whose content has more than text; remove those parts"
+    )
+    return as_text(content, where)
 
 
-def _are_text_parts(content: Any) -> bool:
-    texts = (part.get("text") if isinstance(part, Mapping) else part for part in content)
-    return isinstance(content, list) and all(isinstance(text, str) for text in texts)
+def _text_of(part: Any) -> Any:
+    return part.get("text", part.get("value")) if isinstance(part, Mapping) else part
+
+
+def _is_text(part: Any) -> bool:
+    if not isinstance(part, Mapping):
+        return isinstance(part, str)
+    kind = part.get("type", "text" if part.keys() == {"text"} else "")
+    return kind in ("text", "input_text", "output_text") and isinstance(_text_of(part), str)
 
 
 def _call(call: Any, where: str) -> dict[str, Any]:
@@ -102,5 +129,8 @@ def _call(call: Any, where: str) -> dict[str, Any]:
     require(isinstance(function, Mapping) and isinstance(function.get("name"), str), sentence)
     function = dict(function)
     arguments = _take(function, "arguments", "parameters", "args")
+    if isinstance(arguments, str) and arguments.startswith('"{'):  # some are quoted twice in the file itself
+        with suppress(orjson.JSONDecodeError):
+            arguments = orjson.loads(arguments)
     function["arguments"] = {} if is_empty(arguments) else parsed(arguments)
     return {"type": "function", **outer, "function": function}

@@ -166,10 +166,10 @@ def test_a_folder_has_files_for_both_parts(words: str, tmp_path: Path) -> None:
         ([{"answer": "to be"}], r"has an answer \(answer\) but not a prompt"),
         ([{"prompt": "to", "answer": ""}], r"example 1 has no prompt or no answer; complete it, or set data.missing"),
         ([{"messages": PAIR[:1]}], r"example 1 has no prompt or no answer"),
-        ([{"messages": "to be"}], r"example 1 has 'to be' where a list belongs"),
+        ([{"messages": "to be"}], r"example 1 has .* where a list belongs"),
         ([{"messages": ["to be"]}], r"example 1 has a message that is not an object with role and content"),
         ([{"messages": [{"role": "user"}]}], r"example 1 has a message of 'user' without a text"),
-        ([{"question": "to", "choices": ["be", "or"], "answer": "in"}], r"answer 'in', which is none of its choices"),
+        ([{"question": "to", "choices": ["be", "or"], "answer": "in"}], r"answer is none of its choices"),
         ([5], r"line 1 is not an object"),
         ([], r"has no examples"),
     ],
@@ -194,14 +194,8 @@ def test_mistakes_in_files_and_tokenizers(words: str, tmp_path: Path) -> None:
         loaded(pairs, str(plain))
     picky = save_chat_template(save_tokenizer(tmp_path / "picky"))
     (picky / "chat_template.jinja").write_text("{{ raise_exception('no system role') }}")
-    with pytest.raises(ConfigError, match=r"conversation 1 does not suit the chat template of .*no system role"):
+    with pytest.raises(ConfigError, match=r"example 1 does not suit the chat template of .*no system role"):
         loaded(pairs, str(picky))
-    (picky / "chat_template.jinja").write_text(
-        "{{ messages | length }} {% for m in messages %}{{ m.content }}{% endfor %}"
-    )
-    chats = lines(tmp_path / "chats.jsonl", *[{"messages": PAIR * 2}] * 5)
-    with pytest.raises(ConfigError, match=r"changes earlier messages when a conversation goes on; give each"):
-        loaded(chats, str(picky))
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from difflib import get_close_matches
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -334,14 +335,10 @@ def _npz(path: Path, spec: DataSpec) -> Dataset:
     return with_notes(dataset, *unused_notes(members, spec), *settings)
 
 
-def _published(name: str, read: _Reader) -> _Reader:
-    """The reader of a format that leaves nothing to choose. It names the settings that have no effect."""
-
-    def noting(path: Path, spec: DataSpec) -> Dataset:
-        dataset = read(path, spec)
-        return with_notes(dataset, *setting_notes(spec, dataset, f"these files of {name}"))
-
-    return noting
+def _published(name: str, read: _Reader, path: Path, spec: DataSpec) -> Dataset:
+    """Read a format that leaves nothing to choose, and name the settings that have no effect."""
+    dataset = read(path, spec)
+    return with_notes(dataset, *setting_notes(spec, dataset, f"these files of {name}"))
 
 
 def _planetoid(folder: Path, spec: DataSpec) -> Dataset:
@@ -393,12 +390,12 @@ def _idx_folder(folder: Path) -> Dataset:
 
 _READERS: Sequence[tuple[Callable[[Path], bool], _Reader]] = (
     (lambda path: not path.is_dir() and is_table(path), _table),
-    (is_planetoid, _published("Planetoid", _planetoid)),
-    (is_triples, _published("triples", read_triples)),
-    (is_tu, _published("TUDataset", _tu)),
-    (is_idx, _published("MNIST's format", lambda path, spec: _idx_folder(path))),
-    (is_cifar, _published("CIFAR", read_cifar)),
-    (is_leaf, _published("LEAF", read_leaf)),
+    (is_planetoid, partial(_published, "Planetoid", _planetoid)),
+    (is_triples, partial(_published, "triples", read_triples)),
+    (is_tu, partial(_published, "TUDataset", _tu)),
+    (is_idx, partial(_published, "MNIST's format", lambda path, spec: _idx_folder(path))),
+    (is_cifar, partial(_published, "CIFAR", read_cifar)),
+    (is_leaf, partial(_published, "LEAF", read_leaf)),
     (lambda path: not path.is_dir() and path.suffix.lower() == ".npz", _npz),
     (Path.is_dir, image_dataset),
 )

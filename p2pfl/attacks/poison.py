@@ -10,6 +10,7 @@ from torch import Tensor
 
 from p2pfl.attacks.spec import AttackSpec
 from p2pfl.attacks.triggers import stamped
+from p2pfl.data.arrays.arrays import is_channels_last
 from p2pfl.data.arrays.from_arrays import features_of
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.files import read_npz
@@ -80,7 +81,7 @@ def _rare(spec: AttackSpec, dataset: Dataset) -> Tensor:
     require(path.suffix.lower() == ".npz" and path.is_file(), f"attack.examples: there is no .npz file {path}; {mend}")
     arrays = read_npz(path)
     require("x" in arrays, f"attack.examples: {path} has no array 'x'; {mend}")
-    x = features_of(path, arrays["x"])
+    x = features_of(path, arrays["x"], keeps_axes=is_channels_last(dataset.input_shape))
     shapes = f"attack.examples has the shape {tuple(x.shape)}; give at least 2 inputs of shape {dataset.input_shape}"
     require(len(x) > 1 and x.shape[1:] == dataset.input_shape, shapes)
     for scaling in filter(None, (dataset.scaling, dataset.standardised)):

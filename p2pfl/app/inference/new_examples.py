@@ -13,13 +13,16 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from p2pfl.app.course.building.as_given import as_in_run
 from p2pfl.app.course.building.new_rows import NewRows, numbers_of, read_rows
 from p2pfl.app.course.building.own_data import given_by, load_examples
 from p2pfl.app.inference.trained_model import TrainedModel
-from p2pfl.data.arrays.arrays import with_usual_names
+from p2pfl.data.arrays.arrays import is_channels_last, with_usual_names
 from p2pfl.data.arrays.field_rows import FieldRows
 from p2pfl.data.arrays.from_arrays import features_of
-from p2pfl.data.arrays.images import even_depth, is_image, read_image
+from p2pfl.data.arrays.image_files import class_of, is_image, sub_folders
+from p2pfl.data.arrays.image_ids import ID
+from p2pfl.data.arrays.images import read_files, unlabelled_files
 from p2pfl.data.arrays.items import NoLabelError, as_array, inputs_of_item
 from p2pfl.data.arrays.streams import Given, items_of
 from p2pfl.data.dataset import Dataset, Shard
@@ -83,8 +86,9 @@ def _read(path: Path, trained: TrainedModel) -> NewRows:
         return read_rows(path, spec, trained.inputs)
     if path.suffix.lower() == ".npz":
         return _arrays(path, trained)
-    images = sorted(filter(is_image, path.rglob("*") if path.is_dir() else [path]))
-    return _images(path, images, spec) if images and len(kind.shape) == 3 else _numbered(_loaded(str(path), trained).x)
+    if len(kind.shape) == 3 and (images := _images(path, spec)) is not None:
+        return images
+    return _numbered(_loaded(str(path), trained).x)
 
 
 def _texts(path: Path, trained: TrainedModel) -> NewRows:
@@ -118,7 +122,7 @@ def new_molecules(path: Path, trained: TrainedModel) -> tuple[Shard, NewRows]:
 def _arrays(path: Path, trained: TrainedModel) -> NewRows:
     members = with_usual_names(path, read_npz(path))
     require("x" in members, f"{path} has no array 'x'; save it with numpy.savez({path.name!r}, x=...)")
-    x = features_of(path, members["x"])
+    x = features_of(path, members["x"], keeps_axes=is_channels_last(trained.kind.shape))
     if "edges" in members:
         rows = torch.arange(len(x))
         edges = torch.from_numpy(read_edges(path, members["edges"], len(x)))
@@ -131,12 +135,19 @@ def _numbered(x: Tensor) -> NewRows:
     return NewRows(x, {"row": range(len(x))}, np.ones(len(x), np.bool_))
 
 
-def _images(path: Path, files: Sequence[Path], spec: DataSpec) -> NewRows:
-    """All images in a folder, at any depth, or a single one."""
-    pixels, highest = zip(*(read_image(file, spec.image_size, colour=spec.colour) for file in files), strict=True)
-    x = torch.from_numpy(even_depth(np.stack(pixels), np.array(highest))).float().div_(255)
-    names = [str(file.relative_to(path) if path.is_dir() else file.name) for file in files]
-    return NewRows(x, {"image": names}, np.ones(len(x), np.bool_))
+def _images(path: Path, spec: DataSpec) -> NewRows | None:
+    """All images in a folder, at any depth, or a single one; None if there are none."""
+    if path.is_dir():
+        files, notes = unlabelled_files(path, spec)
+        names = [str(file.relative_to(path)) for file in files]
+    else:
+        files, notes = [*filter(is_image, [path])], []
+        names = [path.name]
+    if not files:
+        return None
+    pixels = read_files(files, spec, str(path))
+    whole = np.ones(len(files), np.bool_)
+    return NewRows(torch.from_numpy(pixels.x), {"image": names}, whole, notes=(*notes, *pixels.notes))
 
 
 def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tuple[str, ...]]:
@@ -159,7 +170,9 @@ def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tupl
         return _as_graph(dataset, trained).with_label_scale(kind.label_scale), ()
     x = dataset.x if kind.codes or dataset.store else trained.prepared(dataset.x)
     dataset = replace(dataset, x=x, test_indices=torch.cat([dataset.train_indices, dataset.test_indices]))
-    return dataset.with_label_scale(kind.label_scale), dataset.notes if trained.config.data.smiles else ()
+    are_images = len(kind.shape) == 3 and path.is_dir()
+    has_notes = are_images or trained.config.data.smiles or trained.config.data.task == "language"
+    return dataset.with_label_scale(kind.label_scale), dataset.notes if has_notes else ()
 
 
 def stored_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tuple[str, ...]]:
@@ -178,7 +191,8 @@ def unlabelled_examples(source: str, trained: TrainedModel) -> Dataset:
     Raises ConfigError if the fields are not those of the run.
     """
     spec, kind = trained.config.data, trained.kind
-    with seeded(trained.config.seed), closing(FieldRows(source)) as read:
+    keeps_axes = is_channels_last(kind.shape) or (bool(kind.fields) and not (spec.former_reading or spec.is_live))
+    with seeded(trained.config.seed), closing(FieldRows(source, keeps_axes=keeps_axes)) as read:
         for example in _examples(given_by(source, trained.config.seed)):
             inputs = inputs_of_item(source, {key: value for key, value in example.items() if key != spec.group}, spec)
             fields = inputs if isinstance(inputs, Mapping) else {"0": inputs}
@@ -231,10 +245,12 @@ def _loaded(source: str, trained: TrainedModel) -> Dataset:
     """A data set with the classes of the model, not scaled."""
     own = replace(trained.config.data, source=source, subsample=1.0, min_group=1, standardise=False, labels=())
     own = own if own.task == "links" else replace(_anonymous(own), train_per_class=0, timeline="", test_from="")
+    own = _for_images(own, trained.kind.classes) if len(trained.kind.shape) == 3 else own
     if not (trained.kind.fields and names_function(source)):
         own = replace(own, live=False, collate="")
     own = SiteSpec.of(own, trained.inputs.own) if own.smiles else own
-    dataset, kind = load_examples(own, trained.config.seed), trained.kind
+    kind = trained.kind
+    dataset = as_in_run(load_examples(own, trained.config.seed), kind, trained.config)
     places = places_of(dataset.classes, kind.classes)
     strange = [name for name, place in zip(dataset.classes, places, strict=True) if kind.classes and place < 0]
     sentence = f"{source} has the class {strange[:1]}, but the model knows {', '.join(kind.classes[:8])}"
@@ -244,8 +260,18 @@ def _loaded(source: str, trained: TrainedModel) -> Dataset:
     return dataset if level_of(kind.fields) else propagated(dataset, own.hops)
 
 
+def _for_images(spec: DataSpec, classes: tuple[str, ...]) -> DataSpec:
+    """The settings for a new folder of images. It needs no natural ids, and its only sub-folder may be a class."""
+    folder = Path(spec.source).expanduser()
+    spec = replace(spec, group="") if ID in spec.group else spec
+    names = [*map(class_of, sub_folders(folder))] if folder.is_dir() and not spec.former_reading else []
+    return replace(spec, labels=classes) if len(names) == 1 and names[0] in classes else spec
+
+
 def _anonymous(spec: DataSpec) -> DataSpec:
     """The settings for new data, which may have the column of persons or not."""
+    if ID in spec.person:  # a pattern for images
+        return replace(spec, person="")
     if not spec.person:
         return spec
     categories = {name: values for name, values in spec.categories.items() if name != spec.person}

@@ -12,14 +12,23 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pfl.data.arrays.arrays import array_notes, channels_first, class_numbers, has_channels_last
+from p2pfl.data.arrays.arrays import (
+    CHANNELS_NOTE,
+    array_notes,
+    channels_first,
+    class_numbers,
+    conversions_of,
+    has_channels_last,
+)
 from p2pfl.data.arrays.labels import many_labels
+from p2pfl.data.conversions import Conversions
 from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.graphs.edges import read_border, read_edges, read_masks, unlabelled_nodes, without_labels
 from p2pfl.data.graphs.links import of_edges
 from p2pfl.data.limits import SizeLimit
+from p2pfl.data.names import is_number
 from p2pfl.data.specs import DataSpec, is_import_path
-from p2pfl.data.tokens import Passages, token_rows
+from p2pfl.data.tokens import Passages, cut_notes, token_rows
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
@@ -64,8 +73,12 @@ def of_arrays(
     size = len(members["x"])
     dataset = labelled(path, x, joined_labels(path, targets), size, spec, classes)
     if not codes:
-        last = ["x has its channels last"] if has_channels_last(members["x"]) else []
+        last = [CHANNELS_NOTE] if has_channels_last(members["x"]) else []
         dataset = replace(dataset, notes=(*last, *array_notes(members["x"], dataset.row_classes), *dataset.notes))
+        dataset = replace(dataset, conversions=dataset.conversions | conversions_of(members["x"]))
+    if spec.text and not codes:
+        cut = cut_notes(spec.tokenizer, [text for part in inputs for text in part], x)
+        dataset = replace(dataset, notes=(*dataset.notes, *cut))
     if "groups" in members and len(members["groups"]) != size:
         raise ConfigError(
             f"{path} has {size} rows of x but {len(members['groups'])} of groups; both need one for each example"
@@ -78,22 +91,24 @@ def labelled(
 ) -> Dataset:
     """A data set from inputs and labels. The first `size` rows are for training, the others for testing.
 
-    `classes`: the names of the numbers in `labels`; by default the values in it, in order.
+    `classes`: the names of the numbers in `labels`; by default those in `data.labels`, or else the values, in order.
     """
     if len(labels) != len(x):
         raise ConfigError(f"{path} has {len(x)} rows of x but {len(labels)} of y; both need one for each example")
     rows = torch.arange(len(x))
     if many := many_labels(path, labels, spec, sequences=x.shape == labels.shape and not x.is_floating_point()):
         return Dataset(path.stem, x, many.y, many.classes, rows[:size], rows[size:], task=many.task, notes=many.notes)
+    if not classes and not any(map(is_number, spec.labels)) and not spec.former_reading:
+        classes = spec.labels
     if classes and spec.has_classes and labels.dtype.kind in "iu":
         if not bool(np.all((labels >= 0) & (labels < len(classes)))):
             raise ConfigError(
                 f"{path} has a row whose {spec.label} is not one of the {len(classes)} classes; remove it"
             )
-        y = torch.from_numpy(labels.astype(np.int64))
-    else:
-        y, classes = targets_of(path, labels, spec.task)
-    return Dataset(path.stem, x, y, classes, rows[:size], rows[size:])
+        return Dataset(path.stem, x, torch.from_numpy(labels.astype(np.int64)), classes, rows[:size], rows[size:])
+    y, classes = targets_of(path, labels, spec.task)
+    done = Conversions(class_values=bool(classes), one_hot=bool(classes) and labels.size > len(labels))
+    return Dataset(path.stem, x, y, classes, rows[:size], rows[size:], conversions=done)
 
 
 def joined_labels(path: Path, labels: Sequence[npt.NDArray[Any]]) -> npt.NDArray[Any]:
@@ -177,14 +192,15 @@ def graph_or_arrays(
     return without_labels(dataset, torch.from_numpy(blank)) if len(blank) else dataset
 
 
-def features_of(path: Path, x: npt.NDArray[np.generic], first: int = 0) -> Tensor:
+def features_of(path: Path, x: npt.NDArray[np.generic], first: int = 0, *, keeps_axes: bool = False) -> Tensor:
     """Features as float32. uint8 is read as pixels, and (rows, height, width) as images with one channel.
 
-    `first`: the number of the first row, for error messages.
+    `first`: the number of the first row, for error messages. `keeps_axes`: whether floats keep their channels last.
     """
     if x.dtype.kind not in "biuf" or x.ndim < 2:
         raise ConfigError(f"{path}: x is {x.dtype} of shape {x.shape}; it must be numbers of shape (rows, ...)")
-    x = channels_first(x)
+    if x.dtype == np.uint8 or not keeps_axes:
+        x = channels_first(x)
     if x.dtype == np.uint8:
         pixels = torch.from_numpy(x).float().div_(255)
         return pixels.unsqueeze(1) if x.ndim == 3 else pixels

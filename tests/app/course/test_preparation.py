@@ -138,7 +138,7 @@ def test_a_course_that_a_release_has_stored_prepares_as_it_did(tmp_path):
 def test_ids_for_an_embedding_are_not_scaled(tmp_path, scheme, standardise):
     (tmp_path / "net.py").write_text(NET)
     ids = torch.arange(200) % 50
-    rows = torch.stack([100.0 + ids % 7, ids.float()], 1), ids % 2
+    rows = {"x": torch.stack([100.0 + ids % 7, ids.float()], 1), "y": ids % 2, "feature_names": ["size", "id"]}
     course = {"course": {"name": "fedavg"}, "topology": {"n": 3}, "model": {"name": "./net.py:Net"}}
     course |= {"partition": {"scheme": scheme}, "data": {"standardise": standardise}}
     x = prepare(from_mapping(course), data={1: rows, 2: rows} if scheme == "own" else rows).dataset.x

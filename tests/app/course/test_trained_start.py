@@ -33,6 +33,11 @@ with torch.no_grad():
     CLASSES, NUMBERS = exact()(X).argmax(1), exact(1)(X)[:, 0]
 
 
+def table(y: torch.Tensor) -> dict[str, object]:
+    """Only features with names are standardised for a module of the user."""
+    return {"x": X, "y": y, "feature_names": ["age", "pressure"]}
+
+
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
@@ -43,7 +48,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_trained_module_computes_what_it_does_in_torch(outputs: int, y: torch.Tensor, as_function: bool) -> None:
     model = (lambda: exact(outputs)) if as_function else exact(outputs)
     settings = STILL | {"data.task": "classification" if outputs == 2 else "regression"}
-    module = p2pfl.simulate(model=model, data=(X, y), rounds=1, settings=settings).module()
+    module = p2pfl.simulate(model=model, data=table(y), rounds=1, settings=settings).module()
     torch.testing.assert_close(module(X), exact(outputs)(X))
 
 
@@ -56,7 +61,7 @@ def test_the_user_can_still_ask_for_standardised_inputs() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_an_untrained_module_still_learns_from_large_features(seed: int) -> None:
     torch.manual_seed(seed)
-    outcome = p2pfl.simulate(model=nn.Linear(2, 2), data=(X, CLASSES), rounds=10, settings={"train.lr": 0.5})
+    outcome = p2pfl.simulate(model=nn.Linear(2, 2), data=table(CLASSES), rounds=10, settings={"train.lr": 0.5})
     assert outcome.rounds[-1].metrics["accuracy"] > 0.9
 
 
@@ -66,7 +71,8 @@ def test_weights_that_are_drawn_from_the_seed_are_not_trained_however_well_they_
         model.bias.data += 1e-3 * torch.rand(2)
         return model
 
-    assert p2pfl.simulate(model=lucky, data=(X, CLASSES), rounds=1, settings=STILL).rounds[-1].metrics["accuracy"] < 0.6
+    outcome = p2pfl.simulate(model=lucky, data=table(CLASSES), rounds=1, settings=STILL)
+    assert outcome.rounds[-1].metrics["accuracy"] < 0.6
 
 
 @pytest.mark.parametrize("scheme", ["iid", "own"])
@@ -83,7 +89,8 @@ def course(source: str, scheme: str) -> str:
     Path("net.py").write_text(NET)
     save_model(exact(), "start.safetensors")
     for seat in range(3):
-        np.savez(f"{seat}.npz", x=X[seat::3].numpy(), y=CLASSES[seat::3].numpy())
+        rows = np.c_[X[seat::3].numpy(), CLASSES[seat::3].numpy()]
+        np.savetxt(f"{seat}.csv", rows, "%.9g", ",", header="age,pressure,label", comments="")
     return (
         f'[course]\nname = "fedavg"\nrounds = 1\nevaluate = "both"\n[topology]\nn = 3\n[data]\nsource = "{source}"\n'
         f'[partition]\nscheme = "{scheme}"\n[model]\nname = "./net.py:net"\nstart = "start.safetensors"\n'
@@ -92,7 +99,7 @@ def course(source: str, scheme: str) -> str:
 
 
 def test_a_run_from_trained_weights_is_evaluated_as_it_was_trained(capsys: pytest.CaptureFixture[str]) -> None:
-    Path("course.toml").write_text(course("0.npz", "iid"))
+    Path("course.toml").write_text(course("0.csv", "iid"))
     assert main(["simulate", "course.toml", "--run", "a"]) == 0
     capsys.readouterr()
     assert main(["evaluate", "runs/a", "--json"]) == 0
@@ -101,7 +108,7 @@ def test_a_run_from_trained_weights_is_evaluated_as_it_was_trained(capsys: pytes
 
 @pytest.mark.slow
 @pytest.mark.sockets
-@pytest.mark.parametrize(("source", "scheme"), [("0.npz", "iid"), ("{seat}.npz", "own")])
+@pytest.mark.parametrize(("source", "scheme"), [("0.csv", "iid"), ("{seat}.csv", "own")])
 async def test_the_hub_decides_for_sites_that_lack_the_weights(source: str, scheme: str, tmp_path: Path) -> None:
     async with hub(tmp_path, course(source, scheme)) as (address, run), asyncio.TaskGroup() as group:
         for seat in (1, 2):

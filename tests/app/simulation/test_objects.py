@@ -182,6 +182,9 @@ def test_results_of_tables_show_themselves(method):
 def test_weights_that_would_lose_their_scaling_give_a_warning(caplog, scale):
     x = scale * torch.randn(300, 4, generator=torch.Generator().manual_seed(0))
     y = (x[:, 0] > 0).long()
-    outcome = p2pfl.simulate(model=nn.Linear(4, 2), data=((x[:200], y[:200]), (x[200:], y[200:])), rounds=1)
+    settings = {"data.standardise": scale > 1}
+    outcome = p2pfl.simulate(
+        model=nn.Linear(4, 2), data=((x[:200], y[:200]), (x[200:], y[200:])), rounds=1, settings=settings
+    )
     (bare := nn.Linear(4, 2)).load_state_dict(outcome.module().state_dict())
     assert ("state_dict" in caplog.text) == (scale > 1) == (not torch.allclose(bare(x), outcome.module()(x)))

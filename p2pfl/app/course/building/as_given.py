@@ -37,6 +37,7 @@ _FLAGS = ("False", "True")
 _OTHER_ORDER = "data.labels sets another"
 _SIGNS = {-1, 1}
 _SPARE = 1 << 12  # classes without a row, unless the module has outputs for more: each costs memory in every metric
+_BEYOND = 100  # outputs above the highest class that count as classes; more are those of another task
 _SHOWN = 100  # classes in an advised setting
 
 
@@ -145,7 +146,7 @@ class AsGiven:
         """The number of classes. Raises ConfigError if the module has no output for one, or would need too many."""
         highest, outputs = max(values), self._outputs(dataset)
         if highest < outputs:
-            return outputs
+            return outputs if outputs - highest <= _BEYOND else highest + 1
         known = [str(value) for value in sorted(values)]
         mend = "number the classes from 0"
         if len(known) <= min(_SHOWN, outputs or _SHOWN):

@@ -13,9 +13,9 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from p2pfl.app.course.model_inputs import ModelInputs
-from p2pfl.data.arrays.arrays import with_usual_names
+from p2pfl.data.arrays.arrays import is_channels_last, with_usual_names
 from p2pfl.data.arrays.from_arrays import features_of
-from p2pfl.data.arrays.images import even_depth, is_image, read_image
+from p2pfl.data.arrays.images import read_files, unlabelled_files
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.files import read_npz
@@ -63,7 +63,8 @@ def public_examples(spec: DataSpec, dataset: Dataset, rows: Tensor | None) -> Pu
         dataset.require_plain("a file in data.public", "set a share aside instead")
     require(path.exists(), f"data.public is {spec.public!r}, which does not exist; copy it to {Path.cwd()}")
     with within_memory(path):
-        x = raw = _tokens(path) if texts else _read(path, spec, dataset)
+        raw, notes = (_tokens(path), ()) if texts else _read(path, spec, dataset)
+    x = raw
     shapes = f"data.public has examples of shape {tuple(x.shape[1:])}, but the data have {dataset.input_shape}"
     require(kind.shape in (x.shape[1:], (0,)), f"{shapes}; use examples of the same kind")
     require(len(x) > 1, f"data.public has {len(x)} examples; give it at least 2")
@@ -73,7 +74,7 @@ def public_examples(spec: DataSpec, dataset: Dataset, rows: Tensor | None) -> Pu
     unlabelled = Dataset(
         path.stem, x, dataset.y.new_zeros(len(x), *dataset.y.shape[1:]), dataset.classes, every, every[:0]
     )
-    return PublicExamples(unlabelled.train, _digest([raw]))
+    return PublicExamples(replace(unlabelled, notes=notes).train, _digest([raw]))
 
 
 def _tokens(path: Path) -> Tensor:
@@ -85,21 +86,21 @@ def _tokens(path: Path) -> Tensor:
     return torch.from_numpy(x.astype(np.int64))
 
 
-def _read(path: Path, spec: DataSpec, dataset: Dataset) -> Tensor:
-    """The examples of a table, an .npz file or a folder of images, not scaled."""
+def _read(path: Path, spec: DataSpec, dataset: Dataset) -> tuple[Tensor, tuple[str, ...]]:
+    """The examples of a table, an .npz file or a folder of images, not scaled, and notes on them."""
     if is_table(path) and dataset.features:
         from p2pfl.app.course.building.new_rows import read_rows  # noqa: PLC0415 - loads polars, for tables only
 
-        return read_rows(path, replace(spec, missing="refuse"), ModelInputs(kind_of(dataset))).x
+        return read_rows(path, replace(spec, missing="refuse"), ModelInputs(kind_of(dataset))).x, ()
     if path.suffix.lower() == ".npz":
         members = with_usual_names(path, read_npz(path))
         require("x" in members, f"data.public: {path} has no array 'x'; save it with numpy.savez(FILE, x=...)")
-        return features_of(path, members["x"])
-    files = sorted(each for each in path.rglob("*") if is_image(each))
+        return features_of(path, members["x"], keeps_axes=is_channels_last(dataset.input_shape)), ()
+    files, notes = unlabelled_files(path, spec) if path.is_dir() else ([], [])
     kinds = "name an .npz file, a folder of images, or a table if the data are one"
     require(bool(files), f"data.public is {spec.public!r}, which has no examples of the course's kind; {kinds}")
-    pixels, highest = zip(*(read_image(file, spec.image_size, colour=spec.colour) for file in files), strict=True)
-    return torch.from_numpy(even_depth(np.stack(pixels), np.array(highest))).float().div_(255)
+    pixels = read_files(files, spec, str(path))
+    return torch.from_numpy(pixels.x), (*notes, *pixels.notes)
 
 
 def _digest(parts: list[object]) -> str:

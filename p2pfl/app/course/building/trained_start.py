@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import torch
 
+from p2pfl.app.course.building.as_given import keeps_scale
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.scaling import Scaling
@@ -32,7 +33,7 @@ def is_trained_on_raw_data(setup: Setup) -> bool:
     is_chosen = config.data.standardise != "auto" or bool(config.data.ranges)
     is_new = config.model.name in MODELS and not config.model.start
     is_table = dataset.x.dim() == 2 and dataset.x.is_floating_point() and dataset.edges is None
-    if is_chosen or is_new or not is_table or setup.variants is not None:
+    if is_chosen or is_new or not is_table or setup.variants is not None or keeps_scale(config, dataset.features):
         return False
     rows = dataset.train_indices[_shuffled(len(dataset.train_indices))[:_ROWS]]
     scaled = replace(dataset, x=dataset.x[rows], y=dataset.y[rows])

@@ -407,6 +407,8 @@ def _split(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
     rows, units = dataset.train_indices, dataset.train.row_units
     several = units.kind == "persons" or len(dataset.group_names) < len(dataset.x)
     strata = dataset.groups[rows].numpy() if dataset.groups is not None and several else None
+    if strata is None and dataset.persons is not None and dataset.x.dim() == 4:  # images: few persons with many each
+        strata = dataset.y[rows].numpy()
     held = torch.from_numpy(held_out(units, spec.test_share, seed, strata=strata))
     return replace(dataset, train_indices=rows[~held], test_indices=rows[held], split=units.words)
 

@@ -115,7 +115,8 @@ class DataSpec:
     """CSV, datasets: the column to predict."""
     group: str = ""
     """CSV, datasets: the column with the natural ids. Empty: there are none; for ratings, the users. If parties have
-    files with different columns, this column identifies the rows that belong together."""
+    files with different columns, this column identifies the rows that belong together. Image folder: a pattern, as
+    for data.person."""
     drop: tuple[str, ...] = ()
     """CSV, datasets: columns to leave out. Dicts and tuples: fields to leave out, by name or by place from "0"."""
     text: str = ""
@@ -151,7 +152,7 @@ class DataSpec:
     a little above one."""
     standardise: bool | Literal["auto"] = "auto"
     """Shift and scale every feature by its mean and standard deviation. `auto`: only tables with a feature far from 1,
-    and labels far from 1; `true`: always; `false`: never."""
+    labels far from 1, and images of more than 8 bits for a built-in model; `true`: always; `false`: never."""
     negatives: int = bounded(0, least=0)
     """Ratings: above 0, only the user's choice counts, not its rating. This many items that the user did not choose are
     added for each that it chose, as zeros among ones. The test is to find every user's last choice among 99 others.
@@ -206,7 +207,8 @@ class DataSpec:
     """For `cox` and `kaplan-meier`: the column of times. The label then says whether the event has happened."""
     person: str = field(default="", repr=False)
     """Tables: the column that names the person of each row. It is no feature, and never leaves. A person's rows are
-    held out and dealt together, `min_rows` counts persons, and with privacy.unit = "example" epsilon protects them."""
+    held out and dealt together, `min_rows` counts persons, and with privacy.unit = "example" epsilon protects them.
+    Image folder: a pattern for the path below a class, as "{id}/*" for sub-folders or "{id}_*" for names of files."""
     transform: dict[str, str] = field(default_factory=dict)
     """Vertical courses: changes of columns of numbers, by name or pattern, as in {income = "log"}. They are `log`,
     `min-max`, `bins` or `row-norm`. Each party makes them itself, before data.standardise, and to new rows too."""
@@ -232,6 +234,9 @@ class DataSpec:
     """Tables: the only columns to use, besides those with a role, such as the label. Empty: all."""
     former_reading: bool = field(default=False, repr=False, kw_only=True)
     """Read labels, images and chats as releases before 0.6.0 did. Their runs have it, so that they keep their data."""
+    image_range: tuple[float, ...] = field(default=(), repr=False, kw_only=True)
+    """Images: the values in the files that are black and white, as [0, 4095] for scans of 12 bits. Values outside count
+    as its ends. Empty: from 0 to 255, to 65535 for 16 bits, and to 1 for floats."""
 
     def __post_init__(self) -> None:
         require(bool(self.source), "data.source is empty; name a data set or a path")
@@ -258,11 +263,17 @@ class DataSpec:
         require(not unread, f"{sentence}, or set data.tokenizer to read instructions with answers")
         sized = len(self.image_size) == 2 and min(self.image_size) > 0
         require(sized, f"data.image_size is {self.image_size}; give height and width, such as [28, 28]")
+        self._check_image_range()
         self._check_views()
         self._check_expressions()
         self._check_molecules()
         timeless = "data.test_from is set, but data.timeline is empty; name the column of times there"
         require(self.test_start is None or bool(self.timeline), timeless)
+
+    def _check_image_range(self) -> None:
+        if ends := list(self.image_range):
+            is_range = len(ends) == 2 and 0 < ends[1] - ends[0] < math.inf
+            require(is_range, f"data.image_range is {ends}; give the values of black and white, such as [0, 4095]")
 
     def _check_expressions(self) -> None:
         with blaming("data.where"):

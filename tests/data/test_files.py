@@ -12,7 +12,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from p2pfl.data.arrays.images import read_image_folder
 from p2pfl.data.files import find_idx, read_idx, read_npz
 from p2pfl.errors import ConfigError
 
@@ -124,25 +123,6 @@ def test_truncated_gzip(tmp_path: Path) -> None:
     path.write_bytes(gzip.compress(idx(np.random.default_rng(0).integers(0, 255, 999, np.uint8)))[:-200])
     with pytest.raises(ConfigError, match="cannot be read as an idx file"):
         read_idx(path)
-
-
-def test_image_folders(tmp_path: Path) -> None:
-    image = pytest.importorskip("PIL.Image", reason="pip install pillow")
-    for name, grey in (("cat", 10), ("dog", 200)):
-        (tmp_path / name).mkdir()
-        image.new("L", (6, 4), grey).save(tmp_path / name / "a.png")
-        (tmp_path / name / "notes.txt").write_text("not an image")
-    image.new("RGB", (3, 3), (255, 0, 0)).save(tmp_path / "dog" / "b.png")
-    pixels, labels, classes, _ = read_image_folder(tmp_path, (4, 6), colour=False)
-    assert (pixels.shape, labels.tolist(), classes) == ((3, 1, 4, 6), [0, 1, 1], ("cat", "dog"))
-    assert pixels[:2, 0, 0, 0].tolist() == [10, 200]
-    pixels, _, _, _ = read_image_folder(tmp_path, (2, 2), colour=True)
-    assert pixels[2, :, 0, 0].tolist() == [255, 0, 0]
-    (tmp_path / "cat" / "broken.png").write_bytes(b"\x89PNG")
-    with pytest.raises(ConfigError, match=r"broken.png cannot be read as an image"):
-        read_image_folder(tmp_path, (4, 6), colour=False)
-    with pytest.raises(ConfigError, match="has neither idx files nor a sub-folder of images"):
-        read_image_folder(tmp_path / "dog", (4, 6), colour=False)
 
 
 def test_idx_files_whose_names_lie_about_packing(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.unused import IMAGE_SETTINGS, setting_notes
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, needs_package
 
 __all__ = ["ImageFolder", "image_dataset", "list_folder", "read_files", "unlabelled_files"]
 
@@ -38,6 +38,8 @@ def image_dataset(folder: Path, spec: DataSpec) -> Dataset:
 
     Raises ConfigError if there are no images, or if one cannot be read, and MissingPackage without Pillow.
     """
+    with needs_package(f"the image folder {folder}", "pillow"):
+        import PIL.Image  # noqa: F401, PLC0415 - optional: only image folders need it
     found = list_folder(folder, spec)
     names = _ids(found.files, spec, "person")
     groups = _ids(found.files, spec, "group")

@@ -21,6 +21,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.model_inputs import INPUTS
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
+from tests.data.arrays.image_kit import scans
 from tests.learn.kit import save_language_model, save_tokenizer
 
 ROOT = Path(__file__).parents[3]
@@ -227,6 +228,17 @@ def test_images_need_no_classes(place: Path, predict: Predict) -> None:
     [found] = predict("images", place / "found")
     assert found["image"] == "a.png"
     assert found["predicted"] == "light"
+
+
+def test_new_scans_are_read_as_in_the_run(place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]) -> None:
+    scans(place / "scans")
+    ids = ("--data.person", "{id}.png", "--data.group", "{id}.png")
+    simulate(place, "scans", "--data.image-size", "8", "8", *ids, "--course.rounds", "10", data="scans")
+    scans(place / "drawn", 3, seed=1)
+    assert [row["predicted"] for row in predict("scans", place / "drawn")] == ["clear"] * 3 + ["lesion"] * 3
+    (place / "one" / "lesion").mkdir(parents=True)
+    (place / "drawn" / "lesion").rename(place / "one" / "lesion" / "ann")
+    assert evaluated(capsys, "scans", "--data", str(place / "one"))["accuracy"] == 1
 
 
 @pytest.mark.slow

@@ -56,6 +56,11 @@ def test_the_advised_setting_keeps_persons_whole(tmp_path: Path, above: str) -> 
     assert not any("data.person" in note or "p1" in note for note in found.notes)
 
 
+def test_each_class_gives_its_share_of_persons(tmp_path: Path) -> None:
+    spec = DataSpec(source=write(tmp_path, [f"{who % 2}/{who}.png" for who in range(20)]), person="{id}.png")
+    assert [int(load_dataset(spec, seed).test.labels.sum()) for seed in range(5)] == [2] * 5
+
+
 def test_a_person_in_both_parts_is_reported(tmp_path: Path) -> None:
     write(tmp_path, ["train/ill/ann_1.png", "train/well/bob_1.png", "test/well/Ann_2.png", "test/ill/eve_1.png"])
     (note,) = read(tmp_path, person="{id}_*").notes

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.data.arrays.images import read_image_folder
+from p2pfl.data.arrays.images import image_dataset
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
@@ -16,7 +16,8 @@ GREY = np.arange(0, 240, 10, np.uint8).reshape(4, 6)
 
 
 def read(folder: Path, *, colour: bool = False) -> np.ndarray:
-    return read_image_folder(folder, (4, 6), colour=colour).pixels
+    found = image_dataset(folder, DataSpec(image_size=(4, 6), colour=colour))
+    return (found.x * 255).round().numpy()
 
 
 def one(tmp_path: Path, name: str = "a.png") -> Path:
@@ -41,17 +42,12 @@ def test_sixteen_bits(tmp_path: Path, name: str) -> None:
     assert read(tmp_path, colour=True)[0, :, 3, 5].tolist() == [230] * 3
 
 
-def test_sixteen_bits_that_hold_eight(tmp_path: Path) -> None:
-    image.fromarray(GREY.astype(np.uint16)).save(one(tmp_path, "a.png"))
-    np.testing.assert_array_equal(read(tmp_path)[0, 0], GREY)
-    image.fromarray(GREY.astype(np.uint16) * 257).save(one(tmp_path, "b.png"))  # shows that the first has 16 bits, too
-    np.testing.assert_array_equal(read(tmp_path)[:, 0], [GREY * 0, GREY])
-
-
-def test_values_that_are_no_brightness(tmp_path: Path) -> None:
-    image.fromarray(GREY.astype(np.float32) / 255).save(one(tmp_path, "a.tif"))
-    with pytest.raises(ConfigError, match=r"a.tif cannot be read as an image \(its values go from 0 to 0.90"):
+def test_damaged_and_missing_images(tmp_path: Path) -> None:
+    one(tmp_path).write_bytes(b"\x89PNG")
+    with pytest.raises(ConfigError, match=r"a.png cannot be read as an image"):
         read(tmp_path)
+    with pytest.raises(ConfigError, match="has neither idx files nor a sub-folder of images"):
+        read(tmp_path / "cat")
 
 
 @pytest.mark.parametrize("mode", ["RGBA", "LA", "P"])
@@ -97,7 +93,7 @@ def test_parts_that_look_like_classes(tmp_path: Path) -> None:
     found = load_dataset(DataSpec(source=str(tmp_path)))
     assert found.classes == ("north", "south")
     assert "north and south" in found.notes[0]
-    assert found.notes[0].endswith("such as cat and dog; if those are the classes, the folder is one level too high")
+    assert found.notes[0].endswith("the same sub-folders; if those are the classes, the folder is one level too high")
 
 
 @pytest.mark.parametrize("name", ["b.HEIC", "b.nef", "b.nii"])
@@ -136,15 +132,6 @@ def test_parts_that_are_called_sets(tmp_path: Path, parts: tuple[str, str]) -> N
 def test_classes_that_may_be_none_are_told(tmp_path: Path) -> None:
     source = folder_of(tmp_path, ["cat", "dog"])
     (tmp_path / "old").mkdir()
-    assert "class 'old' of" in " ".join(load_dataset(DataSpec(source=source)).notes)
+    assert "has no images of 'old'" in " ".join(load_dataset(DataSpec(source=source)).notes)
     (tmp_path / "old").rename(tmp_path / "Cat.")
     assert "has both 'Cat.' and 'cat'" in " ".join(load_dataset(DataSpec(source=source)).notes)
-
-
-def test_both_parts_have_one_depth(tmp_path: Path) -> None:
-    folder_of(tmp_path / "train", ["cat", "dog"], GREY.astype(np.uint16) * 257)
-    source = folder_of(tmp_path / "test", ["cat", "dog"], GREY.astype(np.uint16))
-    found = load_dataset(DataSpec(source=str(tmp_path)))
-    assert float(found.x[found.test_indices].max()) == 0  # the upper 8 of 16 bits
-    (note,) = load_dataset(DataSpec(source=source)).notes
-    assert "have 16 bits but no values above 255" in note

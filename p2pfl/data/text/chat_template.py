@@ -115,6 +115,10 @@ class _Rendering:
                 yield f"the content of {role} messages"
             else:
                 yield "the content of messages with other roles"
+        for message in self._messages:  # templates cut this off, and keep the end of the content
+            thought, tag, _ = message["content"].partition("</think>")
+            if tag and thought.rpartition("<think>")[2].strip() not in self.text:
+                yield "reasoning before </think>"
         if self._tools and self._is_same(self._messages, None):
             yield "tools"
         for field in {name for message in self._messages for name in message} - {"role", "weight", *_TEXTS}:

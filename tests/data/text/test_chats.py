@@ -174,6 +174,13 @@ def test_a_template_may_need_the_arguments_as_a_text(tmp_path: Path) -> None:
     assert bench.answers() == ['count {"of": "pears"}</s>', "nine</s>"]
 
 
+def test_reasoning_that_a_template_cuts_off_is_named(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, PLAIN.replace("m.content", "m.content.split('</think>')[-1]"))
+    bench.write({"messages": [ASK, turn("assistant", "<think>hm</think>nine")]})
+    assert bench.answers() == ["nine</s>"]
+    assert ["reasoning" in note for note in bench.notes()] == [True]
+
+
 def test_an_answer_of_weight_0_is_only_seen(bench: Bench) -> None:
     wrong = turn("assistant", "five", weight=0)
     bench.write({"messages": [ASK, wrong, ASK, SAY | {"weight": 1}]}, {"messages": [ASK, wrong]})

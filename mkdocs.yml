@@ -39,6 +39,8 @@ nav:
   - Train and simulate:
       - Models: how-to/models.md
       - Data and formulas: how-to/data.md
+      - Images: how-to/images.md
+      - Chats and instructions: how-to/chats.md
       - Measure and use a model: how-to/metrics.md
       - Simulate and tune: how-to/simulation.md
       - Simulate your own protocol: how-to/simulate-a-protocol.md

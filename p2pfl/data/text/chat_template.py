@@ -16,13 +16,13 @@ from p2pfl.data.text.messages import ROLES, Message
 from p2pfl.data.tokens import auto_tokenizer, open_tokenizer
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["ChatTemplate", "Encoded"]
+__all__ = ["ChatTemplate", "ChatTokens"]
 
 _MARK = "\ue000"  # for private use in Unicode, so no template has it
 _TEXTS = ("content", "reasoning_content", "tool_calls")
 
 
-class Encoded(NamedTuple):
+class ChatTokens(NamedTuple):
     """A chat as the model gets it."""
 
     tokens: list[int]  # up to the end of the last answer, or at least one more than the window takes
@@ -44,7 +44,7 @@ class ChatTemplate:
         self.encoder.no_padding()
         self._special = {number for number, token in self.encoder.get_added_tokens_decoder().items() if token.special}
 
-    def encode(self, chat: Chat, window: int, where: str) -> Encoded:
+    def encode(self, chat: Chat, window: int, where: str) -> ChatTokens:
         """The tokens of `apply_chat_template`. Raises ConfigError if the template refuses the example `where`."""
         try:
             try:
@@ -61,7 +61,7 @@ class ChatTemplate:
                 f"{where} does not suit the chat template of {self.name} ({error})", remedy=remedy
             ) from error
 
-    def _encode(self, chat: Chat, window: int) -> Encoded:
+    def _encode(self, chat: Chat, window: int) -> ChatTokens:
         rendering = _Rendering(self.tokenizer, chat)
         encoding = self.encoder.encode(rendering.text, add_special_tokens=False)
         tokens, offsets = encoding.ids, encoding.offsets
@@ -75,7 +75,7 @@ class ChatTemplate:
                 at += 1
             if at > window + 1:  # the later answers are cut off
                 break
-        return Encoded(tokens[:at], is_answer[:at], frozenset(rendering.ignored()))
+        return ChatTokens(tokens[:at], is_answer[:at], frozenset(rendering.ignored()))
 
 
 class _Rendering:

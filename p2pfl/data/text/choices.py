@@ -11,14 +11,14 @@ from typing import Any, Self
 from p2pfl.data.text.values import as_list, as_text, parsed
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["ANSWER_COLUMNS", "Question", "common_readings"]
+__all__ = ["ANSWER_COLUMNS", "ChoiceQuestion", "common_readings"]
 
 ANSWER_COLUMNS = {"answer_letter": "letter", "answer_index": "index", "answer_text": "text"}
 """Columns whose name says how to read the answer."""
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class ChoiceQuestion:
     """The choices of a question, and what its answer can mean."""
 
     texts: tuple[str, ...]
@@ -71,7 +71,7 @@ class Question:
         return next(iter(letters.values()))
 
 
-def common_readings(questions: Iterable[Question]) -> list[str]:
+def common_readings(questions: Iterable[ChoiceQuestion]) -> list[str]:
     """The readings that suit all answers of a file. If it mixes them, all readings."""
     common = [*ANSWER_COLUMNS.values()]
     for question in questions:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from p2pfl.data.text.choices import ANSWER_COLUMNS, Question, common_readings
+from p2pfl.data.text.choices import ANSWER_COLUMNS, ChoiceQuestion, common_readings
 from p2pfl.data.text.messages import REASONING, Message, message_of, tools_of
 from p2pfl.data.text.records import Record
 from p2pfl.data.text.values import as_list, as_text, is_empty, parsed
@@ -81,7 +81,7 @@ class Columns:
             fields = self._fields(record)
             if self._answer in fields and not is_empty(parsed(fields.get(self._choices))):
                 where = f"{self._source}, example {number}"
-                questions.append(Question.of(fields[self._choices], fields[self._answer], where))
+                questions.append(ChoiceQuestion.of(fields[self._choices], fields[self._answer], where))
         self._readings = common_readings(questions)
         if all(len({*each.meanings.values()}) < 2 for each in questions):
             return []
@@ -130,7 +130,7 @@ class Columns:
                 answer = parsed(answer)
         messages = _turns("user", prompt, where)
         if self._choices and not is_empty(choices := parsed(fields.pop(self._choices, None))):
-            question = Question.of(choices, answer, where)
+            question = ChoiceQuestion.of(choices, answer, where)
             messages[-1]["content"] += question.lines
             answer = question.letter(self._readings, self._answer)
         if self._more and self._more in fields:

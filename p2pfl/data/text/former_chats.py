@@ -10,7 +10,7 @@ from typing import Any
 
 import orjson
 
-from p2pfl.data.text.chat_template import ChatTemplate, Encoded
+from p2pfl.data.text.chat_template import ChatTemplate, ChatTokens
 from p2pfl.data.text.conversations import Chat, Columns, Conversation
 from p2pfl.data.text.records import Record
 from p2pfl.data.text.values import as_list
@@ -64,7 +64,7 @@ class FormerTemplate(ChatTemplate):
         super().__init__(tokenizer)
         self.encoder = open_tokenizer(tokenizer)
 
-    def _encode(self, chat: Chat, window: int) -> Encoded:
+    def _encode(self, chat: Chat, window: int) -> ChatTokens:
         whole = self._render(chat.messages)
         spans = []
         for place, message in enumerate(chat.messages):
@@ -74,7 +74,7 @@ class FormerTemplate(ChatTemplate):
                 require(whole.startswith(after), "it changes earlier messages, which this run cannot take")
                 spans.append((len(os.path.commonprefix((before, after))), len(after)))  # noqa: RUF071 - no paths
         found = self.encoder.encode(whole[: spans[-1][1]], add_special_tokens=False)
-        return Encoded(found.ids, [any(begin < end <= stop for begin, stop in spans) for _, end in found.offsets])
+        return ChatTokens(found.ids, [any(begin < end <= stop for begin, stop in spans) for _, end in found.offsets])
 
     def _render(self, messages: Conversation, **settings: bool) -> str:
         text: str = self.tokenizer.apply_chat_template(messages, tokenize=False, **settings) if messages else ""

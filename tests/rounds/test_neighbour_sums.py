@@ -85,8 +85,8 @@ async def test_a_site_refuses_a_question_that_does_not_fit(tmp_path, wrong):
     sites = Sites(tmp_path, course(source))
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(sites.node(name)) for name in NAMES]
-        for seat, node in enumerate(nodes):
-            enrolled = await sites.enrol(node, source if seat else "", seat=seat)
+        joining = (sites.enrol(node, source if seat else "", seat=seat) for seat, node in enumerate(nodes))
+        for seat, (node, enrolled) in enumerate(zip(nodes, await asyncio.gather(*joining), strict=True)):
             if seat:
                 terms = NeighbourTerms(enrolled.setup.dataset.store, neighbours=True)
                 NeighbourSite(node, enrolled.kept.journal, terms, seat, range(1, 4))

@@ -34,7 +34,6 @@ __all__ = ["AsGiven", "as_in_run", "keeps_scale", "with_current_numbering"]
 
 _WHOLE = re.compile(r"0|-?[1-9][0-9]{0,19}")
 _FLAGS = ("False", "True")
-_OTHER_ORDER = "data.labels sets another"
 _SIGNS = {-1, 1}
 _SPARE = 1 << 12  # classes without a row, unless the module has outputs for more: each costs memory in every metric
 _BEYOND = 100  # outputs above the highest class that count as classes; more are those of another task
@@ -240,12 +239,13 @@ def _with_numbering_note(dataset: Dataset) -> Dataset:
     if dataset.classes == _numbers(count) or count < 2:
         return dataset
     order = f"the classes {listed(dataset.classes)} are the model's outputs 0 to {count - 1}, in this order"
-    return _noted(dataset, f"{order}; {_OTHER_ORDER}")
+    return _noted(dataset, f"{order}; data.labels sets another")
 
 
-def with_current_numbering(dataset: Dataset) -> Dataset:
+def with_current_numbering(dataset: Dataset, as_read: Dataset) -> Dataset:
     """The data set whose note on the outputs, if it has one, includes the classes that other sites have added."""
-    others = tuple(note for note in dataset.notes if not note.endswith(_OTHER_ORDER))
+    outdated = _with_numbering_note(replace(as_read, notes=())).notes
+    others = tuple(note for note in dataset.notes if note not in outdated)
     return dataset if others == dataset.notes else _with_numbering_note(replace(dataset, notes=others))
 
 

@@ -249,7 +249,7 @@ def _fit_all(config: Config[Any], datasets: dict[int, Dataset], like: ExpectedSc
         found = scaled_alone(config, found) if like is None else like.fit(found, whose, is_site=True)
         if like is None:
             like = ExpectedSchema(kind_of(found), whose, further_classes=united_classes(outline_of(found), classes))
-        datasets[at] = with_current_numbering(found)
+        datasets[at] = with_current_numbering(found, dataset)
 
 
 def is_divided(config: Config[Any], data: Any) -> bool:

@@ -85,8 +85,12 @@ async def test_a_site_refuses_a_question_that_does_not_fit(tmp_path, wrong):
     sites = Sites(tmp_path, course(source))
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(sites.node(name)) for name in NAMES]
-        joining = (sites.enrol(node, source if seat else "", seat=seat) for seat, node in enumerate(nodes))
-        for seat, (node, enrolled) in enumerate(zip(nodes, await asyncio.gather(*joining), strict=True)):
+        async with asyncio.TaskGroup() as group:
+            tasks = [
+                group.create_task(sites.enrol(node, source if at else "", seat=at)) for at, node in enumerate(nodes)
+            ]
+        for seat, node in enumerate(nodes):
+            enrolled = tasks[seat].result()
             if seat:
                 terms = NeighbourTerms(enrolled.setup.dataset.store, neighbours=True)
                 NeighbourSite(node, enrolled.kept.journal, terms, seat, range(1, 4))

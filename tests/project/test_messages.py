@@ -23,7 +23,7 @@ FOREIGN = {  # a library or the system gives nothing but text
     "app/course/config.py:_section",  # msgspec
     "app/course/building/data_function.py:described",  # a worker of torch's DataLoader
     "data/limits.py:within_memory",  # torch
-    "data/text/records.py:_of_lines",  # orjson
+    "data/text/records.py:_not_json",  # orjson
     "learn/training/accelerator.py:is_out_of_memory",  # torch
     "link/web/upgrade.py:_tls_failure",  # OpenSSL
 }

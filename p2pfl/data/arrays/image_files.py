@@ -107,16 +107,17 @@ class FolderWalk:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._left: dict[str, list[str]] = {}  # for each reason, a description of each entry
+        self._beside: dict[str, list[str]] = {}  # for each place outside the classes, the entries there
+        self._left: dict[str, list[str]] = {}  # for each kind of entry within them, a description of each one
 
     def classes(self, part: Path) -> list[Path]:
         """The folders of the classes in a part."""
         folders, real = [], part.resolve()
         for entry in _entries(part):
             if _is_hidden(entry) or not entry.is_dir():
-                self._leave("beside the folders of the classes", self._name(entry))
+                self._leave_beside("the folders of the classes", entry)
             elif real.is_relative_to(entry.resolve()):
-                self._leave("beside the folders of the classes, as a link that leads back", self._name(entry))
+                self._leave_beside("the folders of the classes, as a link that leads back", entry)
             else:
                 folders.append(entry)
         return folders
@@ -127,7 +128,7 @@ class FolderWalk:
         for folder in sorted(used - {*parts}):
             for entry in _entries(folder):
                 if entry not in used:
-                    self._leave(f"beside {' and '.join(map(self._name, parts))}", self._name(entry))
+                    self._leave_beside(" and ".join(map(self._name, parts)), entry)
 
     def labelled(self, classes: Iterable[Path]) -> Iterator[ImageFile]:
         """The images in the folders of these classes."""
@@ -165,17 +166,15 @@ class FolderWalk:
 
     def notes(self) -> list[str]:
         """One note on all that was left out, if anything was."""
-        kinds = []
-        for reason, names in self._left.items():
-            some = listed([*dict.fromkeys(names)])
-            if reason.startswith("beside"):
-                kinds.append(f"{some} {reason}")
-            else:
-                kinds.append(f"{reason} {some} ({len(names):,})")
+        kinds = [f"{listed(names)} beside {place}" for place, names in self._beside.items()]
+        kinds += [f"{kind} {listed([*dict.fromkeys(names)])} ({len(names):,})" for kind, names in self._left.items()]
         return [f"not used in {self._root}: {'; '.join(kinds)}"] if kinds else []
 
-    def _leave(self, reason: str, name: str) -> None:
-        self._left.setdefault(reason, []).append(name)
+    def _leave(self, kind: str, name: str) -> None:
+        self._left.setdefault(kind, []).append(name)
+
+    def _leave_beside(self, place: str, entry: Path) -> None:
+        self._beside.setdefault(place, []).append(self._name(entry))
 
     def _name(self, entry: Path) -> str:
         return entry.relative_to(self._root).as_posix()

@@ -30,7 +30,7 @@ from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import with_channels
 from p2pfl.learn.seeded import seeded
 
-__all__ = ["AsGiven", "as_in_run", "keeps_scale", "with_current_numbering"]
+__all__ = ["AsGiven", "as_in_run", "keeps_scale", "with_numbering_note"]
 
 _WHOLE = re.compile(r"0|-?[1-9][0-9]{0,19}")
 _FLAGS = ("False", "True")
@@ -70,15 +70,10 @@ class AsGiven:
 
     def __call__(self, dataset: Dataset, kind: DataSchema | None = None) -> Dataset:
         """The data set as the model gets it. `kind`: the data of the other sites, if known. Raises ConfigError."""
-        if self.config.data.former_reading:
+        if not _has_own_module(self.config):
             return dataset
-        are_chosen = bool(self.config.data.labels)
-        if _has_own_module(self.config):
-            dataset = self._with_inputs(dataset)
-            return dataset if are_chosen else self._with_classes(dataset, kind)
-        if are_chosen or _is_table(dataset) or not _values(dataset):
-            return dataset
-        return _with_numbering_note(dataset)
+        dataset = self._with_inputs(dataset)
+        return dataset if self.config.data.labels else self._with_classes(dataset, kind)
 
     def _with_inputs(self, dataset: Dataset) -> Dataset:
         done = dataset.conversions
@@ -116,7 +111,7 @@ class AsGiven:
         theirs = [] if kind is None else [name for name in kind.classes if not is_withheld(name)]
         are_codes = self._has_codes if _is_table(dataset) else self._has_signs
         if are_codes(dataset, values, theirs):
-            return _with_numbering_note(dataset)
+            return dataset
         differ = f"{dataset.name} has class numbers, but another site has -1 as a class"
         require("-1" not in theirs, f"{differ}; list all classes in data.labels")
         if self.config.privacy.per_example and (not dataset.stated or self.config.partition.holdout):
@@ -212,7 +207,7 @@ def _numbers(count: int) -> tuple[str, ...]:
 
 
 def _noted(dataset: Dataset, note: str) -> Dataset:
-    return replace(dataset, notes=(*dataset.notes, note))
+    return replace(dataset, notes=(*dict.fromkeys((*dataset.notes, note)),))
 
 
 def _renumbered(dataset: Dataset, values: list[int], classes: tuple[str, ...]) -> Dataset:
@@ -233,20 +228,16 @@ def _renumbered(dataset: Dataset, values: list[int], classes: tuple[str, ...]) -
     return _noted(dataset, f"{left_out}; if it is a class, list all classes in data.labels")
 
 
-def _with_numbering_note(dataset: Dataset) -> Dataset:
-    """Name the outputs of classes that are numbers, if these differ."""
+def with_numbering_note(config: Config[Any], dataset: Dataset) -> Dataset:
+    """Name the outputs of classes that are numbers, if these differ. The classes must be those of all sites."""
+    is_expected = _is_table(dataset) and not _has_own_module(config)
+    if is_expected or config.data.labels or config.data.former_reading:
+        return dataset
     count = len(dataset.classes)
-    if dataset.classes == _numbers(count) or count < 2:
+    if not _values(dataset) or dataset.classes == _numbers(count) or count < 2:
         return dataset
     order = f"the classes {listed(dataset.classes)} are the model's outputs 0 to {count - 1}, in this order"
     return _noted(dataset, f"{order}; data.labels sets another")
-
-
-def with_current_numbering(dataset: Dataset, as_read: Dataset) -> Dataset:
-    """The data set whose note on the outputs, if it has one, includes the classes that other sites have added."""
-    outdated = _with_numbering_note(replace(as_read, notes=())).notes
-    others = tuple(note for note in dataset.notes if note not in outdated)
-    return dataset if others == dataset.notes else _with_numbering_note(replace(dataset, notes=others))
 
 
 def _with_channels_last(dataset: Dataset) -> Dataset:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pfl.app.course.building.as_given import AsGiven, with_current_numbering
+from p2pfl.app.course.building.as_given import AsGiven, with_numbering_note
 from p2pfl.app.course.building.cell_uses import listed_uses
 from p2pfl.app.course.building.course_tests import joined_tests
 from p2pfl.app.course.building.data_function import OwnDataError, takes_seat
@@ -88,6 +88,7 @@ def _dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | Non
     dataset = standardised_alone(config, _compared(config, {0: dataset}, is_host=False)[0])
     places = own_places(config.partition, dataset, len(seats), config.seed)
     dataset = scaled_alone(config, dataset if like is None else like.fit(dataset, "this host"))
+    dataset = with_numbering_note(config, dataset)
     if uses_graph(config, dataset):
         return _of_parts(config, *dealt_graphs(config, dataset, seats, places))
     dataset, spec = settle(dataset, config.data.hops, config.partition, len(seats), config.seed, places)
@@ -135,7 +136,7 @@ def _outline(config: Config[Any], holders: Sequence[int], datasets: dict[int, Da
         replace(like, only_classes=only_classes).check(first, "this host")
     else:
         del first  # each data set is freed when its fitted copy replaces it
-        _fit_all(config, datasets, None, alone=True)
+        _fit_all(config, datasets, None, alone=True, awaits_classes=only_classes)
 
 
 def _prepared_together(
@@ -240,8 +241,18 @@ def _reading(config: Config[Any], kind: DataSchema | None) -> DataSpec:
     return spec if kind is None else SiteSpec.of(spec, features=kind.features)
 
 
-def _fit_all(config: Config[Any], datasets: dict[int, Dataset], like: ExpectedSchema | None, *, alone: bool) -> None:
-    """Fit each data set to `like`, or else to the first. `alone`: there is only that of this host."""
+def _fit_all(
+    config: Config[Any],
+    datasets: dict[int, Dataset],
+    like: ExpectedSchema | None,
+    *,
+    alone: bool,
+    awaits_classes: bool = False,
+) -> None:
+    """Fit each data set to `like`, or else to the first.
+
+    `alone`: there is only that of this host. `awaits_classes`: the other sites have yet to name theirs.
+    """
     classes = [each.classes for each in datasets.values()]
     for at, dataset in datasets.items():
         whose = "this host" if alone else f"seat {at}"
@@ -249,7 +260,7 @@ def _fit_all(config: Config[Any], datasets: dict[int, Dataset], like: ExpectedSc
         found = scaled_alone(config, found) if like is None else like.fit(found, whose, is_site=True)
         if like is None:
             like = ExpectedSchema(kind_of(found), whose, further_classes=united_classes(outline_of(found), classes))
-        datasets[at] = with_current_numbering(found, dataset)
+        datasets[at] = found if awaits_classes else with_numbering_note(config, found)
 
 
 def is_divided(config: Config[Any], data: Any) -> bool:

@@ -124,8 +124,11 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
     if len(dataset.train_indices) < 2 or len(dataset.test_indices) < 1:
         mend = "give rows of more persons" if spec.person else "give more examples"
         mend = "give rows of earlier and later times" if spec.holds_latest else mend
+        if spec.task == "language":
+            mend += f", lower data.window from {spec.window} (examples are packed into rows of so many tokens)"
         setting = "test_from" if spec.test_from else "test_share"
-        raise ConfigError(f"data.source {spec.source!r} leaves {dataset!r}; {mend}, or change data.{setting}")
+        parts = f"too few rows, {len(dataset.train_indices)} for training and {len(dataset.test_indices)} for testing"
+        raise ConfigError(f"data.source {spec.source!r} leaves {parts}; {mend}, or change data.{setting}")
     if spec.task == "links":
         dataset = with_negatives(dataset, spec.negatives, seed)
     return standardised(dataset) if spec.standardise is True else dataset

@@ -431,6 +431,8 @@ class SiteSpec(DataSpec):
     """Whether each natural id is held out with all its rows, because it is a patient."""
     run_folder: str | None = None
     """On a host: the folder of its run, whose rows keep their parts. Empty while the run has none."""
+    only_tested: bool = field(default=False, repr=False, kw_only=True)
+    """Whether a trained model is measured on all examples, so that no advice on their split applies."""
 
     @classmethod
     def of(cls, spec: DataSpec, own: OwnExport | None = None, features: Sequence[str] = ()) -> SiteSpec:

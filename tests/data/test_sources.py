@@ -265,7 +265,7 @@ SPOILT[2, 1] = np.nan
             {"x": np.eye(4), "y": np.arange(4), "x_test": np.eye(5), "y_test": np.arange(5)},
             "x and x_test have examples of different shapes",
         ),
-        ({"x": np.eye(2), "y": np.arange(2)}, "leaves <Dataset mine"),
+        ({"x": np.eye(2), "y": np.arange(2)}, "leaves too few rows, 2 for training and 0 for testing"),
     ],
 )
 def test_npz_mistakes(tmp_path: Path, arrays: dict[str, np.ndarray], words: str) -> None:

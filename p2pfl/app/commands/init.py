@@ -53,7 +53,7 @@ _MEASURED = 3 * MIN_ROWS  # rows or persons that a site should hold out
 # Guesses that the user should see at once
 _TOLD = (
     "course.privacy", "data.label", "data.task", "data.text", "data.tokenizer", "data.person", "data.timeline",
-    "data.drop", "data.missing_values",
+    "data.drop", "data.missing_values", "data.image_range",
 )  # fmt: skip
 _OF_SITES = (
     Decision("course.server_trains", True, "The hub trains on its own rows, too."),
@@ -107,7 +107,7 @@ _UNMEASURED = Decision("course.evaluate", "none", "No peer tells the others its 
 _LINEAR = Decision("model.name", "logistic", "A linear model. Each weight gets noise, so few of them learn best.")
 _FILLED = Decision("data.missing", "fill", 'Empty cells get the middle of their range; "drop" would leave rows out.')
 _POOLING = ("data.standardise", "metrics.pooled")  # proposals that a course with noise cannot use
-_PUBLIC = ("data.ranges", "data.categories", "data.labels", "data.test_from")
+_PUBLIC = ("data.ranges", "data.categories", "data.labels", "data.test_from", "data.image_range")
 _TREES = "For a table, boosted trees usually predict better; p2pfl init --algorithm boost writes their course."
 _PLAIN = Decision("course.privacy", "plain", "Masks need three sites. So whoever adds sees the sums of each site.")
 _FINISH = Decision("course.finish", "agree", "After the last round, all nodes take the mean of their models.")
@@ -393,11 +393,23 @@ def _opened(settings: _Settings, nodes: int | None) -> _Settings:
     return kept | {switch.field: switch, least.field: least}
 
 
+def _of_images(folder: Path, spec: DataSpec) -> Sequence[Decision]:
+    """Black and white, for a folder of images that use little of their type's range."""
+    from p2pfl.data.arrays.images import fitting_range  # noqa: PLC0415 - loads torch
+    from p2pfl.data.sources import is_image_folder  # noqa: PLC0415 - the same
+
+    if spec.task == "language" or not is_image_folder(spec) or not (ends := fitting_range(folder, spec)):
+        return ()
+    return [Decision("data.image_range", list(ends), "Black and white, from your images. All sites use them.")]
+
+
 def _of_table(path: Path, given: Mapping[str, Any], options: InitOptions) -> Sequence[Decision]:
     """The settings for a table of features. Those of the user stay, but may get further columns and texts."""
     spec = msgspec.convert({**given, "source": str(path)}, DataSpec)
     if spec.is_plain_text:
         return [_OF_PLAIN_TEXT]
+    if path.is_dir():
+        return _of_images(path, spec)
     if not (path.is_file() and is_table(path)) or (spec.task == "language" and not spec.text):
         return ()
     from p2pfl.data.tables.ratings import find_ratings  # noqa: PLC0415 - loads polars

@@ -265,7 +265,9 @@ def _for_images(spec: DataSpec, classes: tuple[str, ...]) -> DataSpec:
     folder = Path(spec.source).expanduser()
     spec = replace(spec, group="") if ID in spec.group else spec
     names = [*map(class_of, sub_folders(folder))] if folder.is_dir() and not spec.former_reading else []
-    return replace(spec, labels=classes) if len(names) == 1 and names[0] in classes else spec
+    if len(names) == 1 and names[0] in classes:
+        spec = replace(spec, labels=classes)
+    return replace(SiteSpec.of(spec), only_tested=True) if names else spec
 
 
 def _anonymous(spec: DataSpec) -> DataSpec:

@@ -37,6 +37,7 @@ class Pixels(NamedTuple):
     x: _Floats  # (images, channels, height, width)
     notes: tuple[str, ...] = ()
     is_deep: bool = False  # whether some have more than 8 bits
+    fitting_range: tuple[int, ...] = ()  # black and white, if those of their type do not suit them
 
 
 @contextmanager
@@ -160,16 +161,18 @@ class ImageReader:
             notes.append(f"{self._name} mixes images, {depths}; save all alike if equal values mean the same")
         is_deep = self._lowest <= self._highest
         fills_range = 0.5 <= x.max(initial=0) < 1.5 and x.min() > -0.5  # resizing overshoots a little at edges
-        if is_deep and not (fills_range or self._spec.image_range):
-            notes.append(self._range_note())
-        return Pixels(x, tuple(notes), is_deep)
+        if not is_deep or fills_range or self._spec.image_range:
+            return Pixels(x, tuple(notes), is_deep)
+        black = min(0, int(np.floor(self._lowest)))
+        white = 2 ** int(max(self._highest, 1)).bit_length() - 1
+        return Pixels(x, (*notes, self._range_note(black, white)), is_deep, (black, white))
 
-    def _range_note(self) -> str:
+    def _range_note(self, black: int, white: int) -> str:
         depth = "16 bits" if self._depths["16 bits"] else "floats"
         values = f"have values from {self._lowest:g} to {self._highest:g}, where {_WHITE[depth]} is white"
-        black, white = min(0, int(np.floor(self._lowest))), 2 ** int(max(self._highest, 1)).bit_length() - 1
         setting = f"data.image_range = [{black}, {white}]"
-        return f"the images of {depth} in {self._name} {values}; to name black and white, set {setting} or narrower"
+        mend = f"a model may learn badly unless you name black and white: set {setting} or narrower"
+        return f"the images of {depth} in {self._name} {values}; {mend}"
 
 
 def _is_cut(image: Any) -> bool:

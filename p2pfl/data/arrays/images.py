@@ -21,7 +21,7 @@ from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.unused import IMAGE_SETTINGS, setting_notes
 from p2pfl.errors import ConfigError, needs_package
 
-__all__ = ["ImageFolder", "image_dataset", "list_folder", "read_files", "unlabelled_files"]
+__all__ = ["ImageFolder", "fitting_range", "image_dataset", "list_folder", "read_files", "unlabelled_files"]
 
 
 class ImageFolder(NamedTuple):
@@ -56,7 +56,7 @@ def image_dataset(folder: Path, spec: DataSpec) -> Dataset:
     if names:
         dataset = replace(dataset, persons=torch.from_numpy(keys_of(names)))
         notes += _shared_notes(dataset, folder)
-    elif not spec.former_reading:
+    elif not spec.former_reading and not (isinstance(spec, SiteSpec) and spec.only_tested):
         notes += person_notes(found.files, str(folder))
     if isinstance(spec, SiteSpec) and spec.by_place and not (spec.former_reading or spec.train_per_class):
         dataset = replace(dataset, origin=_origin(found, names))
@@ -87,6 +87,11 @@ def list_folder(folder: Path, spec: DataSpec) -> ImageFolder:
     if len(parts) == 1 and parts[0] != folder and not is_part(parts[0]):
         notes.append(f"the classes are the folders in {parts[0]}; if that is a class itself, list all in data.labels")
     return ImageFolder([file for found in files for file in found], len(files[0]), classes, tuple(notes))
+
+
+def fitting_range(folder: Path, spec: DataSpec) -> tuple[int, ...]:
+    """A `data.image_range` for a folder whose images use little of their type's range; empty if it needs none."""
+    return read_files([file.path for file in list_folder(folder, spec).files], spec, str(folder)).fitting_range
 
 
 def unlabelled_files(folder: Path, spec: DataSpec) -> tuple[list[Path], list[str]]:

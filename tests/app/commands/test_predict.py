@@ -239,6 +239,10 @@ def test_new_scans_are_read_as_in_the_run(place: Path, predict: Predict, capsys:
     (place / "one" / "lesion").mkdir(parents=True)
     (place / "drawn" / "lesion").rename(place / "one" / "lesion" / "ann")
     assert evaluated(capsys, "scans", "--data", str(place / "one"))["accuracy"] == 1
+    for person in "bcdef":
+        shutil.copytree(place / "one" / "lesion" / "ann", place / "one" / "lesion" / person)
+    assert main(["evaluate", "runs/scans", "--data", str(place / "one")]) == 0
+    assert "data.person" not in "".join(capsys.readouterr())
 
 
 @pytest.mark.slow

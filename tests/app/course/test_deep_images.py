@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import p2pfl
+from p2pfl.app.commands.init import init_command
 from p2pfl.app.course.build import prepare
 from tests.data.arrays.image_kit import scans
 
@@ -44,3 +45,8 @@ def test_sites_and_public_images_have_one_scale(tmp_path: Path) -> None:
     source = str(tmp_path / "0")
     setup = prepare(course(source, course={"name": "feddf"}, data={"public": source}))
     assert torch.equal(setup.public.shard.dataset.x, setup.dataset.x)
+
+
+def test_init_names_black_and_white(tmp_path: Path) -> None:
+    assert init_command([str(tmp_path), "--peers", "--data", scans(tmp_path / "scans", 15)]) == 0
+    assert p2pfl.load_config(tmp_path / "course.toml").data.image_range == (0, 4095)

@@ -107,6 +107,7 @@ def test_the_stored_course_of_a_run_with_other_hosts(
 TRUSTED = {  # by module, the origin of the tables that it reads
     "app.client.script_course": "a constant",
     "app.commands.init": "options",
+    "app.commands.preview": "a constant",
     "app.course.config": "files, which it checks itself",
     "app.host.course_text": "peers, checked there",
     "app.host.hosted_world": "a constant",

@@ -310,11 +310,11 @@ class TooFewMembers(CourseError):
 
 
 class SessionOutdated(AggregationAborted, RequestOutdated):
-    """A request belongs to a secure sum that this node has left, or has forgotten in a restart."""
+    """A request belongs to a masked sum that this node has left, or has forgotten in a restart."""
 
 
 class SessionsExceeded(AggregationAborted):
-    """A site has been in as many secure sums within an hour as its policy allows."""
+    """A site has been in as many masked sums within an hour as its policy allows."""
 
 
 class PrivacySpent(CourseError):

@@ -57,7 +57,7 @@ class HostLedgers:
         return PrivacyLedger(name, path if create or path.exists() else None, limit, seat)
 
     def sums(self, run: str, node: str) -> SumRecord:
-        """The record of secure sums with this host's data, for a node in a run. Raises JournalError."""
+        """The record of masked sums with this host's data, for a node in a run. Raises JournalError."""
         return SumRecord(self._folder / f"data-{self.data}.sums", run, node)
 
     def of_run(self, run: str) -> PrivacyLedger:

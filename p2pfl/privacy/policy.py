@@ -36,7 +36,7 @@ class Policy:
     min_rows: int | None = field(default=None, metadata={"example": MIN_ROWS, "usual": True, "of_data": True})
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
     data.person, it counts persons. The default is 10. Every policy file sets it. Without a file or this option, a
-    course without a secure sum only causes a warning."""
+    course without a masked sum only causes a warning."""
     person: str = field(default="", metadata={"example": "patient_id"})
     """The column of this site's table that names the person of each row. min_rows and epsilon then count persons, and
     the column never leaves. A course that does not have it as data.person is refused."""
@@ -58,20 +58,20 @@ class Policy:
     they follow from the course, so a run equals its simulation. `auto`: secret for p2pfl.join, --fit and --flower,
     unless train.function names the same code."""
     unequal_sums: bool = field(default=False, metadata={"example": True})
-    """Accept a secure sum whose members the course makes train differently, or in which this site has nine tenths
+    """Accept a masked sum whose members the course makes train differently, or in which this site has nine tenths
     of the weight. Such a sum can be nearly the update of one site."""
     site_statistics: bool = field(default=False, metadata={"example": True})
     """Accept `statistics` with course.sites, and regressions with course.site_intercepts or course.by_site. They show
     this site's own counts, means or estimates."""
     min_cohort: int | None = field(default=None, metadata={"example": 5})
-    """Updates go only into secure sums of at least so many sites. A course without secure sums is refused. Unless this
+    """Updates go only into masked sums of at least so many sites. A course without masked sums is refused. Unless this
     is set, a sum needs 3. A site that gets the sum, as a hub that trains and every peer of an elected course do, counts
     as one of them only for a site that has no rule about sums."""
     min_threshold: float | None = field(default=None, metadata={"example": 0.6})
-    """More than this share of the other sites must collude to reveal an update. A course without secure sums is
+    """More than this share of the other sites must collude to reveal an update. A course without masked sums is
     refused. Unless this is set, the share is 0.5."""
     sessions_per_hour: int = field(default=0, metadata={"example": 100})
-    """This site's data go into at most so many secure sums per hour, over all runs. A course without secure sums is
+    """This site's data go into at most so many masked sums per hour, over all runs. A course without masked sums is
     refused. 0: no limit."""
     epsilon_max: float = field(default=0.0, metadata={"example": 8.0, "of_data": True})
     """The limit for the epsilon of this site's data, over all runs. A course without noise is refused. So is one that
@@ -98,7 +98,7 @@ class Policy:
 
     @property
     def floors(self) -> SiteMinimums:
-        """The limits that each session of a secure sum must keep."""
+        """The limits that each session of a masked sum must keep."""
         usual = SiteMinimums()
         cohort = usual.min_cohort if self.min_cohort is None else self.min_cohort
         threshold = usual.min_threshold if self.min_threshold is None else self.min_threshold
@@ -121,7 +121,7 @@ class Policy:
 
     @property
     def sum_rules(self) -> list[str]:
-        """The rules that only a course with secure sums can keep."""
+        """The rules that only a course with masked sums can keep."""
         given = {
             'require = "secure-sum"': self.require == "secure-sum",
             "min_cohort": self.min_cohort is not None,

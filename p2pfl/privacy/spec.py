@@ -32,7 +32,7 @@ class PrivacySpec:
 
     mode: Literal["plain", "cdp", "ldp", "ddp", "decor"] = "plain"
     """`plain`: no noise. `cdp`: the server, which is trusted, adds noise to the sum of clipped updates. `ldp`: each
-    node adds noise to its own update. `ddp`: each client adds a share of the noise to a secure sum (course.privacy),
+    node adds noise to its own update. `ddp`: each client adds a share of the noise to a masked sum (course.privacy),
     and the server sees nothing else; it protects as long as no more clients collude with the server than
     course.secagg.adversaries allows for, or one if that is less; a server that trains is one of them. `decor`: in
     gossip, noise that cancels between neighbours, plus a little more; it protects against `colluders` nodes that see

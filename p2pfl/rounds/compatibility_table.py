@@ -118,7 +118,7 @@ TABLE = (
         {"course.robust.rule": other_than("balance", "another rule")},
         "its radius shrinks with the share of the rounds that are done",
     ),
-    # An elected server
+    # An elected leader
     Requirement(_ELECTS, {"algorithm.rounds": SET}, "peers vote on common rounds, and it has none"),
     Requirement(_ELECTS, {"privacy.mode": only("plain", "ldp", "ddp")}, "central noise needs one trusted server"),
     Requirement(_ELECTS, {CHECKPOINTS: UNSET}, "a checkpoint does not hold the votes"),

@@ -217,7 +217,7 @@ class Learner:
         seed = seed_of(self.seed, use + self.salt, round, self.seat)
         newer = self.newer.get(self.seat) if self.newer else None
         if isinstance(self.shard, SealedShard) and (self.private is None or task is not None):
-            refuse_read("a training outside of the secure sum" if task is None else "a task of its own")
+            refuse_read("a training outside of the masked sum" if task is None else "a task of its own")
         shard = unsealed((newer and newer.shard) or self.training_shard).at(round)
         private = None if self.private is None else self.private.charged(shard, spec, round, seed)
         arguments = params, self.model, shard, spec, seed, round, drift, memory

@@ -61,7 +61,7 @@ class Payload:
         self.numel = sum(self.sizes.values())
 
     def bounded(self, **bounds: float) -> Self:
-        """A copy in which the entries of these parts lie within ± their bounds. Only secure sums use that.
+        """A copy in which the entries of these parts lie within ± their bounds. Only masked sums use that.
 
         They send 64 bits for each number of a long part that is not shaped like the model, unless it has a bound. They
         take the scale from the data, and clip nothing. Raises ConfigError.
@@ -91,7 +91,7 @@ class Payload:
 
     @property
     def spans(self) -> tuple[TensorSpan, ...]:
-        """The tensors of the vector, in order. A secure sum finds a scale for each."""
+        """The tensors of the vector, in order. A masked sum finds a scale for each."""
         return self._spans or tuple(span for name in self.sizes for span in self._spans_of(name))
 
     def _spans_of(self, part: str) -> Iterator[TensorSpan]:

@@ -78,7 +78,7 @@ class PrivateTraining:
         self._unused.append(_sampled(shard, train))
 
     def noiseless(self, shard: Shard, seed: int) -> PrivateSteps:
-        """One clipped sum of all examples. The caller must charge it, and a secure sum must add its noise."""
+        """One clipped sum of all examples. The caller must charge it, and a masked sum must add its noise."""
         return self._steps(shard, 0.0, seed)
 
     def _steps(self, shard: Shard, multiplier: float, seed: int) -> PrivateSteps:

@@ -109,20 +109,20 @@ def absence_notes(settings: Any, mode: str, *, is_open: bool = False) -> list[st
 
 
 def server_notes(settings: Any) -> list[str]:
-    """A note for a secure sum that some of its members get."""
+    """A note for a masked sum that some of its members get."""
     course = CommonSettings(settings)
     if course.privacy not in PRIVACY[1:] or not (course.server_trains or course.is_elected):
         return []
     who = "the course has no server, so every peer" if course.is_elected else "course.server_trains is true, so the hub"
     return [
-        f"{who} can subtract its own update from each secure sum; with three sites, it knows the sum of the other two"
+        f"{who} can subtract its own update from each masked sum; with three sites, it knows the sum of the other two"
     ]
 
 
 def stranger_notes(settings: Any, policies: Collection[str]) -> list[str]:
     """A warning for a client that would join any nodes that the server names.
 
-    `policies`: the client's trust policies. With an elected server, a client checks the members by its own links.
+    `policies`: the client's trust policies. With an elected leader, a client checks the members by its own links.
     """
     course = CommonSettings(settings)
     if course.privacy not in (*PRIVACY[1:], MASKED) or course.is_elected or "allow_list" in policies:

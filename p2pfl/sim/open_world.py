@@ -20,7 +20,7 @@ __all__ = ["OpenWorld"]
 
 _CONTACTS = 3  # of a newcomer, in case that one is about to leave
 _LOOK_SECONDS = 10.0  # between two looks for nodes that are left behind
-_SPLIT_SECONDS = 60.0  # the least time that a split lasts in which no elected server begins a round
+_SPLIT_SECONDS = 60.0  # the least time that a split lasts in which no elected leader begins a round
 _CHURN = (0.1, 0.8)  # the part of the run in which nodes are replaced
 
 

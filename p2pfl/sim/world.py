@@ -264,7 +264,7 @@ class World:
     def _leading(self, residents: Sequence[int]) -> Sequence[int]:
         """The seats whose end the run always waits for: the servers or, without any, all nodes that were never killed.
 
-        If no node can be cut off, these are all seats. An elected server may be any seat, so none is waited for.
+        If no node can be cut off, these are all seats. An elected leader may be any seat, so none is waited for.
         """
         may_be_cut_off = self.mortal or self._availability.moves_any or self.network.loss_every_seconds
         if may_be_cut_off and self.elects:

@@ -1,1 +1,1 @@
-"""Secure sums: masks, shares and slices. Nothing here knows of leaders, courses or training."""
+"""Masked sums: masks, shares and slices. Nothing here knows of leaders, courses or training."""

@@ -45,7 +45,7 @@ class SiteMinimums:
     forbids_single_rows: bool = False
     """Whether no total may have fewer than `min_rows` rows behind it, even for the node that adds."""
     all_read: bool = False
-    """Whether every member gets the sum, as with an elected server. Any of them then stands for the server."""
+    """Whether every member gets the sum, as with an elected leader. Any of them then stands for the server."""
     forbids_unequal_sums: bool = False
     """Whether the site stays out of a sum in which it would have nearly all the weight."""
 

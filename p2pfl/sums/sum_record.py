@@ -1,4 +1,4 @@
-"""Records the secure sums that one body of data has been in, over all runs.
+"""Records the masked sums that one body of data has been in, over all runs.
 
 A hub that begins a new run must get neither more sums in an hour, nor a second sum from the same model.
 
@@ -117,7 +117,7 @@ class SumRecord:
 
     def _unusable(self, error: Exception) -> JournalError:
         fix = "restore it from a copy, or name a folder that you can write with --privacy-ledgers"
-        return JournalError(f"the record of secure sums {self._path} cannot be used ({error}); {fix}")
+        return JournalError(f"the record of masked sums {self._path} cannot be used ({error}); {fix}")
 
     @contextmanager
     def _turn(self) -> Iterator[BinaryIO | None]:

@@ -1,4 +1,4 @@
-"""Courses with an elected server as real processes, of which any may be killed for good."""
+"""Courses with an elected leader as real processes, of which any may be killed for good."""
 
 from __future__ import annotations
 

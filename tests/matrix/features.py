@@ -29,12 +29,12 @@ FEATURES = {
     "`dpsgd`": Feature({"course.name": "dpsgd"}),
     "`choco`": Feature({"course.name": "choco"}),
     "server optimizer": Feature({"course.server_optimizer": "adam"}),
-    "elected server": Feature({"course.coordinator": "elect"}, "LeaderElected"),
+    "elected leader": Feature({"course.coordinator": "elect"}, "LeaderElected"),
     "open course": Feature(
         {"topology.open": True, "topology.least": 10}, "ClientJoined NeighboursChanged VotersChanged"
     ),
     "sampled clients": Feature({"course.fraction": 0.75, "topology.n": 13}),
-    "secure sums": Feature(
+    "masked sums": Feature(
         {"course.privacy": "secagg"}, "traffic", {"course.privacy": "secagg-hood", "topology.family": "full"}
     ),
     "DP-SGD": Feature({**_NOISE, "privacy.mode": "ldp", "privacy.unit": "example", "privacy.noise_multiplier": 0.5}),

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privac
 PAIRS = [pair for pair in combinations(FEATURES, 2) if tables(*pair)]
 PEER_PAIRS = [pair for pair in PAIRS if set(pair) <= set(OF_PEERS)]
 USUAL_AMONG_PEERS = [
-    ("elected server", "secure sums"),  # the course as it is written
+    ("elected leader", "masked sums"),  # the course as it is written
     ("`scaffold`", "compression"),
     ("server optimizer", "compression"),
     ("clients' metrics", "early stopping"),
@@ -94,8 +94,8 @@ def accuracy(module, dataset, rows):
 def is_refused_among_peers(pair):
     """Whether the manual's grid has a "no" for two of these features and those of peers."""
     if "open course" in pair and set(pair) & {"robust rule", "clients' metrics", "`ditto`"}:  # it has such metrics
-        return True  # only with secure sums as well: sums of changing sets of peers would show single ones
-    names = {*pair, "elected server", "secure sums"}
+        return True  # only with masked sums as well: sums of changing sets of peers would show single ones
+    names = {*pair, "elected leader", "masked sums"}
     return any(refusal(*two) for two in combinations(names, 2) if tables(*two))
 
 

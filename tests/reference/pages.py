@@ -164,8 +164,8 @@ def what_leaves() -> str:
     courses = {
         "plain": {"course": {"name": "fedavg", "evaluate": "both", "coordinator": "elect"}},
         "plain gossip": {"course": {"name": "dpsgd", "signed": True}},
-        "secure sum": {"course": {"name": "fedavg", "privacy": "secagg"}},
-        'secure sum, elected, `keep = "best"`': {"course": {"name": "fedavg", "privacy": "secagg", **elected}},
+        "masked sum": {"course": {"name": "fedavg", "privacy": "secagg"}},
+        'masked sum, elected, `keep = "best"`': {"course": {"name": "fedavg", "privacy": "secagg", **elected}},
         "`secagg-hood`": {"course": {"name": "dpsgd", "privacy": "secagg-hood"}},
         "`cdp`, `ldp`, `ddp`": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", **noise}},
         "DP-SGD": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", "unit": "example", **noise}},

@@ -355,7 +355,7 @@ def gossip(release: Release) -> None:
 
 
 def elected(release: Release) -> None:
-    """A run with an elected server."""
+    """A run with an elected leader."""
     killed(release, ELECTED, "ann", "bob", listen=True)
 
 

@@ -104,7 +104,7 @@ def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_p
         assert fetched["verdict"]["quality"] is not None
         assert rounds(sites, killed, job)[:2] == before[:2]
         counts = sorted(row["participants"] for row in rounds(sites, "south", job))
-        assert counts in ([3] * 8, [0] + [3] * 7)  # a secure sum that was cut off gives no update
+        assert counts in ([3] * 8, [0] + [3] * 7)  # a masked sum that was cut off gives no update
         sent = (folder(sites, "south", job) / "run/sent.jsonl").read_text()
         assert '"model update, masked"' in sent and '"model update"' not in sent
         assert not children(sites, *SITES)

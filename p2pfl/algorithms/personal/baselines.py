@@ -41,7 +41,7 @@ class Holding(ModellessServer):
     """The server's half of `local`: sends nothing, and keeps its model unchanged."""
 
     def broadcast(self, params: Tensor, round: int) -> Tensor:
-        return torch.full((NOTHING,), 1 / (round + 1))  # clients refuse a second secure sum from the same vector
+        return torch.full((NOTHING,), 1 / (round + 1))  # clients refuse a second masked sum from the same vector
 
 
 class Alone(OwnModelTraining):

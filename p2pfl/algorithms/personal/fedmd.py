@@ -94,7 +94,7 @@ class Digesting(OwnModelTraining):
         if logits.numel() != len(received):
             raise ComputeError(f"the model has {logits.shape[1]} outputs; give it one for each class")
         self.own = found.params
-        # A softmax ignores the mean of a row. Without it, logits stay within the range of a secure sum.
+        # A softmax ignores the mean of a row. Without it, logits stay within the range of a masked sum.
         return Trained((logits - logits.mean(1, keepdim=True)).flatten(), found.num_examples, found.loss)
 
     async def personal(self, learner: Learner, served: Tensor) -> Tensor:

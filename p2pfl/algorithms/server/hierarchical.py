@@ -4,7 +4,7 @@ L. Liu, J. Zhang, S. H. Song, K. B. Letaief: "Client-Edge-Cloud Hierarchical Fed
 https://arxiv.org/abs/1905.06641. `edge_rounds` is kappa_2 in the paper.
 
 The root is the server of federated averaging, with the edges as its clients. The clients are also those of federated
-averaging. Only the edge is new. With secure sums, each edge has sessions with its clients, and passes on their mean.
+averaging. Only the edge is new. With masked sums, each edge has sessions with its clients, and passes on their mean.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class Edge(Remembering):
             if collected.mean is None:
                 raise CourseError(collected.failure or "no client of this edge sent an update")
             params = await offload(len(params), central.absorb, params, collected.mean, 1.0, round)
-        examples = collected.num_examples or collected.count  # a secure sum with equal weights does not count them
+        examples = collected.num_examples or collected.count  # a masked sum with equal weights does not count them
         return Update(request.round, await self._learner.encoded(params), examples, number(collected.loss))
 
     @Evaluate.handler

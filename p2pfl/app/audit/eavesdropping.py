@@ -1,7 +1,7 @@
 """Simulates a course, and keeps what its server, or one neighbour, receives of one seat.
 
 The roles are the real ones, and all follow the protocol. So the result has the course's clipping, noise and
-compression, and of a secure sum it has only the sum.
+compression, and of a masked sum it has only the sum.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Glimpse(NamedTuple):
     before: Tensor
     """The model that the seat has trained from. A neighbour takes the last one that it has received."""
     after: Tensor
-    """The seat's model after its training; of a secure sum, the mean of all models in it."""
+    """The seat's model after its training; of a masked sum, the mean of all models in it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class Eavesdropper:
 
     @property
     def summed(self) -> bool:
-        """Whether the curious node sees only a secure sum."""
+        """Whether the curious node sees only a masked sum."""
         return self.setup.config.shape.settings.has_secure_sums
 
     def __str__(self) -> str:
@@ -140,7 +140,7 @@ class _Notes:
 
 
 class _Watched(ComputeDecorator):
-    """Notes the rounds in which a seat trains. A server knows them, also with a secure sum."""
+    """Notes the rounds in which a seat trains. A server knows them, also with a masked sum."""
 
     def __init__(self, compute: Compute, notes: _Notes) -> None:
         super().__init__(compute)

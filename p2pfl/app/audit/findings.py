@@ -88,7 +88,7 @@ class Audit:
     @property
     def about(self) -> str:
         """A sentence on who has received what, after `simulate`."""
-        node, got = self.node, "secure sums with the update" if self.node.summed else "updates"
+        node, got = self.node, "masked sums with the update" if self.node.summed else "updates"
         seen = f"{len(self.glimpses)}, up to round {self.glimpses[-1].round + 1} of {node.setup.config.course.rounds}"
         return f"{got} of seat {node.seat} that {node} received: {seen}"
 

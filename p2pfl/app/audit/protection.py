@@ -32,7 +32,7 @@ def audited_protection(node: Eavesdropper | RowAudit) -> AuditedProtection:
         noises = [f"{name} = {value:g}" for name, value in epsilons.items() if value]
         return AuditedProtection(f"With {' and '.join(noises) or 'no epsilon'}", _UNPROVEN)
     if budgets is None:
-        name = "With a secure sum and no noise" if course.has_secure_sums else "Without noise or a secure sum"
+        name = "With a masked sum and no noise" if course.has_secure_sums else "Without noise or a masked sum"
         return AuditedProtection(name, f"{_UNPROVEN} Only an epsilon limits all of them, and this course has none.")
     plan = budgets.plan(node.seat)
     epsilon = spec.epsilon or plan.total.epsilon(plan.delta)
@@ -53,5 +53,5 @@ def audited_protection(node: Eavesdropper | RowAudit) -> AuditedProtection:
     else:
         limit = f"This epsilon limits what any attack learns about {'one' if spec.per_example else 'a'} {unit}."
     return AuditedProtection(
-        f"With {'a secure sum and ' if course.has_secure_sums else ''}{noise}", f"{limit} {_UNPROVEN}"
+        f"With {'a masked sum and ' if course.has_secure_sums else ''}{noise}", f"{limit} {_UNPROVEN}"
     )

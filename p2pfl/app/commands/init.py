@@ -157,7 +157,7 @@ class InitOptions:
     endless: bool = False
     """Train until the nodes are stopped."""
     peers: bool = False
-    """Work without a server: all sites train one model by secure sums, and any of them may die. The exact sums of a
+    """Work without a server: all sites train one model by masked sums, and any of them may die. The exact sums of a
     method on tables wait for every site."""
     epsilon: float | None = None
     """Protect each row or person by differential privacy with this epsilon, such as 3; smaller is safer."""
@@ -310,7 +310,7 @@ def _privacy_notes(settings: _Settings, setup: Setup) -> Iterator[str]:
     terms = Terms(to_mapping(setup.config))
     name, noisy = terms.algorithm, not terms.noise.plain
     if terms.settings.is_elected and not terms.sums:
-        yield "this course has no secure sums, so peers see single updates; course.toml says why"
+        yield "this course has no masked sums, so peers see single updates; course.toml says why"
     if drowned := drowning(terms, max((table.units for table in setup.tables.values()), default=0)):
         yield drowned
     if (exposure := method_exposure(terms)) is not None and exposure.is_honest:
@@ -473,7 +473,7 @@ def _fitting(settings: _Settings, nodes: int | None) -> tuple[_Settings, Setup, 
             raise
         kept = {name: each for name, each in settings.items() if name != refused}
         if refused and settings[refused] == _MASKED:
-            kept[refused] = replace(_PLAIN, reason=f"Peers see single updates, as secure sums are refused:\n{error}")
+            kept[refused] = replace(_PLAIN, reason=f"Peers see single updates, as masked sums are refused:\n{error}")
     return _fitting(kept if refused else settings | {_TASK.field: _TASK}, nodes)
 
 
@@ -506,7 +506,7 @@ def _write_policy(folder: Path) -> int:
     folder.mkdir(parents=True, exist_ok=True)
     file.write_text(policy_template(), encoding="utf-8")
     check = "p2pfl join INVITATION --data FILE --dry-run"
-    sys.stdout.write(f"{file} is written. It requires a secure sum. Edit it, then check a course:\n\n    {check}\n")
+    sys.stdout.write(f"{file} is written. It requires a masked sum. Edit it, then check a course:\n\n    {check}\n")
     return 0
 
 

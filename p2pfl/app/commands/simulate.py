@@ -64,7 +64,7 @@ __all__ = ["SimulateOptions", "WorldOptions", "simulate_command"]
 
 _MAX_DISTORTIONS = 5  # warnings about one setting to print
 _SHOWN_OF_FIRST = (ModelAgreed, RowsMatched)
-"""Events that are equal for all seats, and printed for seat 0 only or, with an elected server, for the first."""
+"""Events that are equal for all seats, and printed for seat 0 only or, with an elected leader, for the first."""
 _HELP = HelpPage(
     "course.name course.rounds topology.family topology.n data.source data.label partition.scheme model.name "
     "train.epochs train.batch-size train.lr seed run resume live verbose json"

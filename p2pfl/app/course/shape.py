@@ -154,7 +154,7 @@ class CourseShape:
 
     @property
     def all_give_seats(self) -> bool:
-        """Whether the course is open and has an elected server, so that a newcomer gets its seat from any member."""
+        """Whether the course is open and has an elected leader, so that a newcomer gets its seat from any member."""
         return self.is_open and self.settings.is_elected
 
     @property

@@ -76,7 +76,7 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
 
 
 def _with_stored_bounds(config: Config[Any], stored: Config[Any]) -> Config[Any]:
-    """The course with the bounds of the stored one's secure sums. The hash does not show which are automatic."""
+    """The course with the bounds of the stored one's masked sums. The hash does not show which are automatic."""
     if not has_bounds(to_mapping(stored)):
         return config
     return replace(config, course=replace(config.course, secagg=stored.course.secagg))

@@ -69,7 +69,7 @@ class Founder:
         seats, hubless = build_topology(config).n, config.shape.is_hubless
         require(hubless or 0 <= seat < seats, f"--seat is {seat}; the course has seats 0 to {seats - 1}")
         is_first = not (config.shape.all_give_seats and before is None and seat)
-        require(is_first, f"--seat is {seat}, but the author of an open course with an elected server has seat 0")
+        require(is_first, f"--seat is {seat}, but the author of an open course with an elected leader has seat 0")
         setup = await self._own_setup(config, seat, like, before)
         if before is None and setup is not None and await asyncio.to_thread(_keeps_raw_data, setup):
             config = replace(config, data=replace(config.data, standardise=False))

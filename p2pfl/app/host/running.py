@@ -183,7 +183,7 @@ def _tell(display: Display, folder: RunFolder, results: Mapping[str, Any]) -> No
 class _Recording(Observer):
     """Writes the metrics of this node to its run folder and to --json, and warns if they diverge.
 
-    Only a leader ends its rounds. For the follower of an elected server, this ends each round that is committed.
+    Only a leader ends its rounds. For the follower of an elected leader, this ends each round that is committed.
     """
 
     node: Node

@@ -62,7 +62,7 @@ class SimulatedTraining:
         return self.soundness.on(seat, self.attempts.on(seat, self.meter.on(device)))
 
     def held_by_voters(self, seats: Mapping[int, Seat]) -> dict[int, Tensor]:
-        """The committed model of an elected server, as that of no seat, and the results of the honest seats."""
+        """The committed model of an elected leader, as that of no seat, and the results of the honest seats."""
         from p2pfl.rounds.election.training_peer import TrainingPeer  # noqa: PLC0415 - loads what few courses need
 
         found = {

@@ -56,7 +56,7 @@ def _masked(terms: Terms) -> str:
 
 
 def _has_ranges(terms: Terms) -> bool:
-    """Whether secure sums take their scale from the updates. With shared noise, the scale is public."""
+    """Whether masked sums take their scale from the updates. With shared noise, the scale is public."""
     return bool(_masked(terms)) and terms.noise.mode != "ddp"
 
 
@@ -194,7 +194,7 @@ DISCLOSURES = (
         _extents,
     ),
     Disclosure(
-        "The total weight of a secure sum, and a bound on each of its tensors",
+        "The total weight of a masked sum, and a bound on each of its tensors",
         "server",
         "the members of the sum",
         (Reveals.RANGES,),
@@ -207,11 +207,11 @@ DISCLOSURES = (
     Disclosure(
         "On its held-out rows: counts of the final model's scores by class, or sums of its errors and of the label",
         "trainer",
-        "seat 0 or, with an elected server, any peer; every site gets the metrics of all together",
+        "seat 0 or, with an elected leader, any peer; every site gets the metrics of all together",
         (),
         lambda terms: terms.pooling and f"once, at the end, in a {terms.pooling} sum, if there are min_rows such rows",
     ),
-    Disclosure("Means of an edge's secure sums", "edge", "its server", (Reveals.UPDATE, Reveals.METRICS), _edge_means),
+    Disclosure("Means of an edge's masked sums", "edge", "its server", (Reveals.UPDATE, Reveals.METRICS), _edge_means),
     Disclosure("The training settings that it has chosen for itself", "trainer", "the hub", (), _host_train),
     Disclosure(
         "The number of its rows or the time of a training, before it is first drawn",

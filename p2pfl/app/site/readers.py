@@ -83,7 +83,7 @@ def declared_readers(terms: Terms) -> PrivacyAnswer:
 
 
 def _sums_seen(terms: Terms, who: str) -> str:
-    """Describe what the receiver of secure sums learns."""
+    """Describe what the receiver of masked sums learns."""
     is_elected, colluders = terms.settings.is_elected, _colluders(terms.settings.secagg_colluders)
     trains = terms.settings.server_trains or is_elected
     cheating = _CHOSEN * (terms.noise_mode != "ddp") if is_elected else _LISTED
@@ -94,7 +94,7 @@ def _sums_seen(terms: Terms, who: str) -> str:
 
 
 def _undermining(terms: Terms) -> str:
-    """The setting with which a secure sum hides little; empty if there is none."""
+    """The setting with which a masked sum hides little; empty if there is none."""
     try:
         if terms.is_noisy:
             return ""

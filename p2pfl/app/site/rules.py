@@ -170,12 +170,12 @@ def _neighbour_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[B
     for rule in policy.sum_rules:
         yield Breach(rule, f"the policy has {rule}, but {shown}; {fix}, or remove the rule")
     if terms.sums and policy.min_rows is None and not (policy.row_rule or policy.single_rows):
-        finding = f"the course has a secure sum, but {shown}"
+        finding = f"the course has a masked sum, but {shown}"
         yield Breach("min_rows", f"{finding}; {fix}, or allow it with --single-rows", finding=finding)
 
 
 def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
-    """The rules about secure sums that a training breaks."""
+    """The rules about masked sums that a training breaks."""
     if not site.trains and site.scaling_rows is None:
         return
     if not terms.sums:
@@ -185,7 +185,7 @@ def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
         for rule in policy.sum_rules:
             yield Breach(
                 rule,
-                f"the policy has {rule}, but the course has no secure sum, so others would see this site's {shown}; "
+                f"the policy has {rule}, but the course has no masked sum, so others would see this site's {shown}; "
                 f"{_NO_TORCH if site.without_torch else fix}, or remove the rule",
             )
         return
@@ -203,7 +203,7 @@ def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
     if terms.inequality and not (policy.unequal_sums or noise_suffices(policy, terms, site)):
         yield Breach(
             "unequal_sums",
-            f"{terms.inequality} makes the members of a secure sum train differently, so a sum can be nearly this "
+            f"{terms.inequality} makes the members of a masked sum train differently, so a sum can be nearly this "
             "site's own update; ask the hub to remove it, or allow it with --unequal-sums",
         )
 

@@ -44,7 +44,7 @@ class Terms(CourseShape):
 
     @property
     def sums(self) -> str:
-        """The kind of secure sum; empty if there is none."""
+        """The kind of masked sum; empty if there is none."""
         mode = self.settings.privacy
         return mode if mode in (*PRIVACY[1:], HOOD, MASKED) else ""
 
@@ -141,7 +141,7 @@ class Terms(CourseShape):
 
     @property
     def cohort(self) -> int:
-        """The most sites that a secure sum can have, including a server that trains. If open: at the start."""
+        """The most sites that a masked sum can have, including a server that trains. If open: at the start."""
         if self.sums == HOOD:
             return self.seats - 1
         seats = self.least if self.is_open else self.seats
@@ -234,7 +234,7 @@ class Terms(CourseShape):
         return levels | self._levels_of_method()
 
     def _levels_of_method(self) -> dict[str, float]:
-        """The same for the settings of secure sums, and those of the method."""
+        """The same for the settings of masked sums, and those of the method."""
         course, levels = self.settings, dict[str, float]()
         if self.sums:
             levels |= {

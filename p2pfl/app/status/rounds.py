@@ -212,7 +212,7 @@ class RoundTracker:
         facts, said = self.facts, content.fields.get("round")
         round = said + 1 if isinstance(said, int) and 0 <= said < (facts.rounds or _MAX_ROUNDS) else None
         if facts.view == "client" and facts.above is None and content.tag in _ASKS:
-            facts.follow(seat)  # an elected server asks before this node reports the election
+            facts.follow(seat)  # an elected leader asks before this node reports the election
         if content.tag in _ANSWERS and facts.shape.kind.answers_questions:
             self._arrive(seat, {})
         elif seat == facts.above:

@@ -111,7 +111,7 @@ WRAPPERS: dict[Layer, Callable[[Strategy, SeatContext], Strategy]] = {
 
 
 def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tuple[object, ...]:
-    """The server, or a client; with an elected server, a seat is both."""
+    """The server, or a client; with an elected leader, a seat is both."""
     settings, parts = context.settings, _parts(context, strategy, server)
     if clients_keep_best(settings, context.learner, strategy):
         parts = replace(parts, announcer=BestAnnouncer())
@@ -135,7 +135,7 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
 
 
 def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> SeatParts:
-    """Raises ConfigError if the strategy does not allow the course's secure sums."""
+    """Raises ConfigError if the strategy does not allow the course's masked sums."""
     if context.settings.privacy != "plain":
         from p2pfl.rounds.assembly.summing import secure_parts  # noqa: PLC0415 - loads what few courses need
 

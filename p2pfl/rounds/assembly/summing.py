@@ -1,4 +1,4 @@
-"""The kinds of secure sums: the aggregation of each, and the client that belongs to it."""
+"""The kinds of masked sums: the aggregation of each, and the client that belongs to it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def secure_roles(settings: Any) -> tuple[type[SecureAggregation[Any]], type[Pled
 
 
 def secure_parts(context: SeatContext, strategy: Strategy, server: int = 0, each: int = 1) -> SeatParts:
-    """The parts of a course with secure sums. Raises ConfigError if the strategy does not allow them.
+    """The parts of a course with masked sums. Raises ConfigError if the strategy does not allow them.
 
     `server`: the seat that gets the sums; `each`: its rounds in one round of the course.
     """

@@ -107,7 +107,7 @@ class GossipSettings:
         if self.endless:
             return why
         if CommonSettings(self).has_secure_sums:
-            return f'{why}; course.finish = "agree" would reveal what secure sums hide'
+            return f'{why}; course.finish = "agree" would reveal what masked sums hide'
         return f'{why}; with course.finish = "agree", all end with the same'
 
     @property

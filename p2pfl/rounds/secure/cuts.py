@@ -1,4 +1,4 @@
-"""Warns a member of a secure sum if a setting cuts one of its values, or if the sum does not hide it.
+"""Warns a member of a masked sum if a setting cuts one of its values, or if the sum does not hide it.
 
 This module does not need torch.
 """
@@ -22,14 +22,14 @@ _EVEN_OUT = 'ask for course.weights = "equal", or for a course.secagg.most_examp
 
 @dataclass(frozen=True, slots=True)
 class SumDominated(Trouble):
-    """This site has nearly all the weight of a secure sum. Rounds count from 1. No peer is told."""
+    """This site has nearly all the weight of a masked sum. Rounds count from 1. No peer is told."""
 
     round: int
     share: float
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this site has {self.share:.0%} of the weight of the secure sum of round {self.round}, so the "
+            f"WARNING: this site has {self.share:.0%} of the weight of the masked sum of round {self.round}, so the "
             f'sum is nearly its own update; {_EVEN_OUT}. With require = "secure-sum" in its policy, a site stays out '
             "of such sums unless it sets unequal_sums"
         )

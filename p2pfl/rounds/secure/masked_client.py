@@ -129,7 +129,7 @@ def _has_changes(trained: Tensor, base: Tensor) -> bool:
 
 
 class PledgedTrainer(Trainer, SumMember[ClientT]):
-    """A client that sends the server nothing but its part of a secure sum.
+    """A client that sends the server nothing but its part of a masked sum.
 
     The basis of an update is the model that it was trained from; see sums/masked/pledges.py. So after a sum that was
     lost while it was being revealed, the server has to send a different model: see `SecureAggregation`.

@@ -1,4 +1,4 @@
-"""The messages with which a course begins a secure sum of updates, or of metrics."""
+"""The messages with which a course begins a masked sum of updates, or of metrics."""
 
 from __future__ import annotations
 

@@ -307,7 +307,7 @@ def _evaluators(context: SeatContext, seats: tuple[int, ...]) -> tuple[int, ...]
     unseen = unseen_seats(seats, context.settings.rules, context.seed)
     few = f"course.unseen gives {len(unseen)} clients, but a sum of their metrics needs {_LEAST_CLIENTS}; raise it"
     require(not 0 < len(unseen) < _LEAST_CLIENTS, few)
-    many = f"course.evaluate asks {len(seats)} clients, but a secure sum has at most {_MAX_CLIENTS}; set it to 'server'"
+    many = f"course.evaluate asks {len(seats)} clients, but a masked sum has at most {_MAX_CLIENTS}; set it to 'server'"
     require(len(seats) <= _MAX_CLIENTS, many)
     return tuple(seat for seat in seats if (seat in unseen) == (context.seat in unseen))
 
@@ -324,7 +324,7 @@ def _check_opening(check: Callable[[int], None], clients: int, least: int, nodes
                 continue
             also = f" --topology.n {least + more}" if least + more > nodes else ""
             raise ConfigError(
-                f"topology.least is {least}, which gives too few clients for a secure sum; "
+                f"topology.least is {least}, which gives too few clients for a masked sum; "
                 f"add --topology.least {least + more}{also}"
             ) from error
         raise

@@ -16,7 +16,7 @@ __all__ = ["change_of"]
 def change_of(trained: Tensor, start: Tensor, *, is_covered: bool) -> Tensor:
     """A new vector: the trained model less the one from which it was trained.
 
-    `is_covered`: add noise in the last place of the model, which a secure sum can no longer find; see last_places.py.
+    `is_covered`: add noise in the last place of the model, which a masked sum can no longer find; see last_places.py.
     Its seed is the trained model, which only this client has, so a run stays reproducible.
     """
     change = duplicate(trained).sub_(start)

@@ -113,7 +113,7 @@ class Clients:
         self.address: Callable[[Any, Iterable[int]], Awaitable[Mapping[int, Any]]] | None = None
         """Makes the request of each seat from a common one, if they differ."""
         self.masked_rating: Callable[[Node, Cohort, Evaluate], Awaitable[Rating | None]] | None = None
-        """With secure sums: gets the mean metrics of a cohort."""
+        """With masked sums: gets the mean metrics of a cohort."""
         self.known_model: tuple[Tensors, Tensors] | None = None
         """A model that all clients can derive themselves, and the name that is sent in its place."""
         self.contributors = Contributors() if self.strategy.summed else None

@@ -99,7 +99,7 @@ class Best:
 
 
 class Leader(ABC):
-    """Runs the rounds of a course. A fixed and an elected server differ only in how they commit a round."""
+    """Runs the rounds of a course. A fixed and an elected leader differ only in how they commit a round."""
 
     announcer: BestAnnouncer | None = None
     """Tells the clients of each new best round, if they must keep their own models of it."""

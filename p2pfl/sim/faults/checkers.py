@@ -69,7 +69,7 @@ def once(evidence: Evidence) -> Iterator[Violation]:
 def certified(evidence: Evidence) -> Iterator[Violation]:
     """I2: the strategy, applied again to the updates that a certificate names, gives a model with the certified hash.
 
-    Rounds in which an elected server has trained itself are skipped, because that update was never sent. For masked
+    Rounds in which an elected leader has trained itself are skipped, because that update was never sent. For masked
     or sliced updates, this only checks that they were sent; I1 and I12 check their sum in the model.
     """
     led = {(entry.seat, event.round) for entry, event in evidence.history.of(RoundStarted)}
@@ -302,7 +302,7 @@ def unharmed(evidence: Evidence) -> Iterator[Violation]:
 def progress(evidence: Evidence) -> Iterator[Violation]:
     """I11: after the last fault, the servers or, in gossip, all nodes that were never killed reach the end.
 
-    With an elected server, all living voters learn the last round, unless they are too few for a vote or a sum.
+    With an elected leader, all living voters learn the last round, unless they are too few for a vote or a sum.
     """
     history = evidence.history
     commits = (event for entry, event in history.of(RoundCommitted) if entry.seat not in history.gone)
@@ -414,7 +414,7 @@ def unsolved(evidence: Evidence) -> Iterator[Violation]:
     sums: list[set[tuple[str, str]]] = []
     for session, members in evidence.history.sessions.items():
         if evidence.resilience is None:
-            raise ConfigError("invariants: I15 needs an elected server; leave it out, or set course.coordinator")
+            raise ConfigError("invariants: I15 needs an elected leader; leave it out, or set course.coordinator")
         needed = plan(len(members), evidence.resilience).threshold - 1
         opened = [each for each in evidence.history.seeds if each.session == session]
         own = {peer for peer in members if len({each.seat for each in opened if peer in each.own}) >= needed}

@@ -46,9 +46,9 @@ class Evidence:
     voters: tuple[int, ...] = ()
     """The seats that vote on the first round; none if the server is not elected."""
     resilience: Resilience | None = None
-    """The faults that secure sums survive. The number of shares that give a secret follows from them."""
+    """The faults that masked sums survive. The number of shares that give a secret follows from them."""
     outside_sums: frozenset[int] = frozenset()
-    """With secure sums, the voters that do not train."""
+    """With masked sums, the voters that do not train."""
     planned: Mapping[int, float] = field(default_factory=dict)
     """The epsilon that the course has planned, by seat."""
     rounds: int = 0

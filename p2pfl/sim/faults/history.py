@@ -172,7 +172,7 @@ class History:
     models: dict[int, Tensor] = field(default_factory=dict)
     """The final models of the nodes that reached the end, by seat."""
     states: dict[int, str] = field(default_factory=dict)
-    """With an elected server, a hash of its state at each node that reached the end, by seat."""
+    """With an elected leader, a hash of its state at each node that reached the end, by seat."""
     gone: set[int] = field(default_factory=set)
     """The seats whose nodes were dead at the end, or had left."""
     masked: dict[str, float] = field(default_factory=dict)

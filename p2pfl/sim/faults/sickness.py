@@ -172,4 +172,4 @@ SICKNESS: Mapping[str, tuple[float, Draw]] = {
 RESTARTS: Mapping[str, tuple[float, Draw]] = {"restart": (2, _restart), "wipe": (2, _wipe)}
 """The further kinds of faults in such a course, if it is closed. In an open one, see TURNOVER."""
 WRONG_SLICES: Mapping[str, tuple[float, Draw]] = {"slice": (3, partial(_sick, "slice"))}
-"""The further kind of fault in a course with an elected server."""
+"""The further kind of fault in a course with an elected leader."""

@@ -58,7 +58,7 @@ class Tracer(ComputeDecorator):
     ) -> None:
         """`trains`: is told of each training before it begins.
 
-        `varies`: whether a mark depends a little on the model, as training does. A secure sum takes no update twice.
+        `varies`: whether a mark depends a little on the model, as training does. A masked sum takes no update twice.
         """
         super().__init__(compute)
         self._varies = varies

@@ -156,6 +156,6 @@ def _ambush(rng: Random, ground: Ground) -> list[Fault]:
 
 
 AMBUSHES: Mapping[str, tuple[float, Draw]] = {"ambush": (15, _ambush)}
-"""The further kind of fault in a course with an elected server; see FAULTS."""
+"""The further kind of fault in a course with an elected leader; see FAULTS."""
 TURNOVER: Mapping[str, tuple[float, Draw]] = {"join": (5, _join), "leave": (4, _leave), "remove": (3, _remove)}
 """The further kinds of faults in an open course."""

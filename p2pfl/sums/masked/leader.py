@@ -1,4 +1,4 @@
-"""The leader of a secure sum on its node. It asks the members stage by stage, and learns only the sum."""
+"""The leader of a masked sum on its node. It asks the members stage by stage, and learns only the sum."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ _EARLY_SECONDS = 2.0  # the longest wait for early confirmations; those that lac
 
 @dataclass(frozen=True, slots=True)
 class WrongShares(Trouble):
-    """The leader of a secure sum has found wrong shares, and has had enough right ones to finish it."""
+    """The leader of a masked sum has found wrong shares, and has had enough right ones to finish it."""
 
     peer: str
     reason: str
@@ -68,7 +68,7 @@ class AskMembers(Protocol):
 
 
 class SumSession(Generic[AggregatorT]):
-    """A session of any secure sum, in progress."""
+    """A session of any masked sum, in progress."""
 
     accompanies = True  # another role ends the node
 

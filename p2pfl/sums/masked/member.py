@@ -1,4 +1,4 @@
-"""A member of secure sums on its node. It answers the leader of a session, stage by stage."""
+"""A member of masked sums on its node. It answers the leader of a session, stage by stage."""
 
 from __future__ import annotations
 
@@ -280,5 +280,5 @@ async def _remade(
 def signer_of(node: Node) -> Signer:
     """The node's signer, which also draws its secrets. Raises ConfigError if there is none."""
     if node.transport.signer is None:
-        raise ConfigError(f"a secure sum needs signatures, and {node.transport!r} cannot sign; give it a signer")
+        raise ConfigError(f"a masked sum needs signatures, and {node.transport!r} cannot sign; give it a signer")
     return node.transport.signer

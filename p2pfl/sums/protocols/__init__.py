@@ -1,1 +1,1 @@
-"""The steps of secure sums, without I/O."""
+"""The steps of masked sums, without I/O."""

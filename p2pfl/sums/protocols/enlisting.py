@@ -1,4 +1,4 @@
-"""The first stage of every secure sum, for both sides: clients advertise signed keys, and all get the same list."""
+"""The first stage of every masked sum, for both sides: clients advertise signed keys, and all get the same list."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Secure sums of neighbourhoods in gossip: a node learns the weighted sum of its neighbours' vectors, and no more.
+"""Masked sums of neighbourhoods in gossip: a node learns the weighted sum of its neighbours' vectors, and no more.
 
 Every pair of a node's neighbours agrees on a mask. One of them adds it and the other subtracts it, so the masks cancel
 out only in the complete sum. The weights are public, and are applied before. Neighbours need not be linked: the node

@@ -1,4 +1,4 @@
-"""Puts masks on integers and takes them off, chunk by chunk. This is the heavy work of a secure sum: use a thread."""
+"""Puts masks on integers and takes them off, chunk by chunk. This is the heavy work of a masked sum: use a thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Steps that all secure sums without dropouts share: a key at the start, signed summands at the end.
+"""Steps that all masked sums without dropouts share: a key at the start, signed summands at the end.
 
 The module has both sides, without I/O. additive.py and neighbourhood.py add the steps in between. The list, keys and
 signatures are those of secagg.py: two clients agree on the same key only if both have seen the same list and session

@@ -182,7 +182,7 @@ def test_output_and_page_name_the_epsilon_and_its_limit(tmp_path: Path, capsys: 
     ("settings", "privacy", "name", "caveat"),
     [
         ({}, {}, "Without noise", "has none"),
-        ({"privacy": "secagg"}, {}, "secure sum and no noise", "has none"),
+        ({"privacy": "secagg"}, {}, "masked sum and no noise", "has none"),
         ({}, {"mode": "ldp", "epsilon": 2.0}, "ldp, epsilon 2 for each site", "about a site"),
         ({}, {"mode": "cdp", "noise_multiplier": 2.0}, "cdp, epsilon 3.71", "does not limit"),
         ({}, NOISE, "ldp, epsilon 3.71", "not valid"),  # three Gaussian releases at delta 1e-5

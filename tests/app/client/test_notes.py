@@ -73,4 +73,4 @@ async def test_a_site_that_is_nearly_the_whole_secure_sum_is_told(
 ) -> None:
     course = COURSE.format(course='privacy = "secagg"', more="")
     await play(tmp_path, course, script, script, partial(site, examples=100_000))
-    assert capsys.readouterr().out.count("of the weight of the secure sum of round 1") == 1
+    assert capsys.readouterr().out.count("of the weight of the masked sum of round 1") == 1

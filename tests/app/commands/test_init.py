@@ -98,7 +98,7 @@ def test_peers_elect_their_server_and_all_train(here, capsys, data, more, name, 
     config = load_config("course.toml")
     course = config.course
     assert (course.name, course.coordinator, course.server_trains, course.privacy) == (name, "elect", True, privacy)
-    assert ("no secure sums" in capsys.readouterr().out) == (privacy == "plain")
+    assert ("no masked sums" in capsys.readouterr().out) == (privacy == "plain")
     assert config.metrics.pooled == (bool(data) and not {"--epsilon", "--endless"} & set(more))
     assert (config.topology.open and config.topology.least) == 3 * ("--open" in more)
     assert main(["simulate", "course.toml", "--course.no-endless", "--course.rounds", "2"]) == 0

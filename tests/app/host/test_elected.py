@@ -1,4 +1,4 @@
-"""Courses with an elected server, on hosts with virtual time: what their nodes show, and who comes and goes."""
+"""Courses with an elected leader, on hosts with virtual time: what their nodes show, and who comes and goes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Simulations of courses with an elected server, in which seats go offline for good, or are replaced."""
+"""Simulations of courses with an elected leader, in which seats go offline for good, or are replaced."""
 
 from __future__ import annotations
 

@@ -247,7 +247,7 @@ def federation(tmp_path, monkeypatch):
 FIT, METRIC = f"{__name__}:fit", f"{__name__}:failing_metric"
 FULL = {"family": "full", "n": 4}
 QUICK = {"patience_seconds": 2.0, "wait_seconds": 0.3}
-ENGINES = {  # [course], [topology], and the message that carries an update without a secure sum
+ENGINES = {  # [course], [topology], and the message that carries an update without a masked sum
     "server": ({"name": "fedavg"}, {"n": 5}, "Update"),
     "asynchronous server": ({"name": "fedbuff", "goal": 3, "rounds": 3}, {"n": 4}, "Update"),
     "hierarchy": ({"name": "hierarchical"}, {"n": 7, "parameters": {"edges": 2}}, "Update"),

@@ -1,4 +1,4 @@
-"""With secure sums, a course gives the result of its plain counterpart, and no client sends anything unmasked."""
+"""With masked sums, a course gives the result of its plain counterpart, and no client sends anything unmasked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""With default settings, every secure sum of updates gives the plain mean, and tells a site that it cannot hide."""
+"""With default settings, every masked sum of updates gives the plain mean, and tells a site that it cannot hide."""
 
 from dataclasses import replace
 

@@ -183,5 +183,5 @@ async def test_a_digest_is_that_of_the_bytes() -> None:
 
 
 def test_who_cannot_sign_has_no_part_in_it() -> None:
-    with pytest.raises(ConfigError, match=r"a secure sum needs signatures, and .* cannot sign"):
+    with pytest.raises(ConfigError, match=r"a masked sum needs signatures, and .* cannot sign"):
         signer_of(Node(transport=MemoryNetwork().transport("a")))

@@ -1,4 +1,4 @@
-"""Courses with an elected server under random faults, and bugs that are planted for their checkers."""
+"""Courses with an elected leader under random faults, and bugs that are planted for their checkers."""
 
 from __future__ import annotations
 

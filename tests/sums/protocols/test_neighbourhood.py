@@ -1,4 +1,4 @@
-"""Secure sums of neighbourhoods: a node learns the exact weighted sum of its neighbours, or nothing."""
+"""Masked sums of neighbourhoods: a node learns the exact weighted sum of its neighbours, or nothing."""
 
 from __future__ import annotations
 

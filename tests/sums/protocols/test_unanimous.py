@@ -1,4 +1,4 @@
-"""Lists, signatures and stages of secure sums without dropouts."""
+"""Lists, signatures and stages of masked sums without dropouts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The seats of an open course with an elected server. A newcomer asks any member, and only the leader gives one.
+"""The seats of an open course with an elected leader. A newcomer asks any member, and only the leader gives one.
 
 The newcomer gets its seat at once, because a round may be waiting for it. The next certificate records the seat.
 """

@@ -97,7 +97,7 @@ class PolicyCheck:
             self.display.row("warning", text=sentence)
 
     def floors(self, terms: Terms, run: str) -> SiteMinimums:
-        """The gate for all sums of a run. Raises JournalError if the record of secure sums cannot be used."""
+        """The gate for all sums of a run. Raises JournalError if the record of masked sums cannot be used."""
         if not terms.sums:
             return self.options.floors
         return replace(self.options.floors, needs_masks=True, record=self.options.ledgers.sums(run, self.node.id))

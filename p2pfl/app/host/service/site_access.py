@@ -35,8 +35,8 @@ __all__ = ["OUTDATED", "REVISIONS", "SiteAccess", "access_of", "appoint_managers
 REVISIONS = {"elections": 4, "sums": 2, "controls": 2}
 """Part of each host's handshake: the revisions of those protocols that all nodes of a run must have in common."""
 OUTDATED = {
-    "elections": "a run with an elected server cannot mix p2pfl 0.5.0 or older with newer releases; upgrade all nodes",
-    "sums": "a run with secure sums cannot mix p2pfl 0.4.0 or older with newer releases; upgrade all nodes",
+    "elections": "a run with an elected leader cannot mix p2pfl 0.5.0 or older with newer releases; upgrade all nodes",
+    "sums": "a run with masked sums cannot mix p2pfl 0.4.0 or older with newer releases; upgrade all nodes",
     "controls": "scaffold with this compression cannot mix p2pfl 0.4.0 or older with newer releases; upgrade all nodes",
 }
 

@@ -152,7 +152,7 @@ class _Clipping(_Charged):
 
 
 class _Summing(_Charged):
-    """The client's half of `ddp` for single examples. The secure sum adds the noise to its clipped gradients."""
+    """The client's half of `ddp` for single examples. The masked sum adds the noise to its clipped gradients."""
 
     def __init__(self, inner: Training, shape: _Shape) -> None:
         super().__init__(inner)

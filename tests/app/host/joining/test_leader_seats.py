@@ -1,4 +1,4 @@
-"""In an open course with an elected server, a newcomer asks any member, and only the leader gives it a seat."""
+"""In an open course with an elected leader, a newcomer asks any member, and only the leader gives it a seat."""
 
 from __future__ import annotations
 

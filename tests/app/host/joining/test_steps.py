@@ -65,7 +65,7 @@ def test_a_step_keeps_its_course(step):
 
 def test_a_rule_that_binds_ends_the_sequence():
     with pytest.raises(PolicyError) as refusal:
-        Offered(COURSE).accept([Breach("columns", "", binding=False), Breach("require", "no secure sum")])
+        Offered(COURSE).accept([Breach("columns", "", binding=False), Breach("require", "no masked sum")])
     assert refusal.value.rules == ("require",)
 
 

@@ -1,4 +1,4 @@
-"""Compression combines with secure sums, noise, robust rules and asynchronous rounds."""
+"""Compression combines with masked sums, noise, robust rules and asynchronous rounds."""
 
 from dataclasses import replace
 

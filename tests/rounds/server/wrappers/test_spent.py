@@ -47,7 +47,7 @@ def test_a_course_ends_with_its_last_model_if_too_few_have_a_budget(
     assert reason.startswith(f"the privacy budget is spent at {', '.join(f'seat {seat}' for seat in spent)}, so")
     whole = peers(prepared(mode, 4, coordinator=coordinator, rounds=2), examples_per_second=1000).run()
     assert len({run.model(seat) for seat in range(4)}) == 1
-    assert mode == "ddp" or run.model(0) == whole.model(0)  # each secure sum rotates and rounds in its own way
+    assert mode == "ddp" or run.model(0) == whole.model(0)  # each masked sum rotates and rounds in its own way
 
 
 def test_a_course_ends_if_peers_demand_more_than_have_a_budget() -> None:

@@ -14,7 +14,8 @@ import pytest
 from tests.supported_platform import obstacle
 
 ROOT = Path(__file__).parents[2]
-SETUPTOOLS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+SETUPTOOLS = PYPROJECT["tool"]["setuptools"]
 FILES = [path for path in (ROOT / "p2pfl").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
 
 
@@ -33,6 +34,19 @@ def test_every_data_file_is_installed() -> None:
     assert data
     missing = [path for path in data if not any(fnmatch(path.name, each) for each in patterns.get(package(path), ()))]
     assert missing == []
+
+
+def test_the_description_of_the_wheel_has_no_link_that_needs_a_clone() -> None:
+    text = PYPROJECT["project"]["readme"]["text"]
+    targets = re.findall(r"(?:\]\(|\]: |src=\"|href=\")(\S+)", text)
+    assert [target for target in targets if not target.startswith("https://")] == []
+
+
+def test_the_changelog_and_the_page_on_installing_name_this_version() -> None:
+    version = PYPROJECT["project"]["version"]
+    assert re.findall(r"^## (.+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)[0] == version
+    wheels = re.findall(r"p2pfl_aio-([\d.]+)-", (ROOT / "docs/how-to/install.md").read_text("utf-8"))
+    assert set(wheels) == {version}
 
 
 @pytest.mark.parametrize(

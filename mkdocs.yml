@@ -1,13 +1,17 @@
 site_name: p2pfl
 site_dir: build/site
 theme:
-  name: readthedocs
-  highlightjs: false # it would be loaded from another host
+  name: material
+  font: false # fonts would be loaded from another host; with `repo_url`, so would the repository's stars
+  features: [content.code.copy, navigation.footer, search.highlight]
 extra_css: [site.css]
 hooks: [tests/reference/site.py]
 markdown_extensions:
   - toc:
       permalink: true
+  - pymdownx.highlight:
+      default_lang: bash # of indented blocks, which are commands
+  - pymdownx.superfences
 validation:
   omitted_files: warn
   unrecognized_links: warn
@@ -44,28 +48,43 @@ nav:
       - Measure and use a model: how-to/metrics.md
       - Simulate and tune: how-to/simulation.md
       - Simulate your own protocol: how-to/simulate-a-protocol.md
-      - GPUs, large models and slow links: how-to/large-models.md
+      - GPUs and large models: how-to/large-models.md
+      - Fewer bytes in a course: how-to/fewer-bytes.md
+      - Streaming gossip: how-to/streaming-gossip.md
       - Other tasks and graphs: how-to/tasks.md
       - Your own algorithm: how-to/extending.md
   - Tables and studies:
-      - Statistics, trees and regression: how-to/tables.md
+      - Choose a method for tables: how-to/tables.md
+      - Statistics: how-to/statistics.md
+      - Trees: how-to/trees.md
+      - Regression: how-to/regression.md
+      - Survival: how-to/survival.md
+      - Clusters: how-to/clusters.md
+      - Weights: how-to/weights.md
+      - Small cells: how-to/small-cells.md
+      - Noise on tables: how-to/noise-on-tables.md
       - Sites with different columns: how-to/vertical.md
       - Standing sites: how-to/sites.md
   - Deploy:
       - Hosts and networks: how-to/hosts.md
       - Open and endless courses: how-to/open-courses.md
-      - Privacy settings and policies: how-to/privacy-settings.md
+      - Secure aggregation: how-to/secure-aggregation.md
+      - Differential privacy: how-to/differential-privacy.md
+      - A site's policy: how-to/policy.md
+      - Audit a course: how-to/audit.md
       - Monitor and operate: how-to/operation.md
   - Explanation:
       - Architecture: explanation/architecture.md
       - Privacy and threats: explanation/privacy.md
       - What the members of a group learn: explanation/group-secrets.md
       - Faults: explanation/faults.md
+      - How long a run waits: explanation/waiting.md
       - Results: explanation/results.md
   - Reference:
       - Commands: reference/commands.md
       - Course files: reference/course-files.md
       - Algorithms: reference/algorithms.md
+      - Settings of methods on tables: reference/table-methods.md
       - Python API: reference/api.md
       - Status as JSON: reference/status.md
       - Protocol: reference/protocol.md

@@ -1,6 +1,6 @@
 """One table of faults, against a group and against a course among peers. Both must keep what the pages promise.
 
-The waits are those of "How long a run waits" in docs/how-to/operation.md, and of F6 in docs/explanation/faults.md.
+The waits are those of docs/explanation/waiting.md, and of F6 in docs/explanation/faults.md.
 """
 
 from __future__ import annotations

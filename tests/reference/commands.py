@@ -60,7 +60,7 @@ def commands() -> str:
 def _tables(options: Sequence[Option]) -> Iterator[str]:
     rows = _rows(each for each in options if each.path[0] not in _OF_COURSE and "unrecognized" not in each.marks)
     groups = {f"the [{title.lower()}](#{title.lower().replace(' ', '-')})": each for title, each in SHARED.items()}
-    groups["the [rules of a policy](../how-to/privacy-settings.md#rules)"] = (Policy, "--")
+    groups["the [rules of a policy](../how-to/policy.md#rules)"] = (Policy, "--")
     of_groups = {link: set(_rows(options_of(kind, prefix=prefix))) for link, (kind, prefix) in groups.items()}
     names = {each.name for each in rows}
     taken = {link: found for link, group in of_groups.items() if (found := {each.name for each in group}) <= names}

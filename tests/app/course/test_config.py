@@ -230,7 +230,7 @@ def test_an_example_goes_by_its_name_anywhere(tmp_path: Path, monkeypatch: pytes
 
 
 def test_the_privacy_table_of_the_manual_needs_no_other_setting() -> None:
-    page = (Path(__file__).parents[3] / "docs/how-to/privacy-settings.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/how-to/differential-privacy.md").read_text()
     tables = tomllib.loads(page[page.index("    [privacy]\n") :].partition("\n\n")[0])
     assert from_mapping({"course": {"name": "fedavg"}, **tables}).course.weights == "equal"
     with pytest.raises(ConfigError, match=r"course\.weights"):

@@ -65,7 +65,7 @@ class Policy:
     this site's own counts, means or estimates."""
     min_cohort: int | None = field(default=None, metadata={"example": 5})
     """Updates go only into masked sums of at least so many sites. A course without masked sums is refused. Unless this
-    is set, a sum needs 3. A site that gets the sum, as a hub that trains and every peer of an elected course do, counts
+    is set, a sum needs 3. A site that gets the sum, as a hub that trains and every equal peer do, counts
     as one of them only for a site that has no rule about sums."""
     min_threshold: float | None = field(default=None, metadata={"example": 0.6})
     """More than this share of the other sites must collude to reveal an update. A course without masked sums is

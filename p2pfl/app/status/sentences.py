@@ -93,7 +93,7 @@ def _about(status: NodeStatus, facts: CourseFacts) -> str:
         count = "An open course: " if facts.is_open else f"{facts.learners:,} "
         peers = f"{count}{'simulated ' * status.simulated}peers"
         return f"{peers} train one model without a server, each on its own data. Seen from {short(status.name)}."
-    seen = f"Seen from {'the coordinator' if status.view == 'server' else short(status.name)}."
+    seen = f"Seen from {'the server' if status.view == 'server' else short(status.name)}."
     if status.view == "none":
         return seen
     if facts.is_open:

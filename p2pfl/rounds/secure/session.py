@@ -290,7 +290,7 @@ def grid_of(encoding: ScaledEncoding, ranges: bytes) -> SumGrid:
 def distributed(settings: Any, spec: PrivacySpec, clients: int, numel: int, multiplier: float) -> Distributed:
     """The noise that the clients of a course share. Even the smallest cohort that reaches the quorum adds enough.
 
-    An elected course must survive a death, so it counts on one client fewer, if a sum is still possible then. Raises
+    A course among peers must survive a death, so it counts on one client fewer, if a sum is possible then. Raises
     ConfigError where the sum does not fit.
     """
     rules, secagg = settings.rules, settings.secagg.with_fixed_bounds()

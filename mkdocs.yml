@@ -27,12 +27,12 @@ nav:
   - Run nodes:
       - Installing: how-to/install.md
       - Train in rounds: how-to/rounds.md
-      - Train over slow links: how-to/slow-links.md
+      - A group over slow links: how-to/slow-links.md
       - Train among peers: how-to/peers.md
       - Average tensors among peers: how-to/group.md
       - Run a group as a service: how-to/group-service.md
       - A node in your own program: how-to/embedding.md
-      - Your own training loop: how-to/training-loop.md
+      - Join a course with your loop: how-to/training-loop.md
       - Hugging Face and Lightning: how-to/trainers.md
       - Several GPUs at a site: how-to/several-gpus.md
       - Workers that fork: how-to/forking.md

@@ -30,13 +30,13 @@ class Policy:
         default=None, metadata={"example": "secure-sum", "usual": True}
     )
     """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over at least three
-    sites besides the hub, or besides any one peer if the server is elected. `noise`: they leave only with differential
+    sites besides the hub, or among peers besides the one that reads it. `noise`: they leave only with differential
     privacy; set epsilon_max or example_epsilon_max too. Without this rule, whoever collects the updates can see those
     of this site."""
     min_rows: int | None = field(default=None, metadata={"example": MIN_ROWS, "usual": True, "of_data": True})
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
     data.person, it counts persons. The default is 10. Every policy file sets it. Without a file or this option, a
-    course without a masked sum only causes a warning."""
+    course without secure aggregation only causes a warning."""
     person: str = field(default="", metadata={"example": "patient_id"})
     """The column of this site's table that names the person of each row. min_rows and epsilon then count persons, and
     the column never leaves. A course that does not have it as data.person is refused."""
@@ -64,15 +64,15 @@ class Policy:
     """Accept `statistics` with course.sites, and regressions with course.site_intercepts or course.by_site. They show
     this site's own counts, means or estimates."""
     min_cohort: int | None = field(default=None, metadata={"example": 5})
-    """Updates go only into masked sums of at least so many sites. A course without masked sums is refused. Unless this
-    is set, a sum needs 3. A site that gets the sum, as a hub that trains and every equal peer do, counts
-    as one of them only for a site that has no rule about sums."""
+    """Updates go only into masked sums of at least so many sites. A course without secure aggregation is refused.
+    The peer that reads the sum does not count, nor does a hub that trains. Unless this is set, a sum needs 3 sites, and
+    its reader counts if no other rule of this site demands secure aggregation."""
     min_threshold: float | None = field(default=None, metadata={"example": 0.6})
-    """More than this share of the other sites must collude to reveal an update. A course without masked sums is
-    refused. Unless this is set, the share is 0.5."""
+    """More than this share of the other sites must collude to reveal an update. A course without secure
+    aggregation is refused. Unless this is set, the share is 0.5."""
     sessions_per_hour: int = field(default=0, metadata={"example": 100})
-    """This site's data go into at most so many masked sums per hour, over all runs. A course without masked sums is
-    refused. 0: no limit."""
+    """This site's data go into at most so many masked sums per hour, over all runs. A course without secure
+    aggregation is refused. 0: no limit."""
     epsilon_max: float = field(default=0.0, metadata={"example": 8.0, "of_data": True})
     """The limit for the epsilon of this site's data, over all runs. A course without noise is refused. So is one that
     protects only single examples, unless example_epsilon_max is set too. 0: only the course's own limit."""

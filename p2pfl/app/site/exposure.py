@@ -143,7 +143,7 @@ OTHER_PARTS: Mapping[str, RowExposure] = {
     "a method of one's own on tables": UNKNOWN,
     "the preparation of the data": _PREPARATION,
     "`metrics.pooled`": _VERDICT,
-    "`metrics.pooled` with an elected leader, without masked sums": _PEERS_VERDICT,
+    "`metrics.pooled` among peers, without secure aggregation": _PEERS_VERDICT,
     "`partition.edges`": _NEIGHBOUR_SUMS,
 }
 """All other declarations, by their names in the manual."""

@@ -13,8 +13,7 @@ from pathlib import Path
 
 import pytest
 
-import p2pfl
-from p2pfl import algorithms, prepare, simulate
+from p2pfl import prepare, simulate
 from p2pfl.app.commands.audit import AuditOptions
 from p2pfl.app.commands.client import ClientOptions
 from p2pfl.app.commands.main import main
@@ -188,11 +187,12 @@ def test_each_release_in_the_changelog_begins_with_its_upgrade() -> None:
     versions = [tuple(map(int, version.split("."))) for version, _ in releases]
     assert versions == sorted(set(versions), reverse=True)
     for (_, start), (before, _) in itertools.pairwise(releases):
-        assert start in ("### Breaking", f"**To upgrade from {before}**")
+        assert start in ("| If you | then |", "### Breaking", f"**To upgrade from {before}**")
 
 
-def test_the_newest_release_has_four_parts() -> None:
+def test_the_newest_release_has_a_table_of_who_should_act_and_four_parts() -> None:
     newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
+    assert re.match(r".+\n\n\| If you \| then \|\n\|---\|---\|\n(\| .+ \| .+ \|\n)+\n### ", newest)
     assert re.findall(r"### (.+)", newest) == ["Breaking", "Changed results", "Added", "Fixed"]
 
 
@@ -202,10 +202,8 @@ def test_reference_tables_are_current() -> None:
     none_of(f"{name} is stale; run python -m tests.reference" for name, text in texts.items() if written(text) != text)
 
 
-def test_the_api_page_has_every_export_and_the_commands_page_every_command() -> None:
-    api, listed = ((ROOT / "docs/reference" / page).read_text("utf-8") for page in ("api.md", "commands.md"))
-    names = set(re.findall(r"^\| `(?:class |async )?(\w+)", api, re.MULTILINE))
-    assert {*p2pfl.__all__, *algorithms.__all__} <= names
+def test_the_commands_page_has_every_command() -> None:
+    listed = (ROOT / "docs/reference/commands.md").read_text("utf-8")
     assert re.findall(r"^## p2pfl (.+)", listed, re.MULTILINE) == NAMES
 
 

@@ -192,7 +192,7 @@ def _asked_faults(given: str, course: Algorithm, config: Config[Any]) -> tuple[s
     is_open, is_elected = config.topology.open, config.shape.settings.is_elected
     needs: list[tuple[Collection[str], bool, str]] = [
         (TURNOVER, is_open, "an open course; name a course file with topology.open = true"),
-        ((*AMBUSHES, *WRONG_SLICES), is_elected, "an elected leader; name a course with course.coordinator = 'elect'"),
+        ((*AMBUSHES, *WRONG_SLICES), is_elected, "an elected leader; name a course with course.coordinator = 'peers'"),
         ((*SICKNESS, *RESTARTS), has_one_server(course), f"one server with common rounds, unlike {course.name}"),
         (RESTARTS, not is_open, "a closed course; use crash, leave and join"),
     ]

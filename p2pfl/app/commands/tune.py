@@ -106,7 +106,7 @@ def _check(options: TuneOptions, planned: SearchPlan, space: Space, configs: Seq
         elected = any(config.shape.settings.is_elected for config in configs)
         require(
             not elected,
-            f"{where} pauses trials, which course.coordinator = 'elect' does not allow; use --scheduler random",
+            f"{where} pauses trials, which a course among peers does not allow; use --scheduler random",
         )
     paused = [rung.rounds for rungs in planned.ladders for rung in rungs[:-1]]
     for course in (config.shape.settings for config in configs):

@@ -366,6 +366,11 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
     require(name != FLOWER, f"course.name is {name!r}: a Flower app has its own model and data; use p2pfl flower")
     if name not in ALGORITHMS:
         raise ConfigError(f"course.name is {name!r}, which is not an algorithm{_nearest(name, ALGORITHMS)}")
+    if course.get("coordinator") == "peers" and course.get("server_trains") is False:
+        raise ConfigError(
+            "course.coordinator is 'peers', so every peer trains, but course.server_trains is false; leave that out, "
+            "or set course.coordinator to 'elect'"
+        )
     # --help shows the settings of the default algorithm, and importing an algorithm loads torch.
     settings = FedAvgSettings if name == DEFAULT_ALGORITHM else ALGORITHMS[name].settings
     tables, mistakes = _readable_tables(_with_profile(given), _hints(Config) | {"course": settings})

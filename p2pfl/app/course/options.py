@@ -92,6 +92,9 @@ def parse_course(
     note = f"The defaults shown are the values of {origin}. docs/reference/course-files.md has the usual defaults."
     page = replace(page or HelpPage(), note=note)
     parsed = parse(options, arguments, program, options(config=config, **defaults), page)
+    if last_value("--course.coordinator", arguments) == "peers":
+        contradiction = "--course.coordinator is peers, so every peer trains; leave out --course.no-server-trains"
+        require(not values_of("--course.no-server-trains", arguments), contradiction)
     check_config(parsed.config)  # and not the file alone: an option may resolve a conflict in it
     refuse_code_from_elsewhere(file, config, (*code, *([typed] if typed else [])), parsed.config)
     topology = parsed.config.topology

@@ -115,7 +115,10 @@ class Variants:
     def config(self, point: Point) -> Config[Any]:
         """The configuration of a point made by `fitted`. Raises ConfigError for invalid values."""
         base = self._base(point)
-        config = from_mapping(with_settings(base, {name: point[name] for name in point if name not in _FIRST}))
+        changes = {name: point[name] for name in point if name not in _FIRST}
+        if changes.get("course.coordinator") == "peers":  # the base has every default, which would contradict it
+            changes.setdefault("course.server_trains", True)
+        config = from_mapping(with_settings(base, changes))
         if config.topology.file != base["topology"]["file"]:
             config = replace(config, topology=replace(config.topology, text=""))
         return with_topology(config)

@@ -89,9 +89,10 @@ class FedAvgSettings(metaclass=KeepsPositions):
     """`examples`: an update counts by its client's number of examples. `equal`: all updates count the same. That is
     the default in a course file with [privacy].
     """
-    coordinator: Literal["fixed", "elect"] = "fixed"
-    """`fixed`: seat 0 is the server, and all wait while it is away. `elect`: all nodes hold the server's
-    state, and elect another server when theirs is lost. A round counts once a majority has saved and signed it.
+    coordinator: Literal["fixed", "peers", "elect"] = "fixed"
+    """`fixed`: seat 0 is the server, and all wait while it is away. `peers`: there is no server. Every node trains and
+    holds the whole state, and they elect a leader. A round counts once a majority has saved and signed it. `elect`: the
+    same, but seat 0 trains only with `server_trains`. `peers` is stored as `elect` with `server_trains = true`.
     """
     server_trains: bool = field(default=False, kw_only=True)
     """The server in seat 0 has examples too, and trains on them like a client. It then counts as a client in all other
@@ -171,6 +172,9 @@ class FedAvgSettings(metaclass=KeepsPositions):
 
     def __post_init__(self) -> None:
         lift_rounds(self)
+        if self.coordinator == "peers":  # one spelling for hashes, stored runs and other hosts
+            object.__setattr__(self, "coordinator", "elect")
+            object.__setattr__(self, "server_trains", True)
         check_allowance(self.hosts_may_set)
         for name in self.ask:
             require(name in ("examples", "speed"), f"course.ask has {name!r}; it can have examples and speed")

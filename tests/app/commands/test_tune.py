@@ -87,7 +87,7 @@ def test_an_interrupted_search_goes_on_by_the_same_command(tmp_path: Path) -> No
         ([*RATE, "--course.evaluate", "none"], "course.evaluate is 'none', so trials cannot be compared"),
         ([*RATE, "--scheduler", "halving", "--course.evaluate-every", "3"], "compared after round 1, and course.evalu"),
         (["--over", "course.rounds=3,4", "--scheduler", "halving"], "remove course.rounds from --over"),
-        ([*RATE, "--scheduler", "halving", "--course.coordinator", "elect"], "which course.coordinator = 'elect' does"),
+        ([*RATE, "--scheduler", "halving", "--course.coordinator", "elect"], "which a course among peers does"),
         (
             [*RATE, "--scheduler", "hyperband", "--course.weights", "equal", "--privacy.mode", "cdp",
              "--privacy.epsilon", "8"],

@@ -159,7 +159,7 @@ def test_a_table_method_takes_a_function(parameters: str, rows: list[int]) -> No
 @pytest.mark.parametrize("labels", [["no", "yes"], [0.5, 2.5]])
 def test_init_writes_a_course_that_learns_from_free_text(labels: list, monkeypatch, capsys) -> None:
     rng, encoder = np.random.default_rng(0), str(save_encoder(Path("encoder").resolve()))
-    monkeypatch.setattr("p2pfl.app.commands.init._ENCODER", encoder)
+    monkeypatch.setattr("p2pfl.app.commands.init_proposals.ENCODER", encoder)
     texts = [" ".join([WORDS[row % 2], *rng.choice(WORDS[2:], 3)]) for row in range(200)]
     pd.DataFrame({"id": range(200), "message": texts, "label": labels * 100}).to_csv("t.csv", index=False)
     assert main(["init", "--data", "t.csv", "--algorithm", "boost"]) == 2

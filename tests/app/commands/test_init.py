@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import math
+import re
+import tomllib
 from dataclasses import replace
+from operator import attrgetter
 from pathlib import Path
 
 import pandas as pd
@@ -17,6 +20,8 @@ from p2pfl import load_run
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config
+from p2pfl.sim.network import NetworkSpec
+from tests.manual import ways_in
 from tests.sweeps import full
 
 PEOPLE = "Age;Outcome;Weight\n" + "".join(f"{20 + n};{'ill' if n % 3 else 'well'};{60 + n % 7},5\n" for n in range(40))
@@ -133,6 +138,13 @@ def test_without_data_the_course_is_about_digits(here: Path) -> None:
         (["--label", "x"], "--label is for a table of yours"),
         (["new", "--algorithm", "./mine.py:MINE"], "a file beside the course; run p2pfl init in its folder"),
         (["old"], "old/course.toml exists already"),
+        (["--course.round", "3"], "did you mean --course.rounds"),
+        (["--course.mu", "3"], "--course.mu"),
+        (["--train.lr", "fast"], "--train.lr"),
+        (["--course.rounds", "0"], "course.rounds"),
+        (["--nodes", "4", "--topology.n", "5"], "--topology.n"),
+        (["--peers", "--course.diagnose"], "course.diagnose"),  # and not a course without masks
+        (["--policy", "--train.lr", "1"], "--policy"),
     ],
 )
 def test_a_mistake_writes_nothing(
@@ -440,3 +452,54 @@ def test_peers_do_not_learn_a_small_table_by_heart(here):
     ours = load_run("runs/a")(x[240:]).detach().double().softmax(1).numpy()
     theirs = LogisticRegression().fit(x[:240], y[:240]).predict_proba(x[240:])
     assert log_loss(y[240:], ours) < 1.1 * log_loss(y[240:], theirs)
+
+
+def test_peers_get_the_command_of_the_readme_and_no_setting_of_a_server(here: Path, capsys) -> None:
+    (here / "patients.csv").write_text(PEOPLE + PEOPLE.partition("\n")[2].replace(",5", ",25") * 3)
+    init, key, node = ways_in.commands(ways_in.section("The same command on each host"))
+    assert main(init.split()[1:]) == 0
+    said, text = capsys.readouterr().out, (here / "course.toml").read_text()
+    assert ways_in.commands(said) == ["p2pfl simulate course.toml", key, node]
+    assert tomllib.loads(text)["course"]["coordinator"] == "peers"
+    assert not re.search(r"server_|\b(seat|hub|author|founder)", said + text)
+
+
+def test_the_advice_lists_every_host_and_the_code_that_it_must_allow(here: Path, capsys) -> None:
+    (here / "mine.py").write_text(
+        "from torch import nn\ndef net(): return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))"
+    )
+    assert main(["init", "--peers", "--topology.n", "6", "--model.name", "./mine.py:net"]) == 0
+    node = ways_in.commands(capsys.readouterr().out)[-1]
+    assert node.count(":7700") == 6 and "--code ./mine.py:net" in node
+
+
+@pytest.mark.parametrize(
+    ("more", "settings"),
+    [
+        ([], {"course.rounds": 7, "train.lr": 0.25, "model.name": "logistic", "course.secagg.bits": 8, "seed": 5}),
+        ([], {"train.weight_decay": 0.5, "course.privacy": "plain", "compress.up.values": "float16"}),
+        (["--epsilon", "3"], {"course.rounds": 7, "train.lr": 0.25, "privacy.clip": 2.0, "model.name": "mlp"}),
+        (["--algo", "fedprox"], {"course.mu": 0.5, "network.latency_ms": 3.0}),
+        ([], {"course.name": "boost", "course.depth": 2}),
+    ],
+)
+def test_a_given_setting_wins_and_is_written(here: Path, more: list[str], settings: dict) -> None:
+    (here / "houses.csv").write_text(HOUSES + HOUSES.partition("\n")[2].replace("0", "7") * 3)
+    typed = [word for name, value in settings.items() for word in (f"--{name}", str(value))]
+    assert main(["init", "--peers", "--data", "houses.csv", *more, *typed]) == 0
+    config = load_config("course.toml")
+    assert {name: attrgetter(name)(config) for name in settings} == settings
+
+
+def test_given_epochs_are_not_overruled_by_proposed_steps(here: Path) -> None:
+    (here / "houses.csv").write_text(HOUSES)
+    assert main(["init", "--data", "houses.csv", "--train.epochs", "2", "--world.profile", "phones"]) == 0
+    config = load_config("course.toml")
+    assert (config.train.epochs, config.train.steps) == (2, 0)
+    assert config.network != NetworkSpec()
+
+
+def test_a_given_path_is_found_from_the_folder_of_the_course(here: Path) -> None:
+    (here / "ring.toml").write_text('family = "ring"\nn = 5\n')
+    assert main(["init", "new", "--algorithm", "dpsgd", "--topology.file", "ring.toml"]) == 0
+    assert load_config("new/course.toml").shape.seats == 5

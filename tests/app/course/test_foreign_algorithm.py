@@ -106,7 +106,9 @@ def test_the_stored_course_of_a_run_with_other_hosts(
 
 TRUSTED = {  # by module, the origin of the tables that it reads
     "app.client.script_course": "a constant",
-    "app.commands.init": "options",
+    "app.commands.init_fitting": "options",
+    "app.commands.init_options": "options",
+    "app.commands.init_proposals": "options",
     "app.commands.preview": "a constant",
     "app.course.config": "files, which it checks itself",
     "app.host.course_text": "peers, checked there",

@@ -1,0 +1,124 @@
+"""What `p2pfl init` prints: notes on the course, and the next commands."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pfl.app.commands.init_options import InitOptions
+from p2pfl.app.commands.init_proposals import MASKED, TREES, WAIT_FOR_ALL, WITH_NOISE, Settings, name_of
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.catalogue import DEFAULT_ALGORITHM, entry_of
+from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.site.exposure import method_exposure
+from p2pfl.app.site.rules import drowning
+from p2pfl.app.site.terms import Terms
+from p2pfl.data.specs import names_function
+from p2pfl.text import one_line
+from p2pfl.topology.file import toml_value
+
+__all__ = ["advice", "own_code"]
+
+# Guesses that the user should see at once
+_TOLD = (
+    "course.privacy", "data.label", "data.task", "data.text", "data.tokenizer", "data.person", "data.timeline",
+    "data.drop", "data.missing_values", "data.image_range",
+)  # fmt: skip
+_PUBLIC = ("data.ranges", "data.categories", "data.labels", "data.test_from", "data.image_range")
+_HOSTS = ("north", "south", "east", "west")  # as in the README
+_PORT = 7700
+
+
+def advice(options: InitOptions, settings: Settings, setup: Setup, data_notes: Sequence[str]) -> str:
+    """The output of the command, once the file is written."""
+    told = (each for name, each in settings.items() if name in _TOLD and each.reason)
+    notes = [*(f"{each.field} = {toml_value(each.value)}" for each in told), *data_notes]
+    if setup.config.shape.all_add:
+        notes.append(f"exact {WAIT_FOR_ALL}")
+    notes += _privacy_notes(settings, setup)
+    text = "".join(f"note: {one_line(note)}\n" for note in notes)
+    text += f"{options.folder / 'course.toml'} is written, with the reason for each setting. Next:\n\n"
+    text += _commands(options, setup.config)
+    if settings["course.name"] == name_of(options, of_table=True) and options.algorithm == DEFAULT_ALGORITHM:
+        text += f"\nThis course trains a neural network. {TREES}\n"
+    return text
+
+
+def own_code(options: InitOptions) -> dict[str, str]:
+    """The user's classes and functions that the course names, other than its data, by their options."""
+    named = {"algorithm": options.algorithm, **options.settings}
+    return {name: value for name, value in named.items() if isinstance(value, str) and names_function(value)}
+
+
+def _privacy_notes(settings: Settings, setup: Setup) -> Iterator[str]:
+    """Notes on what the course shows: single rows, or with noise the values that it lists."""
+    terms = Terms(to_mapping(setup.config))
+    name, noisy = terms.algorithm, not terms.noise.plain
+    if terms.settings.is_elected and not terms.sums:
+        unmasked = "this course has no masked sums, so peers see single updates"
+        if MASKED.field in settings and settings[MASKED.field].reason:
+            unmasked += "; course.toml says why"
+        yield unmasked
+    if drowned := drowning(terms, max((table.units for table in setup.tables.values()), default=0)):
+        yield drowned
+    if (exposure := method_exposure(terms)) is not None and exposure.is_honest:
+        other = (
+            "--epsilon" if name in WITH_NOISE else "--algorithm boost --epsilon" * (entry_of(name).result == "trees")
+        )
+        yield exposure.sentence + f"; p2pfl init {other} 1 writes a course with noise instead" * bool(other)
+    if noisy and (taken := [each for each in _PUBLIC if each in settings and settings[each].reason]):
+        yield (
+            f"{', '.join(taken)}: what you did not give comes from your rows, and every site gets it with the course; "
+            "no epsilon covers that, so check it, or replace it by public knowledge"
+        )
+
+
+def _commands(options: InitOptions, config: Config[Any]) -> str:
+    """The next commands, with what each of them does."""
+    lines = []
+    if options.folder != Path():
+        lines.append((f"cd {shlex.quote(str(options.folder))}", ""))
+    simulate = "p2pfl simulate course.toml"
+    if options.endless:
+        simulate += " --course.no-endless --course.rounds 100"
+    lines.append((simulate, "try it alone, in one process"))
+    own = _options_of_a_host(options, config)
+    if not (options.peers or config.shape.settings.is_elected):
+        lines.append(("p2pfl host course.toml", "start the course, and show the invitation for the others"))
+        lines.append((f"p2pfl join INVITATION{own}", "on each of the other hosts"))
+        return _aligned(lines)
+    lines.append(("p2pfl key network.key", "make the secret that admits a host"))
+    count = config.shape.seats
+    return (
+        f"{_aligned(lines)}\n"
+        f"Copy course.toml and network.key to all {count} hosts. Then run this on each, with their real addresses:\n\n"
+        f"    python -m p2pfl.node --course course.toml --network-key network.key{own} --peers {_addresses(count)}\n"
+    )
+
+
+def _options_of_a_host(options: InitOptions, config: Config[Any]) -> str:
+    """The options that name a host's own data, and the code that it must allow."""
+    text = ""
+    if options.data:
+        text += f" --data {shlex.quote(Path(options.data[0]).name)}"
+    code = list(own_code(options).values())
+    if config.data.tokenizer:
+        code.append(config.data.tokenizer)
+    if code:
+        text += f" --code {shlex.join(code)}"
+    return text
+
+
+def _addresses(count: int) -> str:
+    names: Sequence[str] = _HOSTS[:count]
+    if count > len(_HOSTS):
+        names = [f"host{number}" for number in range(1, count + 1)]
+    return " ".join(f"{name}:{_PORT}" for name in names)
+
+
+def _aligned(lines: Sequence[tuple[str, str]]) -> str:
+    """Commands, with their comments in one column."""
+    width = max(len(command) for command, _ in lines)
+    return "".join(f"    {command:<{width}}  {what and f'# {what}'}".rstrip() + "\n" for command, what in lines)

@@ -8,7 +8,7 @@ import os
 import random
 import secrets
 import tempfile
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
 
 import hypothesis
@@ -17,6 +17,7 @@ import pytest
 from p2pfl.sim.loop import VirtualLoop
 from tests.deadline import SOCKETS, Deadline, Shuffle
 from tests.parts import PARTS
+from tests.preloaded import forking
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for each core, makes small models slow
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
@@ -81,6 +82,17 @@ def unused_models() -> None:
     """A client refuses a model that it has given a sum from in any run. Many tests begin with the same one."""
     for record in Path(_DATA_HOME, "p2pfl", "privacy").glob("*.sums"):
         record.unlink()
+
+
+@pytest.fixture(autouse=True)
+def preloaded_python(request: pytest.FixtureRequest) -> Iterator[None]:
+    """See preloaded.py."""
+    mark = request.node.get_closest_marker("preloaded")
+    if mark is None:
+        yield
+        return
+    with forking(*mark.args, **mark.kwargs):
+        yield
 
 
 def pytest_asyncio_loop_factories(

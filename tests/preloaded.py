@@ -1,0 +1,121 @@
+"""The mark `preloaded`: the Pythons that a test starts have loaded torch already, which saves seconds for each.
+
+The test starts `sys.executable` with `subprocess` or `asyncio`, as usual. The process is then forked from template.py.
+It is a child of the test, has its own folder, environment and streams, and imports p2pfl itself. The mark's arguments
+are further libraries, and `options` are those that the test gives to Python, such as `-W error`.
+
+Other commands start as usual, and so do all on other systems than Linux.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+LIBRARIES = ("numpy.random", "torch", "torch._dynamo", "safetensors.torch", "aiohttp.web")
+_READ_AT_START = ("PYTHON", "OMP_", "MKL_", "LC_", "LANG", "LD_")  # beginnings of the names of variables
+_READ_BY_FORK = ("PYTHONPATH", "PYTHONUNBUFFERED")
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+class Template:
+    """A running template.py."""
+
+    def __init__(self, options: Sequence[str], libraries: Sequence[str]) -> None:
+        self._options = list(options)
+        self._fixed = _fixed_at_start(os.environ)
+        self._lock = threading.Lock()
+        self._orders, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        script = Path(__file__).with_name("template.py")
+        environment = {name: value for name, value in os.environ.items() if name not in _READ_BY_FORK}
+        with there:
+            command = [sys.executable, *options, "-P", script, str(there.fileno()), *libraries]
+            self._process = subprocess.Popen(command, env=environment, pass_fds=[there.fileno()])
+        atexit.register(self._close)
+        assert self._orders.recv(100) == b"ready", f"cannot load {libraries}"
+
+    def order_for(self, command: list[str], environment: Mapping[str, str]) -> dict[str, Any] | None:
+        """What a fork needs to run a command. None if it cannot."""
+        network = None
+        if command[:3] == ["ip", "netns", "exec"]:
+            network, *command = command[3:]
+        python = [sys.executable, *self._options]
+        if command[: len(python)] != python or _fixed_at_start(environment) != self._fixed:
+            return None
+        arguments = command[len(python) :]
+        unbuffered = bool(environment.get("PYTHONUNBUFFERED"))
+        if arguments[0] == "-u":
+            arguments, unbuffered = arguments[1:], True
+        if arguments[0].startswith("-") and arguments[0] not in ("-c", "-m"):
+            return None
+        return {"arguments": arguments, "environment": environment, "network": network, "unbuffered": unbuffered}
+
+    def fork(self, order: Mapping[str, Any], streams: Sequence[int]) -> int:
+        """The id of the new process. This process adopts orphans meanwhile, and so becomes its parent."""
+        with self._lock:
+            _adopt_orphans(True)
+            try:
+                socket.send_fds(self._orders, [json.dumps(order).encode()], streams)
+                return int(self._orders.recv(100))
+            finally:
+                _adopt_orphans(False)
+
+    def _close(self) -> None:
+        self._orders.close()
+        self._process.kill()
+        self._process.wait()
+
+
+@cache
+def _template(options: tuple[str, ...], libraries: tuple[str, ...]) -> Template:
+    return Template(options, (*LIBRARIES, *libraries))
+
+
+def _fixed_at_start(environment: Mapping[str, str]) -> dict[str, str]:
+    names = [name for name in environment if name.startswith(_READ_AT_START) and name not in _READ_BY_FORK]
+    return {name: environment[name] for name in names}
+
+
+def _adopt_orphans(adopt: bool) -> None:
+    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(adopt), 0, 0, 0):
+        raise OSError(ctypes.get_errno(), "cannot adopt processes")
+
+
+def _fork_exec(template: Template, usual: Any, *given: Any) -> int:
+    """Stands in for the function with which `subprocess` makes a process."""
+    command, _, _, kept, folder, variables, stdin, _, _, stdout, _, stderr = given[:12]
+    new_session, group, preexec_fn = given[15], given[16], given[21]
+    if len(kept) > 1 or new_session or group != -1 or preexec_fn:  # subprocess keeps one descriptor for itself
+        return usual(*given)
+    environment = dict(os.environ)
+    if variables is not None:
+        environment = dict(os.fsdecode(each).split("=", 1) for each in variables)
+    order = template.order_for([*map(os.fsdecode, command)], environment)
+    if order is None:
+        return usual(*given)
+    order["folder"] = str(Path(folder or ".").absolute())
+    streams = [own if stream == -1 else stream for own, stream in enumerate((stdin, stdout, stderr))]
+    return template.fork(order, streams)
+
+
+@contextmanager
+def forking(*libraries: str, options: Sequence[str] = ()) -> Iterator[None]:
+    """Fork the Pythons that start in the block. A fixture of a whole file needs this, since no mark reaches it."""
+    with pytest.MonkeyPatch.context() as patch:
+        if sys.platform == "linux":
+            template = _template(tuple(options), libraries)
+            patch.setattr(subprocess, "_fork_exec", partial(_fork_exec, template, subprocess._fork_exec))
+        yield

@@ -1,0 +1,59 @@
+"""A forked Python behaves as one that was started."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.preloaded import forking
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks them")]
+
+REPORT = """import json, os, sys
+files = sorted(os.listdir("/proc/self/fd"))
+print(json.dumps([sys.argv, sys.path[:2], __name__, os.getcwd(), os.getppid(), os.environ["OWN"], input(), files]))
+print("torch" in sys.modules, "p2pfl" in sys.modules, file=sys.stderr)
+sys.exit(3)
+"""
+
+
+@pytest.mark.parametrize("start", [["report.py"], ["-m", "report"], ["-u", "-c", REPORT]], ids=["file", "-m", "-c"])
+def test_it_has_the_same_surroundings(start: list[str], tmp_path: Path) -> None:
+    (tmp_path / "report.py").write_text(REPORT)
+    environment = os.environ | {"OWN": "a=b", "PYTHONPATH": "more"}
+    command = [sys.executable, *start, "--word"]
+    options = {"cwd": tmp_path, "env": environment, "input": "hello\n", "capture_output": True, "text": True}
+    started = subprocess.run(command, **options)
+    with forking():
+        forked = subprocess.run(command, **options)
+    assert (started.stderr, forked.stderr) == ("False False\n", "True False\n")
+    assert json.loads(forked.stdout) == json.loads(started.stdout)
+    assert forked.returncode == started.returncode == 3
+
+
+@pytest.mark.preloaded
+def test_a_failure_and_a_signal_reach_the_test() -> None:
+    assert subprocess.run([sys.executable, "-c", "assert False"]).returncode == 1
+    with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
+        process.kill()
+        assert process.wait() == -signal.SIGKILL
+
+
+@pytest.mark.preloaded
+def test_each_draws_its_own_numbers() -> None:
+    program = "import numpy, random, torch; print(random.random(), numpy.random.rand(), torch.rand(1).item())"
+    first, second = (subprocess.check_output([sys.executable, "-c", program]).split() for _ in range(2))
+    assert not set(first) & set(second)
+
+
+@pytest.mark.preloaded
+@pytest.mark.parametrize(("options", "variables"), [(["-X", "dev"], {}), ([], {"PYTHONHASHSEED": "83"})])
+def test_other_settings_of_python_need_a_real_start(options: list[str], variables: dict[str, str]) -> None:
+    command = [sys.executable, *options, "-c", "import sys; assert 'torch' not in sys.modules"]
+    subprocess.run(command, env=os.environ | variables, check=True)

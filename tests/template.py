@@ -1,0 +1,128 @@
+"""A Python that has loaded some libraries, and whose forks run other command lines. See preloaded.py.
+
+Its arguments are the number of a socket and the libraries. Each packet on the socket is an order in JSON, with the
+three standard streams. The answer is the id of the new process.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import importlib
+import io
+import json
+import os
+import runpy
+import signal
+import socket
+import sys
+import tempfile
+import time
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+MAX_BYTES = 1 << 18  # of an order
+CLONE_NEWNET = 0x40000000
+
+
+def serve(orders: socket.socket) -> tuple[dict[str, Any], list[int]]:
+    """Returns only in a new process, with its order and its streams."""
+    orders.send(b"ready")
+    while True:
+        order, streams, _, _ = socket.recv_fds(orders, MAX_BYTES, 3)
+        if not order:
+            os._exit(0)
+        if fork_orphan(orders):
+            return json.loads(order), streams
+        for stream in streams:
+            os.close(stream)
+
+
+def fork_orphan(orders: socket.socket) -> bool:
+    """Fork a process that the test adopts, and tell the test its id. Returns whether this is the new process."""
+    reading, writing = os.pipe()
+    if parent := os.fork():
+        os.close(writing)
+        os.waitpid(parent, 0)
+        orders.send(os.read(reading, 20) or b"the fork has failed")
+        os.close(reading)
+        return False
+    parent = os.getpid()
+    if orphan := os.fork():
+        os.write(writing, b"%d" % orphan)
+        os._exit(0)
+    os.close(reading)
+    os.close(writing)
+    while os.getppid() == parent:
+        time.sleep(0.001)
+    return True
+
+
+def take_streams(streams: list[int], *, unbuffered: bool) -> None:
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
+    for number, name in enumerate(("stdin", "stdout", "stderr")):
+        old = getattr(sys, name)
+        is_raw = unbuffered and name != "stdin"
+        binary = open(number, old.buffer.mode, 0 if is_raw else -1, closefd=False)  # noqa: SIM115 - for the process
+        by_line = name == "stderr" or binary.isatty()
+        new = io.TextIOWrapper(binary, old.encoding, old.errors, "\n", by_line, is_raw)
+        setattr(sys, name, new)
+        setattr(sys, f"__{name}__", new)
+
+
+def enter_network(name: str) -> None:
+    with Path("/run/netns", name).open("rb") as namespace:
+        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {name}")
+
+
+def start_afresh(folder: str, environment: dict[str, str]) -> None:
+    """Set what a new Python would take from its surroundings."""
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    paths = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
+    sys.path[:0] = map(os.path.abspath, paths)
+    importlib.invalidate_caches()
+    tempfile.tempdir = None
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    sys.modules["numpy.random"].seed()
+    sys.modules["torch"].default_generator.seed()
+
+
+def run(first: str, *rest: str) -> None:
+    """Run `-m MODULE`, `-c PROGRAM` or a script, with its arguments."""
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    if first == "-m":
+        sys.argv = [first, *rest[1:]]
+        sys.path.insert(0, str(Path.cwd()))
+        runpy._run_module_as_main(rest[0])  # what Python itself calls
+    elif first == "-c":
+        sys.argv = [first, *rest[1:]]
+        sys.path.insert(0, "")
+        exec(compile(rest[0], "<string>", "exec", dont_inherit=True), vars(main))
+    else:
+        sys.argv = [first, *rest]
+        script = Path(first).absolute()
+        sys.path.insert(0, str(script.resolve().parent))
+        main.__file__ = str(script)
+        exec(compile(script.read_bytes(), script, "exec", dont_inherit=True), vars(main))
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # an interrupt of the tests: they end their processes themselves
+    gc.disable()
+    for library in sys.argv[2:]:
+        importlib.import_module(library)
+    gc.freeze()  # or the first collection of each process would copy all pages
+    gc.enable()
+    with socket.socket(fileno=int(sys.argv[1])) as orders:
+        order, streams = serve(orders)
+    take_streams(streams, unbuffered=order["unbuffered"])
+    if order["network"]:
+        enter_network(order["network"])
+    start_afresh(order["folder"], order["environment"])
+    run(*order["arguments"])

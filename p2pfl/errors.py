@@ -74,6 +74,7 @@ class P2pflError(Exception):
     """
 
     remedy = ""
+    """The advice in the message, if it is given apart."""
     _problem = ""
 
     def __init__(self, *args: object, remedy: str = "") -> None:

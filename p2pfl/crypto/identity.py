@@ -129,6 +129,7 @@ class Identity:
         self._seed = bytes(seed)
         self.public_key, self._secret_key = crypto_sign_seed_keypair(self._seed)
         self.peer_id = peer_id_of(self.public_key)
+        """The id of a node with this identity."""
         self.succession: Succession | None = None
         if succeeds:
             self.succession = Succession(succeeds[:PUBLIC_KEY_BYTES], self.public_key, succeeds[PUBLIC_KEY_BYTES:])

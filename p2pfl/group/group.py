@@ -93,11 +93,11 @@ class Group:
         `run`: the name of the run. Members meet only within one run, and a folder keeps several. `gone`: hosts of
         `peers` that are lost for good, so that the run has no majority. All others then go on with its latest state.
 
-        `metrics_open`, `metrics_off`, `metrics_listen` and `live_token` decide who can read /healthz, /metrics and the
-        live page, as the options of `p2pfl node` do.
+        `metrics_open`, `metrics_off`, `metrics_listen` and `live_token`: who can read /healthz, /metrics and the
+        live page, as with the options of `p2pfl node`.
 
-        Nothing is opened before the context is entered. Entering waits until this node is a member. With `wait=False`,
-        and while the application of a mounted node starts, the first call or `ready` waits instead.
+        Nothing is opened before the context is entered. Entering waits until this node is a member. `wait`: with False,
+        the first call or `ready` waits instead, as it does while the application of a mounted node starts.
         """
         securing = {
             "network_key": network_key,

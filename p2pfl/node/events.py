@@ -451,6 +451,7 @@ class EventStream:
     ) -> None:
         """`check` raises an error if the caller must not read the stream."""
         self.missed = 0
+        """The number of events that this reader has lost."""
         self._leave = leave
         self._check = check
         self._queue: deque[Event] = deque(maxlen=size)

@@ -108,7 +108,8 @@ class Node:
         tls_ca: str | Path | None = None,
     ) -> None:
         """`listen`: addresses to listen on; `peers`: addresses to keep links to; `seat`: the place in a topology, if
-        there is one; `members`: a complete membership table, which replaces the gossiped one.
+        there is one; `members`: a complete membership table, which replaces the gossiped one. `roles`: objects whose
+        methods handle messages. `name`: a name for people. `settings`: timeouts and limits, as `NodeSettings`.
 
         `network_key`: the file that `p2pfl key` has made, or an invitation. `allow`: the ids of the only peers to
         trust, or a file with them. With neither, the node trusts every peer, and links only within this host. `folder`:
@@ -127,7 +128,9 @@ class Node:
         securing = {"allow": allow, "tls_cert": tls_cert, "tls_key": tls_key, "tls_ca": tls_ca}
         self.transport = self._transport(transport, network_key=network_key, folder=folder, **securing)
         self.settings = settings or NodeSettings()
+        """The timeouts and limits of this node."""
         self.id = self.transport.peer_id
+        """The id of this node, which follows from its public key."""
         self.dispatch = RelayDispatch(self.emit)
         if self._in_process:
             self.dispatch.private = ()

@@ -44,6 +44,7 @@ class Peer:
 
     def __init__(self, node: Node, peer_id: str) -> None:
         self.id = peer_id
+        """The id of the other node."""
         self.lost_at: float | None = None
         """The time when its last link was lost, on the loop's clock, even if it is linked again.
 

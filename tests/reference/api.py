@@ -1,154 +1,188 @@
-"""The tables of docs/reference/api.md: each public name with its signature and the first paragraph of its docstring."""
+"""The generated part of docs/reference/api.md: each public name with its signature, its docstring and its members."""
 
 from __future__ import annotations
 
-import ast
 import inspect
 import re
-from collections.abc import Iterator
-from enum import Enum
+import textwrap
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import fields, is_dataclass
 from importlib import import_module
-from importlib.util import find_spec
-from itertools import pairwise
-from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 
-from p2pfl import ALGORITHMS
-from tests.reference.fields import BLOCK, ROOT, cell
+import p2pfl
+from p2pfl.app.client.node_keywords import NodeKeywords
+from p2pfl.app.host.service.process_options import SiteOptions
+from p2pfl.app.terminal.options import options_of
+from tests.reference.api_entries import Entry, callback, constant, constructor, function, members
+from tests.reference.api_names import RETURNED, TOPICS, public
+from tests.reference.fields import cell
+from tests.reference.keywords import accepted
 
-WHOLE = ("p2pfl", "p2pfl.algorithms")
-"""Modules whose whole `__all__` is public. Of the others, only what pages and examples import is."""
-TABLES = ("DataSpec", "FedAvgSettings", "FedProxSettings", "MixingSettings", "ModelSpec", "PartitionSpec", "TrainSpec")
-"""Classes whose parameters are in docs/reference/course-files.md."""
-MEMBERS = {
-    "Group": "rounds finish average sum start_from step contributors counted latest members leader is_leader node "
-    "invitation",
-    "Node": "start run stop begin_stop add name seat addresses peers linked meet ask_all tell_all agree events observe "
-    "emit notify_change websocket asgi",
-    "Peer": "name seat connected tell ask stream gone",
-    "Identity": "load_or_create",
-    "NetworkKey": "generate load save",
-    "MemoryNetwork": "transport kill partition heal",
-    "Averaging": "broadcast absorb state resume",
-    "Training": "train state resume",
-    "Setup": "algorithm",
-    "Outcome": "module frame plot",
-    "Sweep": "frame plot",
-}
-"""The methods and properties that the page shows, by class."""
-
-
-def public() -> dict[str, list[str]]:
-    """The public names, by module."""
-    found: dict[str, set[str]] = {module: set(import_module(module).__all__) for module in WHOLE}
-    for program in _programs():
-        for node in ast.walk(ast.parse(program)):
-            if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == "p2pfl":
-                found.setdefault(str(node.module), set()).update(alias.name for alias in node.names)
-    return {
-        module: sorted(found[module], key=lambda name: (name.lower(), name))
-        for module in (*WHOLE, *sorted(found.keys() - WHOLE))
-    }
-
-
-def _programs() -> Iterator[str]:
-    for path in (ROOT / "examples").rglob("*.py"):
-        yield path.read_text("utf-8")
-    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")):
-        yield from re.findall(r"```python\n(.*?)```", BLOCK.sub("", page.read_text("utf-8")), re.DOTALL)
+_PARAMETERS = re.compile(r"(?:^|(?<=[.;] ))((?:`\w+`(?:, | and ))*`\w+`): ")
+"""Begins the meaning of one or more parameters in a docstring."""
+_CODE_WIDTH = 96
 
 
 def api() -> str:
-    """A section for each module."""
-    sections = []
-    for module, names in public().items():
-        rows = [f"| `{cell(shown)}` | {text} |" for name in names for shown, text in _entries(module, name)]
-        sections.append("\n".join([f"### `{module}`", "", "| name | description |", "|---|---|", *rows]))
+    """The topics, then errors and events, then the extension points by module."""
+    modules = public()
+    exported = {name: getattr(p2pfl, name) for name in modules.pop("p2pfl")}
+    values = exported | {name: resolve_name(path) for name, path in RETURNED.items()}
+    listed = {each for each in values.values() if inspect.isclass(each)}
+    parts = []
+    for title, names in TOPICS.items():
+        parts.append(f"## {title}")
+        for name in names.split():
+            parts += _section(name, values.pop(name), listed)
+    parts.append("## Callbacks for trainers")
+    for module in [each for each in modules if each.startswith("p2pfl.integrations.")]:
+        for name in modules.pop(module):
+            signature, text = callback(module, name)
+            parts += [f"### `{module}`", _code(signature), *_described(text)]
+    for title, base in {"Errors": p2pfl.P2pflError, "Events": p2pfl.Event}.items():
+        names = [name for name, each in values.items() if inspect.isclass(each) and issubclass(each, base)]
+        names.sort(key=lambda name: name != base.__name__)
+        parts += [f"## {title}", _names("p2pfl", names, listed)]
+        for name in names:
+            del values[name]
+    assert not values, f"add {list(values)} to TOPICS in tests/reference/api_names.py"
+    parts.append("## Extension points")
+    for module, names in modules.items():
+        parts += [f"### `{module}`", _names(module, names, listed)]
+    rows = [(f"`{name}`", f"`{_path(each.settings)}`") for name, each in p2pfl.ALGORITHMS.items()]
+    parts += ["### Settings classes", _table(("algorithm", "class"), rows)]
+    return "\n\n".join(filter(None, parts))
+
+
+def _section(name: str, value: Any, listed: set[type]) -> Iterator[str]:
+    """A name with its whole docstring, and a table of its members."""
+    yield f"### {name}"
+    signature, text = _entry("p2pfl", name, value)
+    if name not in RETURNED:
+        yield _code(signature.replace(name, f"p2pfl.{name}", 1))
+        if inspect.isclass(value) and "__init__" in vars(value) and not is_dataclass(value):
+            text += "\n\n" + inspect.cleandoc(value.__init__.__doc__ or "")
+    if value is p2pfl.Policy:
+        text = _summary(text)  # the rest tells how to add a rule
+    yield from _described(text)
+    if value is p2pfl.join:
+        yield from _join_keywords()
+    elif value is p2pfl.BlockingGroup:
+        yield f"These are {_listed(members(value, listed))}. Its rounds need no `await` either."
+        yield f"`node`: {members(value, listed)['node'].text}"
+    elif inspect.isclass(value):
+        found = members(value, listed).values()
+        yield _table(("member", "description"), [_row(each, _whole) for each in found if each.text])
+        yield _fields("Fields", found)
+
+
+def _join_keywords() -> Iterator[str]:
+    rules = [each.name for each in fields(p2pfl.Policy)]
+    yield f"`options` are `course`, `roles`, the rules of a [Policy](#policy) ({_listed(rules)}), and these:"
+    meanings = {each.field: each.meaning for each in options_of(SiteOptions)}
     rows = [
-        f"| `{name}` | `{each.settings.__module__}.{each.settings.__name__}` |" for name, each in ALGORITHMS.items()
+        (f"`{name}`", accepted(hint).replace(" | ", " or ").replace("[", "\\["), cell(meanings[name]))
+        for name, hint in NodeKeywords.__annotations__.items()
+        if name not in ("course", "roles", *rules)
     ]
-    sections.append("\n".join(["### Settings classes", "", "| algorithm | class |", "|---|---|", *rows]))
-    return "\n\n".join(sections)
+    yield _table(("keyword", "type", "meaning"), rows)
 
 
-def _entries(module: str, name: str) -> Iterator[tuple[str, str]]:
-    """The signature and the description of a name, and those of its members."""
-    if module.startswith("p2pfl.integrations."):
-        yield _callback(module, name)
-        return
-    value = getattr(import_module(module), name)
+def _names(module: str, names: Iterable[str], listed: set[type]) -> str:
+    """One table for several names and their members, with the first paragraph of each docstring."""
+    values = {name: getattr(import_module(module), name) for name in names}
+    listed = listed | {each for each in values.values() if inspect.isclass(each)}
+    rows = []
+    for name, value in values.items():
+        entry = _entry(module, name, value)
+        shown, summary = _row(entry, _summary)
+        if not _is_our_class(value):
+            rows.append((shown, summary))
+            continue
+        found = members(value, listed)
+        in_signature = re.findall(r"\w+", entry.signature)
+        further = _fields("Fields", [each for member, each in found.items() if member not in in_signature])
+        rows.append((shown, f"{summary} {further}".strip()))
+        for member, (signature, text) in found.items():
+            if text:
+                qualified = re.sub(rf"\b{member}\b", f"{name}.{member}", signature, count=1)
+                rows.append(_row(Entry(qualified, text), _summary))
+    return _table(("name", "description"), rows)
+
+
+def _entry(module: str, name: str, value: Any) -> Entry:
     if inspect.isfunction(value) and value.__name__ == name:
-        yield _function(name, value), _summary(value.__doc__)
-    elif inspect.isclass(value) and value.__module__.startswith("p2pfl."):
-        yield _class(name, value), _summary(value.__doc__)
-        for member in MEMBERS.get(name, "").split():
-            found = inspect.getattr_static(value, member)
-            shown = f"{name}.{member}"
-            if not isinstance(found, property):
-                shown = _function(shown, getattr(value, member))
-            yield shown, _summary(inspect.getdoc(getattr(value, member)))
-    else:
-        yield name, _summary(_constant(module, name))
+        return function(name, value)
+    if _is_our_class(value):
+        return constructor(name, value)
+    return constant(module, name)
 
 
-def _function(name: str, value: Any) -> str:
-    signature = inspect.signature(value)
-    returns = "" if signature.return_annotation in (signature.empty, "None") else f" -> {signature.return_annotation}"
-    return f"{'async ' if inspect.iscoroutinefunction(value) else ''}{name}({_parameters(signature)}){returns}"
+def _is_our_class(value: object) -> bool:
+    return inspect.isclass(value) and value.__module__.startswith("p2pfl.")
 
 
-def _class(name: str, value: type) -> str:
-    """A class with the parameters of its constructor. Errors show their bases instead, for `except`."""
-    if issubclass(value, BaseException | Enum):
-        return f"class {name}({', '.join(base.__name__ for base in value.__bases__)})"
-    parameters = "..." if name in TABLES else _parameters(inspect.signature(value))
-    return f"{name}({parameters})" if parameters not in ("", "*args, **kwargs") else f"class {name}"
+def _fields(title: str, entries: Iterable[Entry]) -> str:
+    """A sentence with the members that have no docstring."""
+    names = [each.signature for each in entries if not each.text]
+    return f"{title}: {_listed(names)}." if names else ""
 
 
-def _parameters(signature: inspect.Signature) -> str:
-    """Names and defaults. Types would double the length of each row."""
-    shown = [
-        each.replace(annotation=each.empty, default=_default(each.default))
-        for each in signature.parameters.values()
-        if each.name != "self" and not each.name.startswith("_")
-    ]
-    return str(inspect.Signature(shown))[1:-1].replace("Ellipsis", "...")
+def _described(text: str) -> Iterator[str]:
+    """The paragraphs of a docstring, and after them a table of the parameters that they explain."""
+    rows = []
+    for paragraph in filter(str.strip, text.split("\n\n")):
+        if paragraph.startswith(">>>"):
+            yield f"```pycon\n{paragraph}\n```"
+            continue
+        if paragraph.startswith("    "):
+            yield f"```py\n{textwrap.dedent(paragraph)}\n```"
+            continue
+        prose, *explained = _PARAMETERS.split(" ".join(paragraph.split()))
+        yield prose.strip()
+        for names, meaning in zip(explained[::2], explained[1::2], strict=True):
+            rows.append((names, cell(meaning).rstrip(";")))
+    yield _table(("parameter", "meaning"), rows)
 
 
-def _default(value: object) -> object:
-    """A default, or `...` for an object whose text is long or differs between processes."""
-    plain = value is inspect.Parameter.empty or value is None or isinstance(value, int | float | str | bytes)
-    return value if (plain and not isinstance(value, Enum)) or value == () else ...
+def _code(signature: str) -> str:
+    lines = textwrap.wrap(signature, _CODE_WIDTH, subsequent_indent="    ", break_on_hyphens=False)
+    return "\n".join(["```py", *lines, "```"])
 
 
-def _summary(docstring: str | None) -> str:
-    return cell(inspect.cleandoc(docstring or "").partition("\n\n")[0])
+def _row(entry: Entry, shortened: Callable[[str], str]) -> tuple[str, str]:
+    signature = entry.signature.replace(" | ", " or ")  # in code within a table, the site would show `\|`
+    return f"`{signature}`", shortened(entry.text)
 
 
-def _statements(module: str) -> list[ast.stmt]:
-    spec = find_spec(module)
-    assert spec is not None and spec.origin is not None, module
-    return ast.parse(Path(spec.origin).read_text("utf-8")).body
+def _summary(text: str) -> str:
+    return cell(text.partition("\n\n")[0])
 
 
-def _constant(module: str, name: str) -> str:
-    """The text below the assignment of a name, in the module that defines it."""
-    body = [each for top in _statements(module) for each in (top.body if isinstance(top, ast.If) else [top])]
-    for statement, following in pairwise(body):
-        match statement, following:
-            case ast.ImportFrom(module=str(home), names=names), _ if name in [each.name for each in names]:
-                return _constant(home, name)
-            case ast.Assign([ast.Name(found)]) | ast.AnnAssign(ast.Name(found)), ast.Expr(ast.Constant(str(text))):
-                if found == name:
-                    return text
-    return ""
+def _whole(text: str) -> str:
+    """All paragraphs, with an example as code in the line."""
+    paragraphs = []
+    for each in text.split("\n\n"):
+        if each.startswith("    "):
+            paragraphs += [f"`{cell(line)}`" for line in each.splitlines()]
+        elif not each.startswith(">>>"):
+            paragraphs.append(cell(each))
+    return "<br>".join(paragraphs)
 
 
-def _callback(module: str, name: str) -> tuple[str, str]:
-    """A class of an integration, read from its source because its library may not be installed."""
-    [found] = [each for each in _statements(module) if isinstance(each, ast.ClassDef) and each.name == name]
-    [constructor] = [each.args for each in found.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
-    for each in ast.walk(constructor):
-        if isinstance(each, ast.arg):
-            each.annotation = None
-    return f"{name}({ast.unparse(constructor).removeprefix('self, ')})", _summary(ast.get_docstring(found))
+def _table(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
+    if not rows:
+        return ""
+    lines = [f"| {' | '.join(row)} |" for row in (head, *rows)]
+    lines.insert(1, "|---" * len(head) + "|")
+    return "\n".join(lines)
+
+
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def _path(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__name__}"

@@ -21,18 +21,18 @@ class NodeKeywords(TypedDict, total=False):
 
 
 def stub() -> str:
-    return _HEAD + "".join(f"    {name}: {_accepted(hint)}\n" for name, hint in NodeKeywords.__annotations__.items())
+    return _HEAD + "".join(f"    {name}: {accepted(hint)}\n" for name, hint in NodeKeywords.__annotations__.items())
 
 
-def _accepted(hint: Any) -> str:
+def accepted(hint: Any) -> str:
     """The types that a keyword accepts for a field of this type."""
     origin, inner = get_origin(hint), get_args(hint)
     if origin is Literal:
         return f"Literal{list(inner)}".replace("'", '"')
     if origin is tuple:
-        return f"{_accepted(inner[0])} | Sequence[{_accepted(inner[0])}]"
+        return f"{accepted(inner[0])} | Sequence[{accepted(inner[0])}]"
     if origin is Callable:
         return "Callable[[int], Sequence[object]]"
     if origin is not None:
-        return " | ".join(map(_accepted, inner))
+        return " | ".join(map(accepted, inner))
     return "str | Path" if hint is Path else hint.__name__.removesuffix("Type")

@@ -123,6 +123,7 @@ class Round:
         """The training settings of this round and client, such as `lr` and `epochs`. `lr` follows the course's schedule
         and warm-up. You need not follow them."""
         self.is_done = False
+        """Whether `done` has been called."""
         self._done = done
 
     def done(self, num_examples: int, metrics: Metrics | None = None) -> None:

@@ -89,7 +89,13 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     `model`: a name, a class, a function that makes a module, or a module, of which a copy is trained. `algorithm`: a
     name, an `Algorithm`, a settings object, which replaces the table [course], or a pair of the last two.
     `roles`: a function such as `lambda seat: [MyRole()]`, which adds roles of your own to each node, as in `join`.
-    Other arguments are those of p2pfl.app.simulation.run.simulate.
+    `rounds`: replaces `course.rounds`. `compute`: runs the training; by default the simulation's own thread does.
+    `told`: is called with the time, the seat and the event, for every other event. `start`: the checkpoint to continue
+    from, such as `outcome.end`.
+
+    `more`: the next four keywords. `saved`: is called with each new checkpoint. `until`: stop at the checkpoint after
+    this round. `learned`: is called after each round with its number, from 1, and the model's vector. `made`: is called
+    for each new node, before it starts.
 
     The notes that the command line prints are warnings of the logger `p2pfl.app`. Raises ConfigError for a course that
     cannot be run, and Diverged if its training has diverged.
@@ -119,6 +125,7 @@ def sweep(
     """Simulate each algorithm with each seed. All else is as for `simulate`, also the `await` in a notebook.
 
     `algorithms`: a list, or a mapping whose keys are the labels. All settings are checked before the first run.
+    `seeds`: each algorithm runs once with each.
 
     With one seed, all algorithms get the same sites, rows and first weights. If some are evaluated by their clients,
     all are, on rows that nobody trains on. Notes name the settings that this takes, and what still differs.
@@ -237,6 +244,7 @@ class Sweep:
     """The outcomes of several simulations, by the label of the algorithm and then by seed."""
 
     outcomes: Mapping[str, Mapping[int, Outcome]]
+    """By label, and then by seed."""
 
     def frame(self) -> DataFrame:
         """A pandas frame with a row for each algorithm, seed and round."""

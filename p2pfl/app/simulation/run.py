@@ -49,19 +49,33 @@ class Outcome:
     """
 
     params: Tensor
+    """The final weights, as one flat vector."""
     rounds: list[Round]
+    """The time, traffic and metrics of each round."""
     reason: str
+    """Why the course has ended."""
     packets: int
+    """The number of packets that all nodes have sent."""
     bytes: int
+    """The size of these packets."""
     trace: str
+    """A hash of the run's traffic, which is the same when a run is repeated."""
     virtual_seconds: float
-    down_bytes: int = 0  # the part of `bytes` that the server sent; if it is elected, the first one
-    up_bytes: int = 0  # the part that the server received
-    train_flops: float | None = None  # of training on all nodes; None: unknown
-    balance: Balance | None = None  # the check that averaging kept the mean, where it must
-    hopeless: Mapping[int, str] = field(default_factory=dict)  # seats that failed in every round, with the last error
-    broken_workers: str = field(default="", kw_only=True)  # the error, if workers could not do the last training
-    own: Mapping[int, Tensor] = field(default_factory=dict)  # the models of seats that end with another than `params`
+    """The time that the course has taken on the simulated clock."""
+    down_bytes: int = 0
+    """The part of `bytes` that the server has sent; among peers, the first leader."""
+    up_bytes: int = 0
+    """The part of `bytes` that the server has received."""
+    train_flops: float | None = None
+    """The floating-point operations of the training on all nodes; None if they are unknown."""
+    balance: Balance | None = None
+    """The check that averaging has kept the mean, where it must."""
+    hopeless: Mapping[int, str] = field(default_factory=dict)
+    """The seats that have failed in every round, each with its last error."""
+    broken_workers: str = field(default="", kw_only=True)
+    """The error, if workers could not do the last training."""
+    own: Mapping[int, Tensor] = field(default_factory=dict)
+    """The models of the seats that end with another one than `params`."""
     end: Checkpoint = field(default_factory=Checkpoint)
     """The nodes after the last round. With a higher `course.rounds`, `simulate(setup, start=end)` continues from it."""
     result: str = ""

@@ -1,0 +1,100 @@
+"""The API page is complete. These tests ask the objects themselves, where the page is written from the source."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+
+import pytest
+
+import p2pfl
+from p2pfl.app.client.node_keywords import NodeKeywords
+from p2pfl.app.simulation.run import simulate as simulate_setup
+from p2pfl.group.blocking import BlockingRound, BlockingRounds
+from tests.reference.api_names import INTERNAL, OPAQUE, RETURNED, TABLES, public
+
+PAGE = (Path(__file__).parents[2] / "docs/reference/api.md").read_text("utf-8")
+
+
+def section(name: str) -> str:
+    """The text below the heading of a name, or else its rows in a table of several names."""
+    if found := re.search(rf"^### {name}\n(.*?)^##", PAGE, re.MULTILINE | re.DOTALL):
+        return found[1]
+    return "\n".join(re.findall(rf"^\| `(?:class |async )?{name}\b.*", PAGE, re.MULTILINE))
+
+
+def public_objects() -> dict[str, Any]:
+    found = {name: resolve_name(path) for name, path in RETURNED.items()}
+    for module, names in public().items():
+        if not module.startswith("p2pfl.integrations."):  # they need their libraries
+            found |= {name: getattr(import_module(module), name) for name in names}
+    return found
+
+
+def declared(kind: type) -> Iterator[tuple[type, str]]:
+    """The names without an underscore that a class has from p2pfl, each with the class that declares it."""
+    for base in kind.__mro__:
+        if base.__module__.startswith("p2pfl."):
+            yield from ((base, name) for name in [*vars(base), *inspect.get_annotations(base)] if name[0] != "_")
+
+
+def parameters(function: Any) -> set[str]:
+    return {name for name in inspect.signature(function).parameters if name != "self" and name[0] != "_"}
+
+
+def in_code_type(text: str) -> set[str]:
+    """The words in backticks, also in blocks of code."""
+    return set(re.findall(r"\w+", " ".join(re.findall(r"`+([^`]+)`+", text))))
+
+
+def test_every_public_member_is_on_the_page() -> None:
+    objects = public_objects()
+    missing = [name for name in objects if not section(name)]
+    for title, kind in objects.items():
+        if not inspect.isclass(kind) or kind.__name__ in (*TABLES, *OPAQUE):
+            continue
+        for base, name in declared(kind):
+            if any(name in INTERNAL.get(each.__name__, "").split() for each in (kind, base)):
+                continue
+            wanted = {name}
+            if inspect.isfunction(method := vars(base).get(name)) and kind is not p2pfl.BlockingGroup:
+                wanted |= parameters(getattr(kind, method.__name__, method))
+            shown = section(title)
+            for parent in kind.__mro__[1:]:
+                if objects.get(parent.__name__) is parent:
+                    shown += section(parent.__name__)
+            missing += [f"{title}.{name}: {each}" for each in wanted - in_code_type(shown)]
+    assert not missing
+
+
+@pytest.mark.parametrize("name", ["Group", "Node", "join", "simulate", "study"])
+def test_every_keyword_is_explained(name: str) -> None:
+    further = {"join": set(NodeKeywords.__annotations__), "simulate": parameters(simulate_setup) - {"setup"}}
+    keywords = parameters(getattr(p2pfl, name)) | further.get(name, set())
+    after_signature = section(name).split("```", 2)[2]
+    explanation = after_signature.partition("| member |")[0]
+    assert not keywords - set(re.findall(r"`(\w+)[`=]", explanation))
+
+
+def test_every_method_has_a_description() -> None:
+    assert not re.findall(r"^\| `.*\| +\|$|Fields: .*\(.*", PAGE, re.MULTILINE)
+
+
+def test_what_is_called_internal_exists() -> None:
+    classes = {each.__name__: each for each in public_objects().values() if inspect.isclass(each)}
+    for title, names in INTERNAL.items():
+        assert set(names.split()) <= {name for _, name in declared(classes[title])}, title
+
+
+def test_a_plain_with_has_the_same_members() -> None:
+    """The page describes them only once."""
+    pairs = {p2pfl.BlockingGroup: "Group", BlockingRounds: "GroupRounds", BlockingRound: "GroupRound"}
+    for blocking, title in pairs.items():
+        described = set(re.findall(r"^\| `(?:async )?(\w+)", section(title).partition("| member |")[2], re.MULTILINE))
+        attributes = set(re.findall(r"self\.([a-z]\w*) =", inspect.getsource(blocking)))
+        assert {name for _, name in declared(blocking)} | attributes == described

@@ -19,24 +19,26 @@ validation:
 not_in_nav: /project/
 nav:
   - Start: README.md
-  - Tutorials:
-      - Your PyTorch model among peers: tutorials/model.md
-      - Messages and handlers: tutorials/messages.md
-      - Simulate and compare: tutorials/simulate.md
-      - Ask a study's questions: tutorials/studies.md
-  - Run nodes:
+  - First steps:
       - Installing: how-to/install.md
+      - Your PyTorch model among peers: tutorials/model.md
       - Train in rounds: how-to/rounds.md
-      - A group over slow links: how-to/slow-links.md
       - Train among peers: how-to/peers.md
-      - Average tensors among peers: how-to/group.md
-      - Run a group as a service: how-to/group-service.md
-      - A node in your own program: how-to/embedding.md
-      - Join a course with your loop: how-to/training-loop.md
+  - Next steps:
+      - A group over slow links: how-to/slow-links.md
       - Hugging Face and Lightning: how-to/trainers.md
       - Several GPUs at a site: how-to/several-gpus.md
       - Workers that fork: how-to/forking.md
+      - Run a group as a service: how-to/group-service.md
       - On Windows: how-to/windows.md
+  - More tutorials:
+      - Simulate and compare: tutorials/simulate.md
+      - Ask a study's questions: tutorials/studies.md
+      - Messages and handlers: tutorials/messages.md
+  - Other ways in:
+      - Join a course with your loop: how-to/training-loop.md
+      - Average tensors among peers: how-to/group.md
+      - A node in your own program: how-to/embedding.md
       - Gossip and topologies: how-to/gossip.md
       - Train with a server: how-to/server.md
       - Flower apps: how-to/flower.md

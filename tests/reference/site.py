@@ -37,3 +37,8 @@ def on_page_markdown(markdown, page, **_):
         return f"[{link[1]}]({os.path.relpath(_place(file), Path(page.file.src_uri).parent)}{link[3] or ''})"
 
     return _LINK.sub(moved, markdown)
+
+
+def on_page_content(html, **_):
+    """Comments name tests and generated tables. They are for those who write the pages."""
+    return re.sub(r"<!--.*?-->", "", html, flags=re.DOTALL)

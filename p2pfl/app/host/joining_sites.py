@@ -58,7 +58,11 @@ class _Host(JoiningSite[Enrolled]):
         config, course, before, display = self.config, self.offered.course, self.offered.before, self.opener.display
         named = replace(config, topology=replace(config.topology, text=""))  # the text of the file may be long
         usual = from_mapping({"course": {"name": config.course.name}})
-        said = differences(to_mapping(named), every_setting(usual))
+        shown = to_mapping(named)
+        if config.shape.settings.is_elected and config.shape.settings.server_trains:  # as a course file spells it
+            shown["course"]["coordinator"] = "peers"
+            del shown["course"]["server_trains"]
+        said = differences(shown, every_setting(usual))
         display.line(f"course {config.course.name} {course.hash[:8]}: {said or 'all settings at their defaults'}")
         display.row("course", hash=course.hash, run=course.run, course=to_mapping(config))
         seat = self.options.seat if before is None else before.mark.seat
@@ -122,7 +126,7 @@ class _DataHost(_Host):
             kind = self.site.description(raw, seat)
             if draft.only_classes:  # the rest of its description stays here
                 kind = replace(draft.kind, classes=kind.classes)
-        self.opener.display.line(f"seat {seat} waits for the other sites, to prepare the data together")
+        self.opener.display.line("waiting for the other sites, to prepare the data together")
         with remembering(self.node, kept.mark, kept.folder):
             return await offer_data(self.node, draft, kind)
 

@@ -80,7 +80,12 @@ class SeatRun:
         """Print the seat and the topology."""
         topology = self.setup.topology
         whole = "an open course" if self.setup.config.topology.open else f"{topology.n} ({self.setup.graph_name})"
-        self.display.line(f"seat {self.seat} of {whole}")
+        shape = self.setup.config.shape
+        if shape.settings.is_elected and not shape.is_open:  # equal peers go by their names
+            self.display.line(f"this host is one of {topology.n} peers")
+            self.display.detail(f"seat {self.seat} of {whole}")
+        else:
+            self.display.line(f"seat {self.seat} of {whole}")
         self.display.detail(repr(topology))
 
     def show_notes(self, of_code: Sequence[str], of_data: Sequence[str]) -> None:

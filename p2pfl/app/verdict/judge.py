@@ -217,8 +217,10 @@ class Judge:
         notes: list[str] = []
         quality: Quality | None
         if pooled.quality is not None:
-            seats = f" in seats {', '.join(map(str, pooled.seats))}" * bool(pooled.seats)
-            quality, scope = pooled.quality, f"pooled over {pooled.sites} sites{seats}"
+            quality, scope = pooled.quality, f"pooled over {pooled.sites} sites"
+            covers_all = not config.topology.open and len(pooled.seats) == config.shape.seats
+            if pooled.seats and not covers_all:
+                scope += f" in seats {', '.join(map(str, pooled.seats))}"
         elif isinstance(found, Predictions):
             most = int(np.unique(self.person_keys, return_counts=True)[1].max())  # rows of one person
             quality = quality_of(found, config.metrics.own, (pooled.min_rows - 1) * most + 1)

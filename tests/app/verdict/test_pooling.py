@@ -308,7 +308,10 @@ async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(
     seats = sorted(set(range(5)) - set(dead))
     assert others == [first] * len(others) and list(first.seats) == seats
     assert (first.quality.metrics["accuracy"], first.quality.rows) == pytest.approx(accuracy_in_torch(alive))
-    assert scope.endswith(", ".join(map(str, seats)))
+    if dead or topology:
+        assert scope.endswith(", ".join(map(str, seats)))
+    else:
+        assert scope == "pooled over 5 sites"
     assert not any(Reveals.PLAIN_SUMS in host.sent for host in found)
 
 

@@ -21,8 +21,8 @@ FIRST = SAMPLES / "71ecd0f"  # 0.1.0, whose formats have the version 1
 SECOND = SAMPLES / "266ab05"  # 0.2.0, whose formats have the version 2
 THIRD = SAMPLES / "d435a6b9"  # 0.3.0, whose formats have the version 3
 FOURTH = SAMPLES / "fa7d794e"  # 0.4.0, whose formats have the version 4
-FIFTH = SAMPLES / "a571ceb4"  # 0.5.0, whose formats have the version 5; it has only the sample of groups
-RELEASES = (FIRST, SECOND, THIRD, FOURTH)
+FIFTH = SAMPLES / "a571ceb4"  # 0.5.0, whose formats have the version 5
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH)
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)

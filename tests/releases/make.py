@@ -19,6 +19,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import tomllib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from io import BytesIO
@@ -197,6 +198,36 @@ async def main(name, last, own, *hosts):
 asyncio.run(main(*sys.argv[1:]))
 """
 
+READINGS = """
+from pathlib import Path
+import numpy as np
+from PIL import Image
+draw = np.random.default_rng(1)
+for number in range(40):
+    (folder := Path("scans", str(number % 2))).mkdir(parents=True, exist_ok=True)
+    pixels = draw.integers(1000, 3000, (4, 4)) + 1000 * (number % 2)
+    Image.fromarray(pixels.astype(np.uint16)).save(folder / f"{number}.png")
+y = np.array([0, 1, 3] * 20)
+np.savez("gap.npz", x=(draw.normal(size=(60, 2)) + y[:, None]).astype("f4"), y=y)
+Path("mine.py").write_text("import torch\\ndef net():\\n    return torch.nn.Linear(2, 4)\\n")
+"""
+SCANS = """\
+# Images of 12 bits, of which releases before 0.6.0 kept only the upper bits.
+course = { name = "fedavg" }
+topology = { n = 3 }
+data = { source = "scans", image_size = [4, 4] }
+partition = { scheme = "iid" }
+model = { name = "logistic" }
+"""
+GAP = """\
+# The classes 0, 1 and 3 for a module of one's own. Releases before 0.6.0 gave class 3 the output 2.
+course = { name = "fedavg" }
+topology = { n = 3 }
+data = { source = "gap.npz" }
+partition = { scheme = "iid" }
+model = { name = "./mine.py:net" }
+"""
+
 TINY = """
 import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
@@ -232,6 +263,10 @@ class Release:
         packed = subprocess.run(["git", "archive", commit], check=True, stdout=PIPE).stdout
         with tarfile.open(fileobj=BytesIO(packed)) as archive:
             archive.extractall(code, filter="data")
+        project = tomllib.loads((code / "pyproject.toml").read_text())["project"]
+        metadata = code / "p2pfl_aio.dist-info/METADATA"  # or the release would report the installed version
+        metadata.parent.mkdir()
+        metadata.write_text(f"Name: p2pfl-aio\nVersion: {project['version']}\n")
         self.code = self.home = code
         self._environment = {
             **os.environ, "PYTHONPATH": str(code), "OMP_NUM_THREADS": "1", "XDG_DATA_HOME": str(code / "data"),
@@ -491,6 +526,17 @@ def simulations(release: Release) -> None:
         rewind(folder)
 
 
+def readings(release: Release) -> None:
+    """Simulations on data that later releases read differently."""
+    release.printed(READINGS)
+    courses = {"scans": SCANS, "gap": GAP}
+    for name, text in courses.items():
+        (release.home / f"{name}.toml").write_text(text)
+    release.play(*(("simulate", f"{name}.toml", "--run", name, *STOPPED) for name in courses))
+    for name in courses:
+        rewind(release.home / "runs" / name)
+
+
 def rewind(folder: Path) -> None:
     """Make a finished simulation look as if its process had been killed after the second checkpoint."""
     if (second := folder / "checkpoint.safetensors.second").exists():
@@ -525,7 +571,7 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 ARCHIVES = (
     server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
-    predictions, adapter, simulations, groups, examples,
+    predictions, adapter, simulations, readings, groups, examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

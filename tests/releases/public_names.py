@@ -34,10 +34,13 @@ def public_names(root: Path) -> list[str]:
 
 
 def _with_colon(dotted: str) -> str:
-    """`p2pfl.join` becomes `p2pfl:join`. The name of a module stays as it is."""
+    """`p2pfl.join` becomes `p2pfl:join`, and a member gives its class. The name of a module stays as it is."""
     if ":" in dotted or inspect.ismodule(pkgutil.resolve_name(dotted)):
         return dotted
-    return ":".join(dotted.rsplit(".", 1))
+    owner, name = dotted.rsplit(".", 1)
+    if inspect.ismodule(pkgutil.resolve_name(owner)):
+        return f"{owner}:{name}"
+    return _with_colon(owner)
 
 
 def imported(name: str) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +11,8 @@ from p2pfl.app.commands.simulate import SimulateOptions
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import check_end
 from p2pfl.app.course.options import parse_options, unnamed_data_notes
-from tests.releases.kit import SAMPLES, old_names, unpacked
+from tests.releases.editions import WITH_EXAMPLES, editions
+from tests.releases.kit import old_names, unpacked
 from tests.releases.test_examples import PRETRAINED, make_up_downloads
 
 pytestmark = [pytest.mark.slow, old_names]
@@ -20,24 +20,15 @@ pytestmark = [pytest.mark.slow, old_names]
 
 def course_files(*, pretrained: bool) -> list[Any]:
     """The files with or without a pretrained model. One that is the same in several releases is listed once."""
-    found = {}
-    for sample in sorted(SAMPLES.glob("*/examples.tar.gz")):
-        release = sample.parent
-        with tarfile.open(sample) as archive:
-            for member in (each for each in archive if each.name.endswith(".toml")):
-                name = member.name.removeprefix("./examples/")
-                content = archive.extractfile(member).read()  # type: ignore[union-attr] # it is a file
-                if (PRETRAINED.encode() in content) == pretrained:
-                    found.setdefault((name, content), pytest.param(release, name, id=f"{release.name}-{name}"))
-    return list(found.values())
+    found = [each for each in editions(".toml") if (PRETRAINED in each.meaning) == pretrained]
+    return [pytest.param(each.release, each.name, id=each.id) for each in found]
 
 
 @pytest.fixture(scope="module")
 def homes(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
     """For each release, a folder with its examples and with stand-ins for their downloads."""
     found = {}
-    for sample in SAMPLES.glob("*/examples.tar.gz"):
-        release = sample.parent
+    for release in WITH_EXAMPLES:
         found[release] = unpacked("examples", tmp_path_factory.mktemp(release.name), release)
         make_up_downloads(found[release])
     return found

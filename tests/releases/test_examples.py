@@ -4,44 +4,56 @@ from __future__ import annotations
 
 import ast
 import asyncio
-import json
 import random
 import runpy
 import socket
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.releases.kit import RELEASES, SAMPLES, SECOND, in_folder, old_names, p2pfl, run_script, unpacked
+from tests.end_to_end.process import free_port
+from tests.examples.test_examples import ALONE, EXAMPLES, HERE
+from tests.releases.editions import Edition, code_of, editions, meaning_of
+from tests.releases.kit import FIFTH, SECOND, in_folder, old_names, p2pfl, run_script, unpacked
 
 pytestmark = old_names
 
-WITH_EXAMPLES = (RELEASES[0], SAMPLES / "40a9dca", *RELEASES[1:])
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
+IN_A_PROCESS = {"demo.py", "without_torch.py"}  # they start processes, or show that torch is not loaded
+TESTED_APART = ("training_loop/", "group.py", "compare/normalised.py")  # the last is the model of compare/fedbn.toml
 WITH_DOWNLOADS = {"language.toml", "recommendation.toml", "smollm2.toml", "peers.toml"}
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
+def is_current(edition: Edition) -> bool:
+    """Whether `examples/` still has this program, so that CI runs it in tests/examples."""
+    if edition.name not in (*ALONE, *HERE):
+        return False
+    return meaning_of(edition.name, (EXAMPLES / edition.name).read_bytes()) == edition.meaning
+
+
 def examples(ending: str) -> list[Any]:
-    """Those that are not the same in an earlier release. Later editions of the slow programs are marked `full`."""
-    found, seen = [], set()
-    for release in WITH_EXAMPLES:
-        with tarfile.open(release / "examples.tar.gz") as archive:
-            for member in archive:
-                name = member.name.removeprefix("./examples/")
-                if not name.endswith(ending) or name.startswith("training_loop/") or name == "compare/normalised.py":
-                    continue  # the first has its own test, and the second is the model of compare/fedbn.toml
-                content = archive.extractfile(member).read()  # type: ignore[union-attr] # it is a file
-                if (name, content) not in seen:
-                    repeated = any(name == earlier for earlier, _ in seen)
-                    marks = pytest.mark.full if repeated and name in SLOW else ()
-                    found.append(pytest.param(release, name, id=f"{release.name}-{name}", marks=marks))
-                seen.add((name, content))
+    """The editions that no other test runs. Later editions of the slow programs are marked `full`."""
+    found = []
+    for each in editions(ending):
+        if not each.name.startswith(TESTED_APART) and not is_current(each):
+            marks = pytest.mark.full if each.name in SLOW and not each.is_first else ()
+            found.append(pytest.param(each.release, each.name, id=each.id, marks=marks))
     return found
+
+
+@pytest.mark.parametrize(
+    ("name", "one", "same", "other"),
+    [
+        ("a.py", b'"Old."\nf("x")', b'"New."\nf(  # why\n  "x")', b'"Old."\nf("y")'),
+        ("a.toml", b"a = { b = 1 }", b"# why\n[a]\nb = 1", b"a = { b = 1.0 }"),
+    ],
+)
+def test_only_words_and_layout_make_no_new_edition(name: str, one: bytes, same: bytes, other: bytes) -> None:
+    assert meaning_of(name, one) == meaning_of(name, same) != meaning_of(name, other)
 
 
 def make_up_downloads(home: Path) -> None:
@@ -63,7 +75,7 @@ def test_a_program_runs_unchanged(
     release: Path, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(unpacked("examples", tmp_path, release))
-    if name in SLOW:  # some of them start processes, or show that torch is not loaded
+    if name in IN_A_PROCESS:
         subprocess.run([sys.executable, f"examples/{name}"], check=True)
     else:
         monkeypatch.setattr(sys, "argv", [name])
@@ -91,10 +103,21 @@ async def test_a_notebook_runs_unchanged(
 ) -> None:
     monkeypatch.chdir(unpacked("examples", tmp_path, release))
     monkeypatch.setenv("MPLBACKEND", "agg")
-    cells = json.loads((tmp_path / "examples" / name).read_bytes())["cells"]
-    text = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    text = code_of((tmp_path / "examples" / name).read_bytes())
     await eval(compile(text, name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), {})
     assert "was the best" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.sockets(patient=True)
+async def test_the_program_of_a_group_runs_unchanged(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    unpacked("examples", tmp_path, FIFTH)
+    hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    async with asyncio.TaskGroup() as group:
+        for number in range(3):
+            group.create_task(run_script(tmp_path, "examples/group.py", str(number), *hosts))
+    first, *others = map(ast.literal_eval, capfd.readouterr().out.splitlines())
+    assert others == [first, first] and first == pytest.approx([1, -2, 3], abs=0.1)
 
 
 @pytest.mark.slow

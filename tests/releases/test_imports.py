@@ -34,25 +34,19 @@ RENAMED = {
 }
 
 
-@cache
-def listed(release: Path) -> dict[str, Parameters | None]:
-    return json.loads((release / "imports.json").read_bytes())
-
-
 def owner(name: str) -> str:
     """The class of `module:Class.member`. Any other name stays as it is."""
     module, colon, rest = name.partition(":")
     return module + colon + rest.partition(".")[0]
 
 
-def names() -> list[Any]:
-    """All but the members of classes, which are tested with their class."""
-    return [
-        pytest.param(release, name, id=f"{release.name}-{name}")
-        for release in RELEASES
-        for name in listed(release)
-        if owner(name) == name
-    ]
+@cache
+def listed(release: Path) -> dict[str, dict[str, Parameters | None]]:
+    """The names of a release. Each has its own parameters, and those of its members if it is a class."""
+    found: dict[str, dict[str, Parameters | None]] = {}
+    for key, value in json.loads((release / "imports.json").read_bytes()).items():
+        found.setdefault(owner(key), {})[key] = value
+    return found
 
 
 def broken_calls(then: Parameters | None, now: Parameters | None) -> list[str]:
@@ -66,19 +60,25 @@ def broken_calls(then: Parameters | None, now: Parameters | None) -> list[str]:
     return found + [f"{name} is required" for name in now["required"] if name not in then["required"]]
 
 
-@pytest.mark.slow
-@old_names
-@pytest.mark.parametrize(("release", "name"), names())
-def test_a_public_name_is_imported_and_called_as_before(release: Path, name: str) -> None:
-    now = described(name)
-    then = {key: value for key, value in listed(release).items() if owner(key) == name}
-    assert [key for key in then if key not in now] == []
-    if renamed := RENAMED.get(name):  # the next test calls them by their former keywords
+def assert_called_as_in(release: Path, name: str, now: dict[str, Parameters | None]) -> None:
+    then = dict(listed(release)[name])
+    assert [key for key in then if key not in now] == [], release.name
+    if renamed := RENAMED.get(name):  # a test below calls them by their former keywords
         then[name] = {how: [renamed.get(each, each) for each in names] for how, names in then[name].items()}
     known = MOVED.get((release, name), ())
     moved = [f"{each} is not at position {then[name]['position'].index(each)}" for each in known]
     found = {key: broken for key in then if (broken := broken_calls(then[key], now[key]))}
-    assert found == ({name: moved} if moved else {})
+    assert found == ({name: moved} if moved else {}), release.name
+
+
+@pytest.mark.slow
+@old_names
+@pytest.mark.parametrize("name", sorted({name for release in RELEASES for name in listed(release)}))
+def test_a_public_name_is_imported_and_called_as_before(name: str) -> None:
+    now = described(name)
+    for release in RELEASES:
+        if name in listed(release):
+            assert_called_as_in(release, name, now)
 
 
 @pytest.mark.parametrize(("name", "old", "new"), [(name, *pair) for name in RENAMED for pair in RENAMED[name].items()])

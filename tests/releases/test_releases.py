@@ -13,6 +13,7 @@ import tarfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from p2pfl.app.course.config import course_hash, from_mapping
 from p2pfl.app.course.model_inputs import read_inputs
 from tests.end_to_end.process import Running, launch, node, places
 from tests.releases.kit import (
+    FIFTH,
     FIRST,
     FOURTH,
     RELEASES,
@@ -118,7 +120,7 @@ class TestARunOfHostsThatWereKilled:
     @pytest.mark.slow
     @pytest.mark.parametrize(
         ("release", "sample"),
-        [*((release, "elected") for release in RELEASES), (FOURTH, "masked_peers"), (FOURTH, "open_peers")],
+        [*product(RELEASES, ["elected"]), *product([FOURTH, FIFTH], ["masked_peers", "open_peers"])],
         ids=lambda value: Path(value).name,
     )
     async def test_with_an_elected_server(self, release: Path, sample: str, tmp_path: Path) -> None:
@@ -161,7 +163,7 @@ class TestARunOfHostsThatWereKilled:
         assert before and read_inputs(home / "first/runs/run") == before
 
     @pytest.mark.slow
-    @pytest.mark.parametrize("release", [THIRD, FOURTH], ids=lambda release: release.name)
+    @pytest.mark.parametrize("release", RELEASES[2:], ids=lambda release: release.name)
     async def test_that_grows_trees_with_the_former_defaults(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("trees", tmp_path, release)
         async with continued(home, source="site-{seat}.csv", ann="--seat 1", bob="--seat 2") as nodes:
@@ -281,6 +283,17 @@ def test_a_simulation_goes_on_from_a_checkpoint(
         assert equal(model(folder / "model.safetensors"), model(folder / "uninterrupted.safetensors"))
 
 
+@pytest.mark.parametrize("name", ["scans", "gap"])
+def test_a_run_keeps_the_reading_of_its_data(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Images of 12 bits, and class numbers with a gap. A new run reads both differently."""
+    monkeypatch.chdir(unpacked("readings", tmp_path, FIFTH))
+    then = model(Path("runs", name, "uninterrupted.safetensors"))
+    assert p2pfl("simulate", f"runs/{name}", "--resume") == 0
+    assert equal(model(Path("runs", name, "model.safetensors")), then)
+    assert p2pfl("simulate", f"{name}.toml", "--run", "new", "--course.rounds", "5") == 0
+    assert not equal(model(Path("runs/new/model.safetensors")), then)
+
+
 def stored(name: str) -> Any:
     """What the release has written into a JSON file of the working folder."""
     return json.loads(Path(name).read_bytes())
@@ -296,7 +309,7 @@ def assert_evaluates_as_before(capsys: pytest.CaptureFixture[str], *options: str
 class TestAFinishedRunOnATable:
     """Its table is gone, so categories, scaling and the values for empty cells come from `data.json`."""
 
-    @pytest.fixture(autouse=True, params=[SECOND, THIRD, FOURTH], ids=lambda release: release.name)
+    @pytest.fixture(autouse=True, params=RELEASES[1:], ids=lambda release: release.name)
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("predictions", tmp_path, request.param))
 
@@ -318,7 +331,7 @@ class TestAFinishedRunOnATable:
 
 
 class TestARunWithAdapters:
-    @pytest.fixture(autouse=True, params=[SECOND, pytest.param(THIRD, marks=pytest.mark.full), FOURTH])
+    @pytest.fixture(autouse=True, params=[SECOND, pytest.param(THIRD, marks=pytest.mark.full), FOURTH, FIFTH])
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("adapter", tmp_path, request.param))
 
@@ -336,7 +349,7 @@ class TestARunWithAdapters:
         assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))
 
 
-@pytest.mark.parametrize("release", [SECOND, FOURTH], ids=lambda release: release.name)
+@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH], ids=lambda release: release.name)
 def test_each_algorithm_with_the_defaults_of_a_release_keeps_its_hash(release: Path) -> None:
     defaults, hashes = (json.loads((release / name).read_bytes()) for name in ("defaults.json", "hashes.json"))
     usual = from_mapping({**defaults["tables"], "course": defaults["courses"]["fedavg"]})

@@ -26,7 +26,7 @@ from p2pfl.sums.encoding import MIN_BITS
 __all__ = [
     "ADDED", "FORMER", "agreed_hash", "agreed_settings", "as_released", "check_names", "chooses_bounds", "differences",
     "former_readings", "has_bounds", "has_former_split", "has_former_words", "is_local_source", "own_table", "portable",
-    "short_name", "stored_differences", "with_named_reading", "with_named_words",
+    "short_name", "stored_differences", "with_named_reading", "with_named_words", "without_named_reading",
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
@@ -246,6 +246,11 @@ def former_readings(stored: Mapping[str, Any]) -> dict[str, bool]:
 def with_named_reading(course: dict[str, Any]) -> dict[str, Any]:
     """A course with `data.former_reading` also at its default. So a stored run that lacks it is older than 0.6.0."""
     return {**course, "data": {**course["data"], "former_reading": course["data"].get("former_reading", False)}}
+
+
+def without_named_reading(course: Mapping[str, Any]) -> dict[str, Any]:
+    """A course without `data.former_reading`, whatever its value."""
+    return {**course, "data": {name: value for name, value in course["data"].items() if name != "former_reading"}}
 
 
 def has_former_split(stored: Mapping[str, Any]) -> bool:

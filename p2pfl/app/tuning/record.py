@@ -21,7 +21,7 @@ import msgspec
 import orjson
 
 from p2pfl.app.course.config import Config, to_mapping
-from p2pfl.app.course.identity import former_readings
+from p2pfl.app.course.identity import former_readings, without_named_reading
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.tuning.space import Point
 from p2pfl.atomic import lock_file, whole_file
@@ -62,9 +62,7 @@ def goal_entries(goal: Goal) -> dict[str, Any]:
 
 def searched_course(config: Config[Any]) -> dict[str, Any]:
     """A course as search.json has it: without `data.former_reading`, which the folders of the trials tell."""
-    course = to_mapping(config)
-    del course["data"]["former_reading"]
-    return course
+    return without_named_reading(to_mapping(config))
 
 
 def has_former_reading(search: Path) -> bool:

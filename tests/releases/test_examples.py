@@ -24,7 +24,7 @@ pytestmark = old_names
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
 IN_A_PROCESS = {"demo.py", "without_torch.py"}  # they start processes, or show that torch is not loaded
 TESTED_APART = ("training_loop/", "group.py", "compare/normalised.py")  # the last is the model of compare/fedbn.toml
-WITH_DOWNLOADS = {"language.toml", "recommendation.toml", "smollm2.toml", "peers.toml"}
+WITH_DOWNLOADS = ("language.toml", "recommendation.toml", "compare/without_a_server/")
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
@@ -51,6 +51,7 @@ def examples(ending: str) -> list[Any]:
         ("a.py", b'"Old."\nf("x")', b'"New."\nf(  # why\n  "x")', b'"Old."\nf("y")'),
         ("a.toml", b"a = { b = 1 }", b"# why\n[a]\nb = 1", b"a = { b = 1.0 }"),
     ],
+    ids=["program", "course"],
 )
 def test_only_words_and_layout_make_no_new_edition(name: str, one: bytes, same: bytes, other: bytes) -> None:
     assert meaning_of(name, one) == meaning_of(name, same) != meaning_of(name, other)
@@ -90,7 +91,7 @@ def test_a_course_file_is_played_unchanged(
     release: Path, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(unpacked("examples", tmp_path, release))
-    if Path(name).name in WITH_DOWNLOADS:
+    if name.startswith(WITH_DOWNLOADS):
         make_up_downloads(tmp_path)
     assert p2pfl("simulate", f"examples/{name}", "--course.rounds", "1") == 0
 
@@ -122,6 +123,7 @@ async def test_the_program_of_a_group_runs_unchanged(tmp_path: Path, capfd: pyte
 
 @pytest.mark.slow
 @pytest.mark.sockets
+@pytest.mark.preloaded
 async def test_the_training_scripts_run_unchanged(tmp_path: Path) -> None:
     """`client.py` dials port 7700, so this test needs that port for its own server."""
     try:

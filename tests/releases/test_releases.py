@@ -13,6 +13,7 @@ import tarfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -44,6 +45,8 @@ from tests.releases.kit import (
 
 ROUNDS = 12
 CORRECTED = {FIRST: {"adpsgd", "swift"}}  # here nodes train on until all have played their rounds
+launch_plainly = partial(launch, dev=False)  # development mode takes twice as long, and no test here reads its notes
+plain_node = partial(node, start=launch_plainly)
 Vector = np.ndarray[Any, np.dtype[np.float32]]
 
 
@@ -73,10 +76,10 @@ async def continued(
     others = [name for name in ("ann", "bob", "cleo") if (home / name).exists()]
     async with AsyncExitStack() as kept:
         course = ("--course", str(home / "course.toml"), *listening)
-        first = await kept.enter_async_context(node(home / "first", *course, *own("first")))
+        first = await kept.enter_async_context(plain_node(home / "first", *course, *own("first")))
         nodes, peers = {"first": first}, ("--peers", await first.address(), *(listening if listen else ()))
         for name in others:
-            nodes[name] = await kept.enter_async_context(node(home / name, *peers, *own(name)))
+            nodes[name] = await kept.enter_async_context(plain_node(home / name, *peers, *own(name)))
         yield nodes
         for running in nodes.values():
             assert await running.end() == 0, running.stderr
@@ -181,7 +184,7 @@ class TestARunOfHostsThatWereKilled:
     async def test_with_clients_that_have_their_own_training_code(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("own_code", tmp_path, release)
         course = ("--course", str(home / "course.toml"), "--data.source", str(home / "people.csv"), "--listen", ":0")
-        async with node(home / "first", *course) as first:
+        async with plain_node(home / "first", *course) as first:
             address = await first.address()
             fit = ("client", "--peers", address, "--fit", "mine.py:fit", *places(home / "ann"))
             async with asyncio.TaskGroup() as group:
@@ -191,6 +194,7 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, first)
 
     @pytest.mark.slow
+    @pytest.mark.preloaded
     @since_second
     async def test_by_host_and_join_with_the_stored_invitation(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("invitations", tmp_path, release)
@@ -246,14 +250,14 @@ async def test_a_renewed_identity_is_known_to_those_that_pinned_it(release: Path
 
     own = ("--identity", str(home / "ann/identity.key"), "--known-peers", str(home / "ann/known_peers.json"))
     async with AsyncExitStack() as kept:
-        stranger = await launch(*server("stranger"))
+        stranger = await launch_plainly(*server("stranger"))
         kept.push_async_callback(stranger.stop)
         await stranger.address()
-        ann = await launch("--peers", address, *own, *common, str(home / "later"))
+        ann = await launch_plainly("--peers", address, *own, *common, str(home / "later"))
         kept.push_async_callback(ann.stop)
         await ann.row("event", pinned)  # who should answer there
         await stranger.stop()
-        renewed = await launch(*server("renewed"))
+        renewed = await launch_plainly(*server("renewed"))
         kept.push_async_callback(renewed.stop)
         assert await ann.end() == 0, ann.stderr
         assert await renewed.end() == 0, renewed.stderr

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import gc
 import os
 import random
 import secrets
+import sys
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
@@ -59,6 +61,22 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(50_000)  # so do the libraries that tests import later
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """In a fresh clone, one worker compiles a file and its imports. The others wait, and read the byte code."""
+    if sys.dont_write_bytecode or not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        name = f"{collector.path.stem}.{sys.implementation.cache_tag}-pytest-{pytest.__version__}.pyc"
+        if (collector.path.parent / "__pycache__" / name).exists():
+            fcntl.flock(file, fcntl.LOCK_UN)
+        try:
+            return (yield)
+        finally:
+            fcntl.flock(file, fcntl.LOCK_UN)  # a child that an import has forked would keep the lock
 
 
 @pytest.fixture(scope="module", autouse=True)

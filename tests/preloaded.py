@@ -2,7 +2,8 @@
 
 The test starts `sys.executable` with `subprocess` or `asyncio`, as usual. The process is then forked from template.py.
 It is a child of the test, has its own folder, environment and streams, and imports p2pfl itself. The mark's arguments
-are further libraries, and `options` are those that the test gives to Python, such as `-W error`.
+are further modules to load, which must start no thread, as polars does. `options` are those that the test gives to
+Python, such as `-W error`.
 
 Other commands start as usual, and so do all on other systems than Linux.
 """
@@ -26,6 +27,8 @@ from typing import Any
 import pytest
 
 LIBRARIES = ("numpy.random", "torch", "torch._dynamo", "safetensors.torch", "aiohttp.web")
+NODE = ("p2pfl.app.commands.node", "p2pfl.app.host.model_run")
+"""Further libraries for a test that starts many hosts of this version, and is not about what they import."""
 _READ_AT_START = ("PYTHON", "OMP_", "MKL_", "LC_", "LANG", "LD_")  # beginnings of the names of variables
 _READ_BY_FORK = ("PYTHONPATH", "PYTHONUNBUFFERED")
 _PR_SET_CHILD_SUBREAPER = 36
@@ -42,8 +45,8 @@ class Template:
         script = Path(__file__).with_name("template.py")
         environment = {name: value for name, value in os.environ.items() if name not in _READ_BY_FORK}
         with there:
-            command = [sys.executable, *options, "-P", script, str(there.fileno()), *libraries]
-            self._process = subprocess.Popen(command, env=environment, pass_fds=[there.fileno()])
+            command = [sys.executable, *options, script, *libraries]
+            self._process = subprocess.Popen(command, env=environment, stdin=there, cwd=script.parents[1])
         atexit.register(self._close)
         assert self._orders.recv(100) == b"ready", f"cannot load {libraries}"
 
@@ -81,7 +84,10 @@ class Template:
 
 @cache
 def _template(options: tuple[str, ...], libraries: tuple[str, ...]) -> Template:
-    return Template(options, (*LIBRARIES, *libraries))
+    if not libraries:
+        return Template(options, LIBRARIES)
+    with forking(options=options):
+        return Template(options, libraries)
 
 
 def _fixed_at_start(environment: Mapping[str, str]) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """A Python that has loaded some libraries, and whose forks run other command lines. See preloaded.py.
 
-Its arguments are the number of a socket and the libraries. Each packet on the socket is an order in JSON, with the
-three standard streams. The answer is the id of the new process.
+Its arguments are the libraries, and its stdin is a socket. Each packet there is an order in JSON, with the three
+standard streams. The answer is the id of the new process.
 """
 
 from __future__ import annotations
@@ -114,12 +114,13 @@ def run(first: str, *rest: str) -> None:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # an interrupt of the tests: they end their processes themselves
+    del sys.path[0]  # this folder
     gc.disable()
-    for library in sys.argv[2:]:
+    for library in sys.argv[1:]:
         importlib.import_module(library)
     gc.freeze()  # or the first collection of each process would copy all pages
     gc.enable()
-    with socket.socket(fileno=int(sys.argv[1])) as orders:
+    with socket.socket(fileno=os.dup(0)) as orders:
         order, streams = serve(orders)
     take_streams(streams, unbuffered=order["unbuffered"])
     if order["network"]:

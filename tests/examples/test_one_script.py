@@ -27,6 +27,7 @@ from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.learn.model import Model
 from tests.app.client.sites import rows
 from tests.end_to_end.process import free_port
+from tests.preloaded import NODE
 
 pytestmark = pytest.mark.slow
 
@@ -110,6 +111,7 @@ async def python(folder: Path, *arguments: str) -> tuple[int | None, str]:
 
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(("name", "kills"), [*((name, True) for name in COURSES), ("dpsgd", False)])
+@pytest.mark.preloaded(*NODE, "sklearn.datasets")
 async def test_a_course(name: str, kills: bool, tmp_path: Path) -> None:
     hub, file = f"127.0.0.1:{free_port()}", tmp_path / "course.json"
     file.write_text(json.dumps(tables_of(name)))

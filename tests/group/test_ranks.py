@@ -13,6 +13,7 @@ from tests.modules.jobs import run_job
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
+@pytest.mark.preloaded
 def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_members(tmp_path):
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     codes, outputs = run_job("tests.group.ranked_job", 5, tmp_path, *hosts)

@@ -1,6 +1,7 @@
 import gc
 import re
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -61,12 +62,12 @@ def test_beside_a_vector_is_where_its_source_puts_it() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux is asked to")
-def test_a_vector_in_a_file_leaves_the_memory_and_keeps_its_numbers(tmp_path: Path) -> None:
+def test_a_vector_in_a_file_leaves_the_memory_and_keeps_its_numbers() -> None:
     def resident_kb() -> int:
         mapping = Path("/proc/self/smaps").read_text().partition(f"{vector.data_ptr():x}-")[2]
         return int(re.findall(r"Rss: +(\d+)", mapping)[0])
 
-    vector = file_backed(torch.ones(2**20), tmp_path)
+    vector = file_backed(torch.ones(2**20), Path(tempfile.gettempdir()))  # tmp_path may be in memory
     vector[0] = 2
     assert vector.sum() == 2**20 + 1
     before = resident_kb()

@@ -97,6 +97,7 @@ def by_hand(seats: list[int], initial: dict[str, np.ndarray]) -> dict[str, np.nd
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded
 async def test_a_killed_script_goes_on_and_the_model_is_the_same(tmp_path: Path) -> None:
     """It dies in its second round, when it has trained, and before it has sent the update."""
     model = f"{FOLDER / 'alone.py'}:Net"

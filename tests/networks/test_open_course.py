@@ -19,6 +19,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.crypto.identity import NetworkKey
 from tests.networks.internet import Internet, LoggedHost
+from tests.preloaded import NODE
 
 pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -73,6 +74,7 @@ class Site(LoggedHost):
         return list(map(json.loads, file.read_text().splitlines() if name.endswith("l") else [file.read_text()]))
 
 
+@pytest.mark.preloaded(*NODE)
 def test_a_course_outlives_the_nodes_that_began_it(tmp_path: Path) -> None:
     NetworkKey.generate().save(tmp_path / "network.key")
     (tmp_path / "course.json").write_text(json.dumps(COURSE | {"model": COURSE["model"] | {"loss": "./slow.py:loss"}}))

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.networks.internet import Internet
+from tests.preloaded import NODE
 
 pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.slow]
 COURSES = {
@@ -27,6 +28,7 @@ def net() -> Iterator[Internet]:
 
 
 @pytest.mark.parametrize("kind", COURSES)
+@pytest.mark.preloaded(*NODE)
 def test_a_course_needs_no_public_node(net: Internet, tmp_path: Path, kind: str) -> None:
     def start(host: str, *arguments: str) -> subprocess.Popen[str]:
         (folder := tmp_path / host).mkdir(exist_ok=True)

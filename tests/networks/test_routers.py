@@ -15,6 +15,7 @@ import pytest
 from p2pfl.app.commands.main import main
 from tests.networks.internet import Internet, LoggedHost
 from tests.networks.test_open_course import PROGRAM
+from tests.preloaded import NODE
 from tests.sweeps import full
 
 pytestmark = [pytest.mark.sockets(patient=True), pytest.mark.slow, pytest.mark.timeout(600)]
@@ -66,6 +67,7 @@ def seconds_until_three(count: Callable[[Peer], int], peers: list[Peer]) -> floa
 
 
 @pytest.mark.parametrize(("elected", "ipv6"), [(False, False), (True, True), full(False, True), full(True, False)])
+@pytest.mark.preloaded(*NODE)
 def test_six_peers_behind_four_routers_outlive_a_relay(
     elected: bool, ipv6: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

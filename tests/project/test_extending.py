@@ -50,6 +50,7 @@ def python(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded
 def test_a_metric_is_one_row(copy: Path) -> None:
     insert(copy / "p2pfl/learn/metrics/definitions.py", '        Metric("rmse"', METRIC)
     course = ("digits", "--course.rounds", "9", "--metrics.own", "misses", "--course.best-by", "misses")

@@ -45,6 +45,11 @@ def test_a_failure_and_a_signal_reach_the_test() -> None:
         assert process.wait() == -signal.SIGKILL
 
 
+@pytest.mark.preloaded("colorsys")
+def test_further_libraries_are_loaded() -> None:
+    subprocess.run([sys.executable, "-c", "import sys; assert {'colorsys', 'torch'} <= set(sys.modules)"], check=True)
+
+
 @pytest.mark.preloaded
 def test_each_draws_its_own_numbers() -> None:
     program = "import numpy, random, torch; print(random.random(), numpy.random.rand(), torch.rand(1).item())"

@@ -189,6 +189,7 @@ async def joined(home: Path, peer: str, name: str) -> Running:
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded("sklearn.datasets")
 async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> None:
     """One in PyTorch, one in scikit-learn and one over messages, in one course with a p2pfl server."""
     course = tmp_path / "course.toml"
@@ -209,6 +210,7 @@ async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded("sklearn.datasets")
 async def test_apps_gossip_with_an_ordinary_node(tmp_path: Path) -> None:
     course = tmp_path / "course.toml"
     peers = COURSE.replace("fedavg", "dpsgd").replace("n = 4", 'n = 3\nfamily = "full"')

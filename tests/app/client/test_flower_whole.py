@@ -421,6 +421,7 @@ def test_records_that_cannot_be_read_never_reach_the_app():
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded
 async def test_hosts_with_a_site_that_dies_and_one_that_refuses(project, tmp_path):
     app, environment = project(), {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}
     async with AsyncExitStack() as running:

@@ -19,6 +19,7 @@ from safetensors.torch import load_file
 import p2pfl
 from tests.app.client.rank_script import ROWS, network, train, values
 from tests.end_to_end.process import free_port
+from tests.preloaded import forking
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
@@ -56,7 +57,8 @@ class Job:
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
-    started = Job(tmp_path_factory.mktemp("job"))
+    with forking():
+        started = Job(tmp_path_factory.mktemp("job"))
     yield started
     for rank in started.ranks:
         rank.kill()

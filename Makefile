@@ -10,7 +10,7 @@ unexport PYTHONDONTWRITEBYTECODE
 demo: .venv/package
 	$(BIN)/python examples/demo.py
 
-PYTEST := $(BIN)/python -m pytest -n auto --dist loadgroup --durations 15
+PYTEST := $(BIN)/python -m pytest -n auto --dist loadgroup --durations 15 $(TEST_OPTIONS)
 
 test: .venv/quick lint # one of the tests is `make types`
 	$(PYTEST) --part quick

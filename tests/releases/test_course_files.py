@@ -1,7 +1,8 @@
-"""Every course file in `examples/` of each release is read and prepared as `p2pfl simulate` does it."""
+"""Every course file in `examples/` of each release is prepared as it stands, and played for one round."""
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +12,24 @@ from p2pfl.app.commands.simulate import SimulateOptions
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import check_end
 from p2pfl.app.course.options import parse_options, unnamed_data_notes
-from tests.releases.editions import WITH_EXAMPLES, editions
-from tests.releases.kit import old_names, unpacked
-from tests.releases.test_examples import PRETRAINED, make_up_downloads
+from tests.releases.editions import WITH_EXAMPLES, Edition, editions
+from tests.releases.kit import SECOND, old_names, p2pfl, unpacked
 
 pytestmark = [pytest.mark.slow, old_names]
+
+PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+def make_up_downloads(home: Path) -> None:
+    """Put small stand-ins where course files look for a pretrained model, a text and ratings."""
+    unpacked("adapter", home / "adapter", SECOND)
+    (home / PRETRAINED).parent.mkdir()
+    (home / "adapter/tiny").rename(home / PRETRAINED)
+    (home / "tinyshakespeare.txt").write_text("To be, or not to be, that is the question.\n" * 500)
+    draw = random.Random(1)
+    ratings = [(user, film) for user in range(1, 944) for film in draw.sample(range(1, 41), 20)]
+    (home / "ml-100k").mkdir()
+    (home / "ml-100k/u.data").write_text("".join(f"{u}\t{film}\t{draw.randint(1, 5)}\t0\n" for u, film in ratings))
 
 
 def course_files(*, pretrained: bool) -> list[Any]:
@@ -60,3 +74,15 @@ def test_a_course_file_with_a_pretrained_model_is_prepared(
 ) -> None:
     pytest.importorskip("peft")
     check_prepared(homes[release], name, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    "edition",
+    [each for each in editions(".toml") if not each.name.startswith("training_loop/")],  # scripts train in those
+    ids=lambda edition: edition.id,
+)
+def test_a_course_file_is_played_unchanged(
+    edition: Edition, homes: dict[Path, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(homes[edition.release])
+    assert p2pfl("simulate", f"examples/{edition.name}", "--course.rounds", "1", "--runs", str(tmp_path)) == 0

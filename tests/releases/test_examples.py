@@ -1,10 +1,9 @@
-"""All programs and course files in `examples/` of each release run unchanged; see README.md."""
+"""All programs and notebooks in `examples/` of each release run unchanged; see README.md."""
 
 from __future__ import annotations
 
 import ast
 import asyncio
-import random
 import runpy
 import socket
 import subprocess
@@ -17,15 +16,13 @@ import pytest
 from tests.end_to_end.process import free_port
 from tests.examples.test_examples import ALONE, EXAMPLES, HERE
 from tests.releases.editions import Edition, code_of, editions, meaning_of
-from tests.releases.kit import FIFTH, SECOND, in_folder, old_names, p2pfl, run_script, unpacked
+from tests.releases.kit import FIFTH, SECOND, in_folder, old_names, run_script, unpacked
 
 pytestmark = old_names
 
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
 IN_A_PROCESS = {"demo.py", "without_torch.py"}  # they start processes, or show that torch is not loaded
 TESTED_APART = ("training_loop/", "group.py", "compare/normalised.py")  # the last is the model of compare/fedbn.toml
-WITH_DOWNLOADS = ("language.toml", "recommendation.toml", "compare/without_a_server/")
-PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
 def is_current(edition: Edition) -> bool:
@@ -57,18 +54,6 @@ def test_only_words_and_layout_make_no_new_edition(name: str, one: bytes, same: 
     assert meaning_of(name, one) == meaning_of(name, same) != meaning_of(name, other)
 
 
-def make_up_downloads(home: Path) -> None:
-    """Put small stand-ins where course files look for a pretrained model, a text and ratings."""
-    unpacked("adapter", home / "adapter", SECOND)
-    (home / PRETRAINED).parent.mkdir()
-    (home / "adapter/tiny").rename(home / PRETRAINED)
-    (home / "tinyshakespeare.txt").write_text("To be, or not to be, that is the question.\n" * 500)
-    draw = random.Random(1)
-    ratings = [(user, film) for user in range(1, 944) for film in draw.sample(range(1, 41), 20)]
-    (home / "ml-100k").mkdir()
-    (home / "ml-100k/u.data").write_text("".join(f"{u}\t{film}\t{draw.randint(1, 5)}\t0\n" for u, film in ratings))
-
-
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(("release", "name"), examples(".py"))
@@ -83,17 +68,6 @@ def test_a_program_runs_unchanged(
         monkeypatch.setattr("logging.config.dictConfig", lambda config: None)  # uvicorn's would close pytest's streams
         runpy.run_path(f"examples/{name}", run_name="__main__")
     assert capfd.readouterr().out
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("release", "name"), examples(".toml"))
-def test_a_course_file_is_played_unchanged(
-    release: Path, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(unpacked("examples", tmp_path, release))
-    if name.startswith(WITH_DOWNLOADS):
-        make_up_downloads(tmp_path)
-    assert p2pfl("simulate", f"examples/{name}", "--course.rounds", "1") == 0
 
 
 @pytest.mark.slow

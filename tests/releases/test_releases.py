@@ -273,12 +273,18 @@ def simulated() -> list[Any]:
     return found
 
 
+@pytest.fixture(scope="module")
+def simulations(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
+    """A folder for each release. Its tests share it, since each continues another run."""
+    return {each: unpacked("simulations", tmp_path_factory.mktemp(each.name), each) for each in RELEASES}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), simulated())
 def test_a_simulation_goes_on_from_a_checkpoint(
-    release: Path, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: Path, name: str, simulations: dict[Path, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(unpacked("simulations", tmp_path, release, only=f"/runs/{name}/"))
+    monkeypatch.chdir(simulations[release])
     assert p2pfl("simulate", f"runs/{name}", "--resume") == 0
     folder = Path("runs", name)
     rounds = [json.loads(line)["round"] for line in (folder / "metrics.jsonl").read_text().splitlines()]

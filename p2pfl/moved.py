@@ -265,7 +265,6 @@ MOVED = {
     "courses.secagg:{Confirm,Confirmation,Enlist,Keys,Mask}": "rounds.secure.messages:*",
     "courses.secagg:{Masked,Reveal,Seeds,Share,Shares}": "rounds.secure.messages:*",
     "data.expression_syntax:checked_tokens": "data.grammar:checked_tokens",
-    "data.in_memory:unused_notes": "data.arrays.unused_arrays:unused_notes",
     "data.likeness:Likeness": "data.expected_schema:ExpectedSchema",
     "data.schema:DataKind": "data.schema:DataSchema",
     "data.tables.features:MISSING": "data.tables.guessing:MISSING",

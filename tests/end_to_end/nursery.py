@@ -6,6 +6,8 @@ stderr, and one that is told its process id and, later, its exit code.
 
 from __future__ import annotations
 
+import asyncio.constants
+import ctypes
 import encodings.idna  # noqa: F401 - a node looks its peers' addresses up
 import gc
 import json
@@ -18,10 +20,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import safetensors.torch  # noqa: F401 - as the next two
+import filelock  # noqa: F401 - as the next ones
+import safetensors.torch  # noqa: F401
 import uvloop  # noqa: F401
 
 import p2pfl.app.commands.node
+import p2pfl.app.course.building.horizontal
+import p2pfl.app.course.building.vertical
 import p2pfl.app.host.model_run  # noqa: F401 - this is what takes seconds
 from p2pfl.app.commands.main import run
 from p2pfl.app.host.options import host_command
@@ -85,9 +90,17 @@ class Nursery:
         os.close(told)
 
 
+def skip_destructors() -> None:
+    """End a node as soon as Python has cleaned up. Torch's C++ destructors would take another fifth of a second."""
+    libc = ctypes.CDLL(None)
+    libc.on_exit(libc._exit, None)  # gets the exit code, and runs before the handlers that are there already
+
+
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # an interrupt of the tests: they end their nodes themselves
     host_command(["--course", str(COURSE), "--listen", ":0"])  # what the first command line brings in lasts for all
+    asyncio.constants.DEBUG_STACK_DEPTH = 2  # development mode notes a stack for each future and callback
+    skip_destructors()
     gc.freeze()  # or the first collection of each node would copy all pages
     with socket.socket(fileno=int(sys.argv[1])) as orders:
         Nursery(orders).serve()

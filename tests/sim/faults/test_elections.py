@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -76,6 +77,12 @@ def trial_of(*invariants: str, name: str = "fedavg", is_open: bool = False, **se
     return Trial(algorithm, chosen, build("star", 5), holds, opening=opening)
 
 
+@cache
+def masked_trial() -> Trial:
+    """For tests that plant no bug. They share its run without faults."""
+    return trial_of(**SECRET)
+
+
 def sentences(trial: Trial, *faults: Fault) -> str:
     return "\n".join(map(str, trial.violations(0, faults)[0]))
 
@@ -112,7 +119,7 @@ def test_invariants_hold_whoever_dies(case: str, seeds: int, request: pytest.Fix
 def test_a_death_at_any_step_of_a_session_costs_one_round_at_most(
     step: str, of_sender: bool, down: float | None
 ) -> None:
-    trial = trial_of(**SECRET)
+    trial = masked_trial()
     assert step in trial.ground.steps
     violations, history = trial.violations(0, [Ambush(0, 0, step, of_sender, down=down)])
     assert not violations
@@ -149,7 +156,7 @@ def test_a_power_failure_that_takes_all_files_of_rounds_loses_no_round(monkeypat
 @pytest.mark.slow
 def test_a_second_ambush_meets_the_successor() -> None:
     faults = [Ambush(0, 0, "Mask", True), Ambush(1.5, 1.5, "group/reveal", True)]
-    violations, history = trial_of(**SECRET).violations(0, faults)
+    violations, history = masked_trial().violations(0, faults)
     assert not violations and history.gone == {0, 1}
     assert [event.seat for entry, event in history.of(LeaderElected) if entry.seat == event.seat] == [0, 1, 2]
 

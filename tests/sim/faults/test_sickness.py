@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 import pytest
@@ -54,14 +55,18 @@ def hosted(*invariants: str, **settings: Any) -> Trial:
     return replace(trial_of(*invariants, **settings), hosts=HostedWorld)
 
 
+unchanged = cache(hosted)
+"""For tests that plant no bug. Those with equal settings share their run without faults."""
+
+
 def survived(fault: Fault, **settings: Any) -> History:
-    violations, history = hosted(**settings).violations(0, [fault])
+    violations, history = unchanged(**settings).violations(0, [fault])
     assert not violations, "\n".join(map(str, violations))
     return history
 
 
 def test_each_kind_is_drawn_at_leaders_and_followers_and_some_last() -> None:
-    trial = hosted()
+    trial = unchanged()
     faults = [fault for seed in range(300) for fault in schedule(seed, trial.ground, trial.bears)]
     drawn = {(fault.symptom, fault.seat == 0, fault.until > LASTING_SECONDS) for fault in faults if type(fault) is Sick}
     assert len(drawn) == 5 * 2 * 2
@@ -70,7 +75,7 @@ def test_each_kind_is_drawn_at_leaders_and_followers_and_some_last() -> None:
 
 
 def test_a_fixed_server_keeps_its_folder() -> None:
-    ground = hosted(**FIXED).ground
+    ground = unchanged(**FIXED).ground
     faults = [fault for seed in range(20) for fault in schedule(seed, ground, ["wipe"])]
     assert {(type(fault), fault.seat == 0) for fault in faults} == {(HostRestart, True), (LostFolder, False)}
 
@@ -134,7 +139,7 @@ FOUND: dict[str, tuple[int, list[Fault]]] = {
 
 @pytest.mark.parametrize("what", FOUND)
 def test_what_seeds_have_found_stays_mended(what: str) -> None:
-    violations, _ = hosted(privacy="secagg+consistency").violations(*FOUND[what])
+    violations, _ = unchanged(privacy="secagg+consistency").violations(*FOUND[what])
     assert not violations, "\n".join(map(str, violations))
 
 

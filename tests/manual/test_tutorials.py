@@ -102,6 +102,7 @@ async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.timeout(180)
+@pytest.mark.preloaded
 def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     """Peers train until the test has seen the killed one again, so its speed does not matter."""
     program = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda _: str(free_port()), blocks(MODEL, "python")[0])

@@ -74,6 +74,7 @@ async def application(home: Path, hub: str, seat: int) -> float:
         pytest.param("secagg+consistency", "open = true\nleast = 4", marks=pytest.mark.full),
     ],
 )
+@pytest.mark.preloaded
 async def test_the_others_finish_when_the_first_script_is_killed(tmp_path: Path, privacy: str, topology: str) -> None:
     (tmp_path / "course.toml").write_text(COURSE.format(privacy=privacy, topology=topology))
     hub = f"127.0.0.1:{free_port()}"

@@ -58,6 +58,7 @@ def test_trials_read_a_table_that_the_command_has_read_before(tmp_path: Path, mo
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded
 def test_an_interrupted_search_goes_on_by_the_same_command(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "p2pfl", "tune", DIGITS, *SMALL, *RATE, "--trials", "20", "--runs", str(tmp_path)]
     with subprocess.Popen([*command, "--workers", "2"], stdout=subprocess.PIPE, text=True) as process:

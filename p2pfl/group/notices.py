@@ -127,8 +127,8 @@ class WeightsDiscarded(Trouble):
                 "if you resume from a checkpoint; to train from other weights, pass another name in run="
             )
         return (
-            "WARNING: this member's first weights differ from the run's, and are replaced; to start from a checkpoint "
-            "or a seed, use it on every host, in a new run"
+            "WARNING: this member's first weights differ from the run's, and are replaced, which is harmless if they "
+            "were random; to start from a checkpoint or a seed, use it on every host, in a new run"
         )
 
 

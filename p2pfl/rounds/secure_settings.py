@@ -115,7 +115,7 @@ def server_notes(settings: Any) -> list[str]:
         return []
     who = "the course has no server, so every peer" if course.is_elected else "course.server_trains is true, so the hub"
     return [
-        f"{who} can subtract its own update from each masked sum; with three sites, it knows the sum of the other two"
+        f"{who} can subtract its own update from each masked sum; among only three, it knows the sum of the other two"
     ]
 
 

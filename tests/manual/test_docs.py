@@ -156,6 +156,10 @@ REPLACED = {
     r"figures": "metrics",
     r"play(s|ed|ing)?": "run",
     r"skewed": "non-IID",
+    r"secure sums?": "masked sum, or secure aggregation",
+    r"elected servers?": "leader",
+    r"elected courses?": "course among peers",
+    r"global weights": "common weights",
 }
 """Older words, and the words of the glossary that replace them."""
 

@@ -146,7 +146,8 @@ class Enrolment:
             self.node.add(SourceServer({} if setup.has_external_model else sources_of(setup.config)))
             if setup.config.shape.all_give_seats:
                 self.node.add(self.founder.allocator(setup.config, enrolled.courier.course, enrolled.kept))
-            for command in join_lines(self.node, self.options, script=setup.config.model.name == OWN_MODEL):
+            script = setup.config.model.name == OWN_MODEL
+            for command in join_lines(self.node, self.options, script=script, source=setup.config.data.source):
                 say(f"others join with: {command}")
 
     async def _enrol(self) -> Enrolled:

@@ -239,7 +239,8 @@ class Founder:
     def _tell_others(self, config: Config[Any]) -> None:
         """Print how other nodes join."""
         addresses, script = self.node.given_addresses, config.model.name == OWN_MODEL
-        lines = [f"others join with: {command}" for command in join_lines(self.node, self.options, script=script)]
+        commands = join_lines(self.node, self.options, script=script, source=config.data.source)
+        lines = [f"others join with: {command}" for command in commands]
         if self.options.invite and (addresses or self.options.relay):
             invitation = offer(self.options, self.node.id, addresses)
             lines = ["others join with the invitation that `p2pfl invite` prints in this folder"]

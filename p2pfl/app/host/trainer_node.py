@@ -145,7 +145,8 @@ class TrainerNode:
     def _begin_status(self, enrolled: Enrolled, roles: tuple[object, ...]) -> None:
         self._process.board.begin(facts_of(enrolled.setup, enrolled.kept.mark.seat, roles), enrolled.kept.folder)
         if terms_of(config := enrolled.setup.config).is_hubless and not self._options.invite:
-            commands = join_lines(self.node, self._options, script=config.model.name == OWN_MODEL)
+            script = config.model.name == OWN_MODEL
+            commands = join_lines(self.node, self._options, script=script, source=config.data.source)
             self._process.board.command = next(iter(commands), "")
 
     def _show_command(self) -> None:

@@ -148,7 +148,11 @@ def print_outcome(display: Display, report: Mapping[str, Any], metrics: Mapping[
     keeps_best = shape.settings.keep == "best" and shape.flow != "peers"  # peers measure their final models
     what = "last round" if keeps_best or "divergence" in report else "result"
     if shown := measured(metrics):
-        display.line(f"{what}: {shown}{'; the final model is that of the best round' * keeps_best}")
+        if keeps_best:
+            shown += "; the final model is that of the best round"
+        if report.get("hashes_differ") and "trace" in report:  # only a simulation sees all nodes
+            shown += "; these are means over the nodes' own models"
+        display.line(f"{what}: {shown}")
     for line in measured_by_group(metrics):
         display.line(f"{what} of {line}")
     if (why := report.get("hashes_differ")) and "warning" not in report:

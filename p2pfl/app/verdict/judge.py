@@ -235,7 +235,8 @@ class Judge:
         is_of_server = config.shape.entry.kind == "server" and not has_all_rows
         if quality is not None and 0 < tested < quality.rows and is_of_server:
             whose = "leader" if config.shape.settings.is_elected else "server"
-            notes.append(f"the rounds and the result are measured only on the {whose}'s {tested:,} held-out rows")
+            rows = f"{tested:,} held-out rows"
+            notes.append(f"the verdict covers all sites, but the {whose}'s rounds and result only its own {rows}")
         if quality is not None and config.shape.settings.keep == "best":
             notes.append("course.keep chose the round by its metrics, so these may be slightly too good")
         if quality is not None and self.setup.parts and config.shape.settings.patience:

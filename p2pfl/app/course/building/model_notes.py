@@ -42,11 +42,9 @@ def example_notes(setup: Setup, record: DataRecord) -> list[str]:
     read += record.lines()
     scales = " and ".join(what for what, by in (("features", dataset.scaling), ("labels", dataset.label_scale)) if by)
     if scales:
-        pooled = (
-            f"the pooled statistics of {dataset.pooled_rows} rows" if dataset.pooled_rows else "one mean and deviation"
-        )
+        pooled = "the mean and deviation of all sites' rows" if dataset.pooled_rows else "one mean and deviation"
         apart = setup.variants is not None and dataset is not setup.variants.general.dataset
-        by = "data.ranges" if config.data.ranges else f"{pooled} for {'these data' if apart else 'all hosts'}"
+        by = "data.ranges" if config.data.ranges else f"{pooled}, alike for {'these data' if apart else 'all hosts'}"
         read.append(f"{scales} are standardised by {by}; data.standardise = false leaves them as they are")
     if dataset.standardised is not None and config.partition.scheme == "own" and not setup.parts:
         read.append(

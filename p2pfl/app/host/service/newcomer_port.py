@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from p2pfl.app.host.service.network_access import address_for_others, by_ip_address
 from p2pfl.app.host.service.process_options import ProcessOptions
+from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import ConfigError, LinkError
 from p2pfl.journal.journal import Journal
 from p2pfl.link.address import is_loopback, parse_address
@@ -55,16 +56,20 @@ def _host(options: ProcessOptions) -> str:
     return "127.0.0.1" if local else "0.0.0.0"
 
 
-def join_lines(node: Node, options: ProcessOptions, *, script: bool) -> list[str]:
-    """The commands with which others join through this node. `script`: whether they bring their own model."""
+def join_lines(node: Node, options: ProcessOptions, *, script: bool, source: str) -> list[str]:
+    """The commands with which others join through this node.
+
+    `script`: whether they bring their own model. `source`: the course's `data.source`.
+    """
+    data = "" if source in BUILT_IN_DATA else " --data THEIR_DATA"
     addresses = options.advertise or tuple(map(by_ip_address, node.given_addresses))
     if script:
         return [f"p2pfl.join({address!r}, model)" for address in addresses]
     if node.relay.doors and options.is_invited:
-        return ["p2pfl join INVITATION  # `p2pfl invite` prints one"]
+        return [f"p2pfl join INVITATION{data}  # `p2pfl invite` prints one"]
     if options.relay:
-        return [f"python -m p2pfl.node --relay {' '.join(options.relay)}{options.for_others(node.id)}"]
+        return [f"python -m p2pfl.node --relay {' '.join(options.relay)}{options.for_others(node.id)}{data}"]
     if options.is_invited:
-        source = "# `p2pfl invite` prints one"
-        return [f"p2pfl join INVITATION --peers {address_for_others(address)}  {source}" for address in addresses]
-    return [f"python -m p2pfl.node --peers {address}{options.for_others(node.id)}" for address in addresses]
+        hint = "# `p2pfl invite` prints one"
+        return [f"p2pfl join INVITATION --peers {address_for_others(address)}{data}  {hint}" for address in addresses]
+    return [f"python -m p2pfl.node --peers {address}{options.for_others(node.id)}{data}" for address in addresses]

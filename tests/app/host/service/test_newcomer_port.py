@@ -16,18 +16,24 @@ from p2pfl.node.node import Node
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 
-async def opened(folder: Path, **given: Any) -> tuple[list[str], list[str]]:
+async def opened(folder: Path, source: str = "digits", **given: Any) -> tuple[list[str], list[str]]:
     """The commands with which others join through a new node, and its remarks."""
     options, said = ProcessOptions(**given), list[str]()
     async with Node() as node:
         await open_port(node, options, Journal(Folder(folder), "run"), said.append)
-        return join_lines(node, options, script=False), said
+        return join_lines(node, options, script=False, source=source), said
 
 
 async def test_a_restarted_node_has_its_port_again(tmp_path: Path) -> None:
     (command,), said = await opened(tmp_path, peers=(":7700",))
     assert "--peers ws://127.0.0.1:" in command and not said
     assert await opened(tmp_path, peers=(":7700",)) == ([command], [])
+
+
+async def test_others_are_told_to_name_their_own_data(tmp_path: Path) -> None:
+    for source, needs_data in (("digits", False), ("patients.csv", True)):
+        (command,), _ = await opened(tmp_path, source, peers=(":7700",))
+        assert ("--data" in command) == needs_data
 
 
 @pytest.mark.parametrize(

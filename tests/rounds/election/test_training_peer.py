@@ -114,5 +114,5 @@ def test_the_minority_commits_nothing_and_catches_up():
 
 
 def test_the_kind_of_coordinator_must_be_known():
-    with pytest.raises(ConfigError, match=r"course.coordinator is 'king'; it must be one of fixed, elect"):
+    with pytest.raises(ConfigError, match=r"course.coordinator is 'king'; it must be one of fixed, peers, elect"):
         FedAvgSettings(coordinator="king")

@@ -62,7 +62,7 @@ def tune_command(arguments: list[str]) -> int:
     digest = hashlib.blake2b(orjson.dumps(search), digest_size=3).hexdigest()
     name = options.run or f"tune-{short_name(options.config.course.name)}-{digest}"
     if has_former_reading(options.runs / name) and not options.config.data.former_reading:
-        return tune_command([*arguments, "--data.former-reading", "true"])
+        return tune_command([*arguments, "--data.former-reading"])
     inputs, read_notes = _prepare(planned, variants.space, configs)
     with (
         Record(options.runs / name, search) as record,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import gc
+import logging
 import os
 import random
 import secrets
@@ -100,6 +101,12 @@ def unused_models() -> None:
     """A client refuses a model that it has given a sum from in any run. Many tests begin with the same one."""
     for record in Path(_DATA_HOME, "p2pfl", "privacy").glob("*.sums"):
         record.unlink()
+
+
+@pytest.fixture(autouse=True)
+def enabled_logging() -> None:
+    """Programs that tests run in this process may turn logging off. The tests that follow read it."""
+    logging.disable(logging.NOTSET)
 
 
 @pytest.fixture(autouse=True)

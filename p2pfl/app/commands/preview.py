@@ -49,7 +49,7 @@ class DataOptions(CodeOptions):
     """Show how a course reads its data: the columns, the reader's notes, one example as the model gets it, and the
     size, classes and skew of each shard.
 
-    Without a course, as in `p2pfl data show --data images`, it takes only the settings of [data]. It then scales the
+    Without a course, as with `--data images` alone, it takes only the settings of [data]. It then scales the
     example as for a built-in model, and shows no shards.
     """
 

@@ -87,7 +87,7 @@ def _template(options: tuple[str, ...], libraries: tuple[str, ...]) -> Template:
     if not libraries:
         return Template(options, LIBRARIES)
     with forking(options=options):
-        return Template(options, libraries)
+        return Template(options, (*LIBRARIES, *libraries))  # it is no fork if a test has changed the environment
 
 
 def _fixed_at_start(environment: Mapping[str, str]) -> dict[str, str]:

@@ -62,3 +62,12 @@ def test_each_draws_its_own_numbers() -> None:
 def test_other_settings_of_python_need_a_real_start(options: list[str], variables: dict[str, str]) -> None:
     command = [sys.executable, *options, "-c", "import sys; assert 'torch' not in sys.modules"]
     subprocess.run(command, env=os.environ | variables, check=True)
+
+
+def test_further_libraries_work_after_a_library_has_changed_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ray sets this variable when it starts."""
+    with forking():
+        pass
+    monkeypatch.setenv("PYTHONBREAKPOINT", "0")
+    with forking("sched"):
+        subprocess.run([sys.executable, "-c", "import sys; assert 'sched' in sys.modules"], check=True)

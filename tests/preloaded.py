@@ -83,11 +83,12 @@ class Template:
 
 
 @cache
-def _template(options: tuple[str, ...], libraries: tuple[str, ...]) -> Template:
+def _template(options: tuple[str, ...], libraries: tuple[str, ...], variables: frozenset[tuple[str, str]]) -> Template:
+    """`variables`: those that Python reads at its start. A library may change them, and then needs a new template."""
     if not libraries:
         return Template(options, LIBRARIES)
     with forking(options=options):
-        return Template(options, (*LIBRARIES, *libraries))  # it is no fork if a test has changed the environment
+        return Template(options, (*LIBRARIES, *libraries))
 
 
 def _fixed_at_start(environment: Mapping[str, str]) -> dict[str, str]:
@@ -122,6 +123,6 @@ def forking(*libraries: str, options: Sequence[str] = ()) -> Iterator[None]:
     """Fork the Pythons that start in the block. A fixture of a whole file needs this, since no mark reaches it."""
     with pytest.MonkeyPatch.context() as patch:
         if sys.platform == "linux":
-            template = _template(tuple(options), libraries)
+            template = _template(tuple(options), libraries, frozenset(_fixed_at_start(os.environ).items()))
             patch.setattr(subprocess, "_fork_exec", partial(_fork_exec, template, subprocess._fork_exec))
         yield

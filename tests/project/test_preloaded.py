@@ -70,4 +70,4 @@ def test_further_libraries_work_after_a_library_has_changed_the_environment(monk
         pass
     monkeypatch.setenv("PYTHONBREAKPOINT", "0")
     with forking("sched"):
-        subprocess.run([sys.executable, "-c", "import sys; assert 'sched' in sys.modules"], check=True)
+        subprocess.run([sys.executable, "-c", "import sys; assert {'sched', 'torch'} <= set(sys.modules)"], check=True)

@@ -51,7 +51,7 @@ class Template:
         assert self._orders.recv(100) == b"ready", f"cannot load {libraries}"
 
     def order_for(self, command: list[str], environment: Mapping[str, str]) -> dict[str, Any] | None:
-        """What a fork needs to run a command. None if it cannot."""
+        """The order with which a fork runs a command. None if no fork can."""
         network = None
         if command[:3] == ["ip", "netns", "exec"]:
             network, *command = command[3:]

@@ -1,4 +1,4 @@
-"""What `p2pfl init` prints: notes on the course, and the next commands."""
+"""The output of `p2pfl init`: notes on the course, and the next commands."""
 
 from __future__ import annotations
 

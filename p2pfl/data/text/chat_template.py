@@ -127,7 +127,7 @@ class _Rendering:
                 yield field
 
     def span(self, place: int, special: list[tuple[int, int]]) -> tuple[int, int]:
-        """Where an answer is in the text, with the mark that ends it. `special`: where special tokens are."""
+        """The span of an answer in the text, with the mark that ends it. `special`: the spans of special tokens."""
         so_far = self._messages[: place + 1]
         as_last = self.text if len(so_far) == len(self._messages) else self._render(so_far)
         begin = self._begin(so_far, as_last)
@@ -148,7 +148,7 @@ class _Rendering:
         return begin, stop
 
     def _begin(self, messages: Conversation, text: str) -> int:
-        """Where the model takes over in `text`, to write the last of these messages."""
+        """The place in `text` at which the model takes over, to write the last of these messages."""
         earlier = messages[:-1]
         if not earlier:
             return _shared(text, self._render([{"role": "assistant", "content": _MARK}]))
@@ -165,7 +165,7 @@ class _Rendering:
         return next((field for field in ("tool_calls", "content") if (place, field) in self._shown), "")
 
     def _end_of(self, messages: Conversation, place: int, text: str, **settings: bool) -> int:
-        """Where the content of a message, or the name of its last call, ends in the text of these messages."""
+        """The end of a message's content, or of the name of its last call, in the text of these messages."""
         marked = list(messages)
         marked[place] = _marked(marked[place], self._last_field(place), _MARK)
         return _shared(text, self._render(marked, **settings))

@@ -53,7 +53,7 @@ class ChoiceQuestion:
 
     @property
     def lines(self) -> str:
-        """What follows the question."""
+        """The lettered choices, which follow the question."""
         return "".join(f"\n{letter}. {text}" for letter, text in zip(ascii_uppercase, self.texts, strict=False))
 
     def letter(self, readings: Iterable[str], column: str) -> str:
@@ -80,5 +80,5 @@ def common_readings(questions: Iterable[ChoiceQuestion]) -> list[str]:
 
 
 def _key(text: str) -> str:
-    """What the spellings of an answer share. pandas writes 2 as 2.0 in a column with gaps."""
+    """The form that all spellings of an answer share. pandas writes 2 as 2.0 in a column with gaps."""
     return re.sub(r"^(-?\d+)\.0+$", r"\1", text.strip().lower())

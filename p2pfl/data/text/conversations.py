@@ -24,7 +24,7 @@ _CHOICES = ("choices", "options")
 
 
 class Chat(NamedTuple):
-    """What a record says."""
+    """The messages and tools of one record."""
 
     messages: Conversation
     tools: Sequence[Mapping[str, Any]] = ()

@@ -94,7 +94,7 @@ class ExampleReader:
             self._notes.append(note)
 
     def notes(self) -> list[str]:
-        """What the user should know, once all examples are read."""
+        """The notes for the user, once all examples are read."""
         total = sum(map(len, self.parts))
         notes = [*self._notes, *(f"{count} of {total} examples {what}" for what, count in self._counts.items())]
         lost = []

@@ -18,6 +18,7 @@ DESCRIPTION = {
     "app.course.shape",
     "rounds.common_settings",
     "app.course.config",  # reads a course file, before its tables have types
+    "app.course.files",
     "app.simulation.arguments",  # puts the arguments of a call into such tables
     "app.course.identity",  # rewrites tables as earlier releases sent and hashed them
     "studies.same_question",  # rewrites the stored tables of any release, and may import no algorithm

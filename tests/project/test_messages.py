@@ -20,8 +20,8 @@ from p2pfl.node.events import PeerUnreached
 PACKAGE = Path(errors.__file__).parent
 FOREIGN = {  # a library or the system gives nothing but text
     "app/client/keyword_options.py:_typed",  # msgspec
-    "app/course/config.py:_section",  # msgspec
     "app/course/building/data_function.py:described",  # a worker of torch's DataLoader
+    "app/course/typed_tables.py:typed_table",  # msgspec
     "data/limits.py:within_memory",  # torch
     "data/text/records.py:_not_json",  # orjson
     "learn/training/accelerator.py:is_out_of_memory",  # torch
@@ -37,7 +37,7 @@ FORMATS = {  # releases have stored or send these words, so they cannot change a
 }
 NAMES = {  # these find an id, an option or a setting in any sentence, whatever its other words are
     "app/client/keyword_options.py:as_keywords",
-    "app/course/config.py:_readable_tables",
+    "app/course/typed_tables.py:readable_tables",
     "node/naming.py:with_name",
     "node/naming.py:without_ids",
     "node/outages.py:line",

@@ -1,33 +1,20 @@
-"""Course files: TOML to frozen values, with every mistake named, and options of the command line on top."""
+"""A course as one frozen value, `Config`. It is made from tables, with every mistake named, and turned into them."""
 
 from __future__ import annotations
 
 import dataclasses
 import difflib
-import re
-import tomllib
-import typing
-from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, FLOWER, entry_of
+from p2pfl.app.course.files import included, is_course_file, located, read_tables, written_tables
 from p2pfl.app.course.formula_settings import with_formula, written_where
-from p2pfl.app.course.identity import (
-    agreed_hash,
-    as_released,
-    former_readings,
-    has_former_words,
-    is_local_source,
-    own_table,
-    with_named_reading,
-    with_named_words,
-)
+from p2pfl.app.course.identity import agreed_hash, has_former_words, own_table, with_named_reading, with_named_words
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.newer_settings import without_unused
 from p2pfl.app.course.references import (
@@ -39,11 +26,11 @@ from p2pfl.app.course.references import (
 )
 from p2pfl.app.course.run_files import host_trains
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.course.topology_spec import TopologySpec
+from p2pfl.app.course.typed_tables import field_types, nearest, readable_tables, typed_table
 from p2pfl.app.terminal.options import Hidden
 from p2pfl.attacks.spec import AttackSpec
-from p2pfl.bounds import choices_of, choose
-from p2pfl.crypto.identity import is_peer_id
-from p2pfl.data.specs import DataSpec, Option, PartitionSpec, SiteSpec
+from p2pfl.data.specs import DataSpec, PartitionSpec, SiteSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
@@ -58,62 +45,18 @@ from p2pfl.sim.availability import AvailabilitySpec
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.profiles import PROFILES
-from p2pfl.text import decode_text
 from p2pfl.topology.file import dumps, load, toml_value
 
 __all__ = [
     "Config", "TopologySpec", "as_table_of", "changed_fields", "check_config", "check_end", "config_of", "course_hash",
-    "course_text", "every_setting", "from_mapping", "is_course_file", "load_config", "read_config", "seat_tables",
-    "stored_course", "to_mapping", "with_declared_settings", "with_host_trains", "with_settings", "with_topology",
-    "with_words_of", "written_tables",
+    "course_text", "every_setting", "from_mapping", "included", "is_course_file", "load_config", "read_config",
+    "seat_tables", "stored_course", "to_mapping", "with_declared_settings", "with_host_trains", "with_settings",
+    "with_topology", "with_words_of", "written_tables",
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
 _ABOUT_SITES = frozenset({"server_trains", "fraction", "quorum", "robust"})
 _COMMON = (("data", "files"), ("data", "prepare"), ("model", "start"), ("model", "wire"))  # not for [nodes]
-_DATED = re.compile(rb'=[^"\n]*(?:\d{4}|\d\d[-/. ]\w|[-/. ]\d\d)')  # a feature such as "day=2024-01-31"
-
-
-@dataclass(frozen=True, slots=True)
-class TopologySpec:
-    """The table [topology] of a course file: a file, or a family with its parameters."""
-
-    file: str = ""
-    """A topology file, or the name of one that is shipped; empty: a family."""
-    text: Hidden[str] = ""
-    """The content of the topology file. p2pfl fills it in, so that it travels with the course."""
-    family: str = ""
-    """The family of graphs. Empty: that of the algorithm, such as star for fedavg."""
-    n: int = 9
-    """Number of nodes, with the server."""
-    parameters: dict[str, Option] = field(default_factory=dict)
-    """Parameters of the family, such as degree or seed."""
-    open: bool = False
-    """Whether nodes may join and leave at any time. `n` is then no limit: it is the number of parts of a common data
-    set, and the number of nodes in a simulation."""
-    least: int = 2
-    """The number of nodes, with the server, at which an open course begins."""
-    degree: int = 6
-    """The number of links that each node keeps in an open course of gossip."""
-    managers: tuple[str, ...] = ()
-    """The peer ids that may invite and remove sites, besides the course's author. `p2pfl id` prints a node's id."""
-
-    def __post_init__(self) -> None:
-        for manager in self.managers:
-            require(is_peer_id(manager), f"topology.managers has {manager[:60]!r}; give all 52 characters of a peer id")
-        require(2 <= self.least <= 10_000, f"topology.least is {self.least}; it must lie in 2 to 10000")
-        few = f"topology.least is {self.least}, but topology.n is only {self.n}; raise topology.n"
-        require(not self.open or self.least <= self.n, few)
-        require(3 <= self.degree <= 20, f"topology.degree is {self.degree}; it must lie in 3 to 20")
-        unused = "least" if self.least != 2 else "degree" if self.degree != 6 else ""
-        mend = "topology.parameters.degree for a fixed graph" if unused == "degree" else "topology.n"
-        require(self.open or not unused, f"topology.{unused} needs topology.open = true; set that, or use {mend}")
-        fixed = next((name for name in ("file", "parameters", "family") if getattr(self, name)), "")
-        fixed = "" if (fixed, self.family) == ("family", "star") else fixed  # a star can grow
-        require(not (self.open and fixed), f"topology.{fixed} is given, but an open course has no fixed graph; omit it")
-        other = "family" if self.family else "parameters" if self.parameters else ""
-        sentence = f"topology.{other} is given, but the file {self.file!r} defines the topology; leave one of them out"
-        require(not (self.file and other), sentence)
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,12 +108,12 @@ def _with_table(config: Config[Any], node: NodeSpec) -> Config[Any]:
     data = config.data
     if node.data:
         general = {each.name: getattr(data, each.name) for each in dataclasses.fields(DataSpec)}
-        data = _section("data", DataSpec, {**msgspec.to_builtins(general), "files": (), **node.data})
+        data = typed_table("data", DataSpec, {**msgspec.to_builtins(general), "files": (), **node.data})
         if isinstance(config.data, SiteSpec):
             data = dataclasses.replace(
                 SiteSpec.of(data, config.data.own), first=True, run_folder=config.data.run_folder
             )
-    model = _section("model", ModelSpec, model_table(msgspec.to_builtins(config.model), node.model))
+    model = typed_table("model", ModelSpec, model_table(msgspec.to_builtins(config.model), node.model))
     return dataclasses.replace(config, data=data, model=model)
 
 
@@ -187,20 +130,6 @@ def with_host_trains(config: Config[Any], trains: Mapping[int, HostTrain]) -> Co
     config = dataclasses.replace(config, course=dataclasses.replace(config.course, hosts_may_set=()), nodes=nodes)
     check_config(config)
     return config
-
-
-def is_course_file(name: str) -> bool:
-    """Whether a name is that of a course file or run folder, and not of an algorithm or module."""
-    example = name in included() and name not in ALGORITHMS
-    return example or name.endswith((".toml", ".json")) or (Path(name) / "course.json").exists()
-
-
-def included() -> Mapping[str, Path]:
-    """The course files that are included in p2pfl, by name: in the package, or beside it in a checkout."""
-    package = Path(__file__).resolve().parents[2]
-    inside = package / "examples"
-    folder = inside if inside.is_dir() else package.parent / "examples"
-    return {path.stem: path for path in sorted(folder.glob("*.toml"))}
 
 
 def load_config(
@@ -225,8 +154,8 @@ def load_config(
 
 def read_config(path: Path, course: str, profile: str, *, check: bool, code: Collection[str]) -> Config[Any]:
     """As `load_config`, but only the algorithm needs permission. The caller must call `refuse_code_from_elsewhere`."""
-    named, path = _located(path)
-    given = _read(path)
+    named, path = located(path)
+    given = read_tables(path)
     if course and isinstance(given.get("course"), dict):
         given["course"] = as_table_of(course, given["course"])
     if profile:
@@ -249,20 +178,6 @@ def with_settings(tables: Mapping[str, Any], settings: Mapping[str, Any]) -> dic
         inner = found[table] if isinstance(found.get(table), Mapping) else {}
         found[table] = with_settings(inner, {rest: value}) if rest else value
     return found
-
-
-def written_tables(path: Path) -> dict[str, Any]:
-    """The tables that a course file has, without defaults. Raises ConfigError."""
-    return _read(_located(path)[1])
-
-
-def _located(path: Path) -> tuple[Path, Path]:
-    """The place that a name stands for, and the course file there."""
-    if path.is_dir():
-        return path, path / "course.json"
-    if path.parent == Path() and not path.suffix and not path.exists():
-        path = included().get(path.name, path)
-    return path, path
 
 
 def as_table_of(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
@@ -292,45 +207,9 @@ def stored_course(folder: Path, code: Collection[str] = ()) -> Config[Any]:
     It was run, so its options worked together in the version that run it. It may have come from a peer. `code`:
     import paths of algorithms that it may have.
     """
-    given = _read(folder / "course.json")
+    given = read_tables(folder / "course.json")
     refuse_algorithm_of(folder, given, code)
     return from_mapping(given, check=False)
-
-
-def _read(path: Path) -> dict[str, Any]:
-    try:
-        content = path.read_bytes()
-        if path.suffix == ".json":
-            tables = _with_former_dates(path, msgspec.json.decode(content, type=dict[str, Any]))
-            if path.name == "course.json" and any((readings := former_readings(tables)).values()):
-                tables["data"] |= readings
-            return as_released(tables) if path.name == "course.json" else tables
-        return tomllib.loads(decode_text(content))
-    except FileNotFoundError:
-        raise ConfigError(
-            f"there is no course file {path}; give the path of one, or the name of an example: {', '.join(included())}"
-        ) from None
-    except OSError as error:
-        raise ConfigError(f"the course file {path} cannot be read: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        place = content[: error.start].count(b"\n") + 1
-        raise ConfigError(f"{path} is not UTF-8 (line {place}); save it in that encoding") from error
-    except (tomllib.TOMLDecodeError, msgspec.DecodeError) as error:
-        raise ConfigError(f"{path} is not {'JSON' if path.suffix == '.json' else 'TOML'}: {error}") from error
-
-
-def _with_former_dates(path: Path, given: dict[str, Any]) -> dict[str, Any]:
-    """A course that a release before 0.3.0 has stored reads dates as categories, as its run did.
-
-    Older hosts do not know this setting. So it is left out if the run's data.json has no category that may be a date.
-    """
-    data = given.get("data")
-    if path.name != "course.json" or not isinstance(data, dict) or "dates" in data or "hops" not in data:
-        return given
-    dated = is_local_source(str(data.get("source", "")))
-    with suppress(OSError):
-        dated = _DATED.search(path.with_name("data.json").read_bytes()) is not None
-    return {**given, "data": {**data, "dates": "categories"}} if dated else given
 
 
 def with_topology(config: Config[Any], folder: Path = Path()) -> Config[Any]:
@@ -365,7 +244,7 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
     name = course["name"]
     require(name != FLOWER, f"course.name is {name!r}: a Flower app has its own model and data; use p2pfl flower")
     if name not in ALGORITHMS:
-        raise ConfigError(f"course.name is {name!r}, which is not an algorithm{_nearest(name, ALGORITHMS)}")
+        raise ConfigError(f"course.name is {name!r}, which is not an algorithm{nearest(name, ALGORITHMS)}")
     if course.get("coordinator") == "peers" and course.get("server_trains") is False:
         raise ConfigError(
             "course.coordinator is 'peers', so every peer trains, but course.server_trains is false; leave that out, "
@@ -373,7 +252,7 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
         )
     # --help shows the settings of the default algorithm, and importing an algorithm loads torch.
     settings = FedAvgSettings if name == DEFAULT_ALGORITHM else ALGORITHMS[name].settings
-    tables, mistakes = _readable_tables(_with_profile(given), _hints(Config) | {"course": settings})
+    tables, mistakes = readable_tables(_with_profile(given), field_types(Config) | {"course": settings})
     has_rule = any(each.name == "robust" for each in dataclasses.fields(settings))
     if "course.robust" in mistakes and entry_of(name).kind == "gossip" and not has_rule:
         mistakes["course.robust"] = (
@@ -446,33 +325,11 @@ def _conflicts(config: Config[Any], *, checkpoints: bool = False) -> list[Confli
     return [each for other in others for each in conflicts(algorithm, {**tables, **of_nodes, **other})]
 
 
-def _readable_tables(given: Mapping[str, Any], types: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
-    """The tables without the fields that have mistakes, and all mistakes: by field, or else by table."""
-    found, mistakes = dict[str, Any](), dict[str, str]()
-    for section in given:
-        if section not in types:
-            mistakes[section] = f"{section} is not known{_nearest(section, [*types, 'world'])}"
-            continue
-        value = given[section]
-        while section not in found:
-            try:
-                found[section] = _section(section, types[section], value)
-            except ConfigError as error:
-                named = re.match(rf"{section}\.(\w+)", sentence := str(error))
-                field = named[1] if named and isinstance(value, Mapping) and named[1] in value else ""
-                if not any(earlier in sentence for earlier in mistakes):  # else it may follow from that
-                    mistakes[f"{section}.{field}" if field else section] = sentence
-                if not field:
-                    break
-                value = {name: each for name, each in value.items() if name != field}
-    return found, mistakes
-
-
 def _check_nodes(config: Config[Any]) -> None:
     """Raises ConfigError for what the general tables would not take either, and for seats that cannot be told."""
     for name, node in config.nodes.items():
         try:
-            _section("train", TrainSpec, {**msgspec.to_builtins(config.train), **node.train})
+            typed_table("train", TrainSpec, {**msgspec.to_builtins(config.train), **node.train})
             for table, key in _COMMON:
                 common = f"{table}.{key} is the same for all seats; set it in [{table}], or leave it out"
                 require(key not in getattr(node, table), common)
@@ -490,50 +347,11 @@ def _with_profile(given: Mapping[str, Any]) -> dict[str, Any]:
         raise ConfigError(f'world is {world!r}; write [world] and profile = "..." (one of {", ".join(PROFILES)})')
     profile = world["profile"]
     if profile and profile not in PROFILES:
-        raise ConfigError(f"world.profile is {profile!r}, which is not a profile{_nearest(profile, PROFILES)}")
+        raise ConfigError(f"world.profile is {profile!r}, which is not a profile{nearest(profile, PROFILES)}")
     for section, values in PROFILES.get(profile, {}).items():
         own = tables.get(section, {})
         tables[section] = {**values, **own} if isinstance(own, Mapping) else own
     return tables
-
-
-def _section(name: str, kind: Any, value: Any) -> Any:
-    _tables(name, kind, value)
-    try:
-        return msgspec.convert(value, kind, strict=True)
-    except msgspec.ValidationError as error:
-        what, _, where = str(error).partition(" - at `$")
-        raise ConfigError(f"{name}{where.rstrip('`')}: {what[:1].lower()}{what[1:]}") from error
-
-
-def _tables(name: str, kind: Any, value: Any) -> None:
-    """Raises ConfigError for a name or a choice that is not known, in a table or in one of the tables in it."""
-    if isinstance(value, str) and (choices := choices_of(kind)):
-        choose(name, value, choices)
-    if typing.get_origin(kind) is dict and isinstance(value, Mapping):
-        for key, inner in value.items():
-            _tables(f"{name}.{key}", typing.get_args(kind)[1], inner)
-    if not dataclasses.is_dataclass(kind):
-        return
-    if not isinstance(value, Mapping):
-        raise ConfigError(f"{name} is {value!r}; it must be a table, [{name}]")
-    types = _hints(typing.cast("type", kind))
-    known = {field.name for field in dataclasses.fields(kind)}
-    for key in (key for key in value if key not in known):
-        raise ConfigError(f"{name}.{key} is not known{_nearest(key, known)}")
-    for key, inner in value.items():
-        _tables(f"{name}.{key}", types[key], inner)
-
-
-@lru_cache(maxsize=256)
-def _hints(kind: Any) -> dict[str, Any]:
-    return typing.get_type_hints(kind)
-
-
-def _nearest(name: str, choices: Iterable[str]) -> str:
-    swapped = [each for each in choices if sorted(each) == sorted(name)]
-    close = swapped or difflib.get_close_matches(name, list(choices), 1)
-    return f"; did you mean {close[0]}?" if close else f"; known are {', '.join(sorted(choices))}"
 
 
 def to_mapping(config: Config[Any]) -> dict[str, Any]:

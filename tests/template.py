@@ -6,6 +6,7 @@ standard streams. The answer is the id of the new process.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import importlib
@@ -93,6 +94,25 @@ def start_afresh(folder: str, environment: dict[str, str]) -> None:
     sys.modules["torch"].default_generator.seed()
 
 
+def skip_destructors() -> None:
+    """End a fork as soon as Python has cleaned up. Torch's C++ destructors would take another fifth of a second."""
+    libc = ctypes.CDLL(None)
+    libc.on_exit(libc._exit, None)  # gets the exit code, and runs before the handlers that are there already
+
+
+def abandon(libraries: set[str]) -> None:
+    """Hide modules from Python's clean-up at the exit, which takes as long again. It still covers all others."""
+    gc.collect()  # a finalizer may still import one of them
+    modules = [sys.modules.pop(name, None) for name in libraries]
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
+
+
+def loaded_libraries() -> set[str]:
+    """The names of the loaded modules, except those of Python and p2pfl."""
+    own = {"__main__", "p2pfl", *sys.stdlib_module_names}
+    return {name for name in sys.modules if name.partition(".")[0] not in own}
+
+
 def run(first: str, *rest: str) -> None:
     """Run `-m MODULE`, `-c PROGRAM` or a script, with its arguments."""
     main = sys.modules["__main__"] = ModuleType("__main__")
@@ -115,9 +135,13 @@ def run(first: str, *rest: str) -> None:
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # an interrupt of the tests: they end their processes themselves
     del sys.path[0]  # this folder
+    loaded: set[str] = set()
+    atexit.register(abandon, loaded)  # before the libraries register theirs, so that it runs last
     gc.disable()
     for library in sys.argv[1:]:
         importlib.import_module(library)
+    loaded |= loaded_libraries()
+    skip_destructors()
     gc.freeze()  # or the first collection of each process would copy all pages
     gc.enable()
     with socket.socket(fileno=os.dup(0)) as orders:

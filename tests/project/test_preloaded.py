@@ -71,3 +71,10 @@ def test_further_libraries_work_after_a_library_has_changed_the_environment(monk
     monkeypatch.setenv("PYTHONBREAKPOINT", "0")
     with forking("sched"):
         subprocess.run([sys.executable, "-c", "import sys; assert {'sched', 'torch'} <= set(sys.modules)"], check=True)
+
+
+@pytest.mark.preloaded
+def test_the_program_is_cleaned_up_at_its_exit(tmp_path: Path) -> None:
+    program = "import atexit, torch; f = open('left', 'w'); f.write('open'); atexit.register(print, torch.ones(1))"
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True) == "tensor([1.])\n"
+    assert (tmp_path / "left").read_text() == "open"

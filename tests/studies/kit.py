@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import io
 import os
 import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, chdir, redirect_stdout, suppress
 from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
 import polars as pl
 
+from p2pfl.app.commands.main import main
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError
@@ -35,9 +37,18 @@ from p2pfl.studies.jobs import JobView
 from p2pfl.studies.service import SiteService
 from p2pfl.studies.site_file import add_data
 from tests.end_to_end.process import free_port
+from tests.preloaded import NODE
 
 SITES = ("east", "north", "south")
 GLM: dict[str, Any] = {"course": {"name": "glm"}, "data": {"label": "ill"}}
+SERVICE = (
+    *NODE,
+    "p2pfl.algorithms.gossip.dpsgd",
+    "p2pfl.studies.serve_command",
+    "p2pfl.studies.training.published",
+    "p2pfl.studies.training_links",
+)
+"""Libraries for the mark `preloaded`: most of what a service and its trainings load, but nothing that needs polars."""
 Frames = Mapping[str, pl.DataFrame | None]
 
 
@@ -159,8 +170,13 @@ class Processes(dict[str, SiteClient]):
 
     def command(self, name: str, *arguments: str) -> str:
         """The output of `p2pfl` in a member's folder."""
-        line = [sys.executable, "-m", "p2pfl", *arguments]
-        return subprocess.check_output(line, cwd=self.home / name, text=True, timeout=120).strip()
+        with chdir(self.home / name), redirect_stdout(io.StringIO()) as output:
+            assert main(arguments) == 0
+        return output.getvalue().strip()
+
+    def program(self, name: str) -> list[str]:
+        """The command `p2pfl` of a member's service."""
+        return [sys.executable, "-m", "p2pfl"]
 
     def add(self, name: str, frame: pl.DataFrame | None, *arguments: str) -> None:
         (self.home / name).mkdir()
@@ -171,7 +187,7 @@ class Processes(dict[str, SiteClient]):
         self.start(name)
 
     def start(self, name: str) -> None:
-        folder, line = self.home / name, [sys.executable, "-m", "p2pfl", "serve", *self.arguments[name]]
+        folder, line = self.home / name, [*self.program(name), "serve", *self.arguments[name]]
         with (folder / "log.txt").open("ab") as log:
             env = os.environ | {"XDG_DATA_HOME": str(folder / "share")}
             self.running[name] = subprocess.Popen(line, cwd=folder, env=env, stdout=log, stderr=log)
@@ -187,5 +203,5 @@ class Processes(dict[str, SiteClient]):
             with suppress(ConfigError):
                 if holds():
                     return
-            time.sleep(0.02)
+            time.sleep(0.05)
         raise AssertionError("\n".join(f"{name}:\n{(self.home / name / 'log.txt').read_text()}" for name in self))

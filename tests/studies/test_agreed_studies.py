@@ -17,7 +17,7 @@ from p2pfl.errors import ConfigError, CourseError
 from p2pfl.studies.control import SiteClient
 from p2pfl.studies.jobs import JobView, SignedText, SiteDecision, StudyDecision
 from p2pfl.studies.proposing import scope_of
-from tests.studies.kit import SITES, MemorySites, Processes, in_memory, patients, signer_of, usual_frames
+from tests.studies.kit import SERVICE, SITES, MemorySites, Processes, in_memory, patients, signer_of, usual_frames
 from tests.studies.test_guidance import BOTH, RARE
 
 TABLE_ONE = {"course": {"name": "statistics"}, "data": {"use": ["age", "sex"]}}  # a site holds it, outside a study
@@ -279,6 +279,7 @@ async def test_a_mistake_in_a_proposal_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded(*SERVICE)
 def test_an_analyst_waits_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:

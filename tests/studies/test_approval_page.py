@@ -19,12 +19,13 @@ from p2pfl.studies.approval_page import approval_page
 from p2pfl.studies.jobs import MAX_PURPOSE, JobView, LoggedQuestion, StudyProposal, StudyView
 from p2pfl.studies.study_terms import study_terms
 from tests.app.status.browser import Browser
-from tests.studies.kit import SITES, Processes
+from tests.studies.kit import SERVICE, SITES, Processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 MARKUP = "</pre><img src=x><script>document.title=1</script>"
 
 
+@pytest.mark.preloaded(*SERVICE)
 def test_a_person_refuses_one_job_and_approves_another(tmp_path):
     tables = {"course": {"name": "glm", "by_site": True}, "data": {"label": "ill"}}
     odd = tables | {"data": {"label": "ill", "where": f"sex != '{MARKUP}'"}}

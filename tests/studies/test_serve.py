@@ -17,7 +17,7 @@ from p2pfl.studies.control import SiteClient
 from tests.app.test_without_torch import COMMAND as WITHOUT_TORCH
 from tests.app.test_without_torch import python
 from tests.end_to_end.process import free_port
-from tests.studies.kit import GLM, SITES, Processes, patients, usual_frames
+from tests.studies.kit import GLM, SERVICE, SITES, Processes, patients, usual_frames
 from tests.studies.test_service import TABLE_ONE, assert_pooled_fit
 
 pytestmark = pytest.mark.sockets(patient=True)
@@ -51,6 +51,7 @@ def test_three_sites_answer_an_analyst_and_survive_kills(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded(*SERVICE)
 def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
     with Processes(tmp_path, dict.fromkeys(list(usual_frames())[:3])) as sites:
 
@@ -75,6 +76,7 @@ def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded(*SERVICE)
 def test_a_new_federation_outlives_its_founder(tmp_path: Path) -> None:
     def online(name: str) -> set[str]:
         return {view.name for view in sites[name].sites() if view.is_online}
@@ -110,6 +112,7 @@ def test_without_a_service_the_client_names_the_command(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded(*SERVICE)
 def test_sites_without_any_port_meet_at_a_relay(tmp_path: Path) -> None:
     sites, address = Processes(tmp_path), f"127.0.0.1:{free_port()}"
     try:

@@ -12,7 +12,7 @@ import pytest
 import p2pfl
 from p2pfl.app.commands.main import main
 from tests.published.live_r import r_frame
-from tests.studies.kit import SITES, Processes
+from tests.studies.kit import SERVICE, SITES, Processes
 
 MODEL = "Surv(days, dead) ~ C(arm, ref='placebo') * sex + log(bmi)"
 
@@ -91,6 +91,7 @@ def test_code_is_refused_at_once(text):
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded(*SERVICE)
 def test_standing_sites_answer_ten_questions_alone_and_ask_before_one_about_a_patient(tmp_path, monkeypatch, capsys):
     def command(*arguments):
         capsys.readouterr()

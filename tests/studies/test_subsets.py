@@ -19,7 +19,7 @@ from p2pfl.app.runs.method_results import result_entries, result_of, shown_resul
 from p2pfl.errors import ConfigError
 from p2pfl.studies.jobs import JobView, SignedText
 from p2pfl.studies.site_sets import exposed_sites
-from tests.studies.kit import GLM, SITES, MemorySites, Processes, in_memory, patients, signer_of, usual_frames
+from tests.studies.kit import GLM, SERVICE, SITES, MemorySites, Processes, in_memory, patients, signer_of, usual_frames
 from tests.studies.test_service import NOISY, assert_pooled_fit, sent
 
 FORMULA: dict[str, Any] = {"course": {"name": "glm", "formula": "ill ~ age + kg + sex"}}
@@ -269,6 +269,7 @@ async def test_a_job_of_an_earlier_release_waits_as_before(tmp_path: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded(*SERVICE)
 def test_an_analyst_chooses_sites(tmp_path: Path, monkeypatch: Any, capsys: Any, caplog: Any) -> None:
     own = {name: patients(seed) for seed, name in enumerate(SITES)} | {"acre": with_kg_in(2)}
     with Processes(tmp_path, own) as sites:

@@ -1,6 +1,8 @@
 """Trainings as jobs of real services, on the heart data of three hospitals."""
 
 import json
+import os
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,8 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.run_files import SEAL
 from p2pfl.errors import ConfigError
 from p2pfl.studies.training.plan import PLAN
-from tests.studies.kit import GLM, SITES, Processes, in_memory
+from tests.studies import forking_service
+from tests.studies.kit import GLM, SERVICE, SITES, Frames, Processes, in_memory
 from tests.studies.training.test_process_group import is_gone
 
 HEART = pl.read_csv(Path(__file__).parents[1] / "published/heart.csv")
@@ -22,6 +25,25 @@ FRAMES = {
 } | {"anna": None}
 PEERS = {"name": "fedavgm", "coordinator": "elect", "privacy": "secagg+consistency"}
 real = pytest.mark.sockets(patient=True)
+preloaded = pytest.mark.preloaded(*SERVICE)
+
+
+class Sites(Processes):
+    """Services that fork their trainings. The site `afresh` and its trainings start as a user's do."""
+
+    def __init__(self, home: Path, frames: Frames, afresh: str = "") -> None:
+        super().__init__(home, frames)
+        self._afresh = afresh
+
+    def program(self, name: str) -> list[str]:
+        if name == self._afresh or sys.platform != "linux":
+            return [sys.executable, "-P", "-m", "p2pfl"]  # `preloaded` forks no Python with this option
+        return [sys.executable, "-m", forking_service.__name__]
+
+
+@pytest.fixture(autouse=True)
+def importable_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)
 
 
 def course(**settings: object) -> dict[str, Any]:
@@ -56,7 +78,16 @@ def rounds(sites: Processes, name: str, job: str) -> list[dict[str, Any]]:
 
 
 def children(sites: Processes, *names: str) -> list[psutil.Process]:
-    return [child for name in names for child in psutil.Process(sites.running[name].pid).children(recursive=True)]
+    """All processes of the trainings of these sites."""
+    found = [child for name in names for child in psutil.Process(sites.running[name].pid).children(recursive=True)]
+    return [child for child in found if program_of(child) != forking_service.TEMPLATE]
+
+
+def program_of(process: psutil.Process) -> str:
+    try:
+        return process.name()
+    except psutil.NoSuchProcess:
+        return ""
 
 
 def configure(sites: Processes, name: str, rules: str) -> None:
@@ -85,13 +116,14 @@ def assert_one_model(sites: Processes, job: str) -> Path:
 
 @pytest.mark.slow
 @real
+@preloaded
 @pytest.mark.parametrize("killed", ["north", pytest.param("east", marks=pytest.mark.full)])
 def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_path: Path, killed: str) -> None:
-    with Processes(tmp_path, FRAMES) as sites:
+    with Sites(tmp_path, FRAMES, afresh="south") as sites:
         job = approved(sites, course(**PEERS, rounds=8, round_seconds=0.2))
         sites.until(lambda: len(rounds(sites, killed, job)) >= 2, 200)
         for child in (lost := children(sites, killed)):
-            if "-m" in child.cmdline():
+            if program_of(child) != "sh":  # all but the watchdog
                 child.suspend()  # so that the training outlasts the question
         assert len(lost) == 2 and not any(child.net_connections("inet") for child in children(sites, *SITES))
         assert sites["south"].wait(sites["south"].submit(GLM, "heart"), 90).state == "done"
@@ -114,9 +146,10 @@ def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_p
 
 
 @real
+@preloaded
 @pytest.mark.slow
 def test_a_cancel_frees_the_slots_for_gossip(tmp_path: Path) -> None:
-    with Processes(tmp_path, FRAMES) as sites:
+    with Sites(tmp_path, FRAMES) as sites:
         long = approved(sites, course(rounds=10_000, round_seconds=1))
         sites.until(lambda: rounds(sites, "east", long), 200)
         running, queued = children(sites, *SITES), approved(sites, course(name="dpsgd"))
@@ -130,13 +163,14 @@ def test_a_cancel_frees_the_slots_for_gossip(tmp_path: Path) -> None:
 
 
 @real
+@preloaded
 @pytest.mark.slow
 def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_values(tmp_path: Path) -> None:
     ward = pl.when(pl.col("age") > 50).then(pl.lit("old")).otherwise(pl.lit("young"))
     frames = {name: HEART[n::3].select("ill", "age", "rate", ward=ward) for n, name in enumerate(SITES)}
     frames["east"][0, "ward"] = "rare-value"
     frames["east"] = frames["east"].rename({"age": "own-name"})
-    with Processes(tmp_path, {**frames, "anna": None}) as sites:
+    with Sites(tmp_path, {**frames, "anna": None}) as sites:
         configure(sites, "east", 'names = { age = "own-name" }')
         (tmp_path / "south/heart.csv").write_text("the job reads the frozen copy")
         tables = course(privacy="secagg") | {"model": {"hidden": [1200, 1200]}}
@@ -153,9 +187,10 @@ def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_val
 
 
 @real
+@preloaded
 @pytest.mark.slow
 def test_allowed_code_trains_on_the_ledger_of_the_data_and_own_models_stay(tmp_path: Path) -> None:
-    with Processes(tmp_path, FRAMES) as sites:
+    with Sites(tmp_path, FRAMES) as sites:
         for name in SITES:
             (tmp_path / name / "net.py").write_text("import torch\ndef net(): return torch.nn.Linear(5, 2)")
             configure(sites, name, 'ledger = "cardio"\npolicy = { code = ["./net.py:net"] }')
@@ -170,19 +205,21 @@ def test_allowed_code_trains_on_the_ledger_of_the_data_and_own_models_stay(tmp_p
 
 
 @real
+@preloaded
 @pytest.mark.slow
 def test_a_limit_at_one_site_ends_the_job_at_all(tmp_path: Path) -> None:
-    with Processes(tmp_path, FRAMES) as sites:
-        configure(sites, "north", "[training]\nmemory_gb = 0.05")
+    with Sites(tmp_path, FRAMES) as sites:
+        configure(sites, "north", "[training]\nmemory_gb = 0.005")  # a fork shares most of its pages
         assert sites["anna"].wait(job := approved(sites, course()), 200).state == "failed"
         assert "training.memory_gb" in sites["north"].job(job).objections[0]
         sites.until(lambda: not children(sites, *SITES))
 
 
 @real
+@preloaded
 @pytest.mark.slow
 def test_gossip_pauses_while_a_site_is_away(tmp_path: Path) -> None:
-    with Processes(tmp_path, FRAMES) as sites:
+    with Sites(tmp_path, FRAMES) as sites:
         job = approved(sites, course(name="dpsgd", rounds=8, round_seconds=0.5))
         sites.until(lambda: rounds(sites, "east", job), 200)
         sites.kill("east")
@@ -193,10 +230,11 @@ def test_gossip_pauses_while_a_site_is_away(tmp_path: Path) -> None:
 
 
 @real
+@preloaded
 @pytest.mark.slow
 def test_a_rule_that_only_the_child_can_check_refuses_the_job(tmp_path: Path) -> None:
     frames = {name: FRAMES[name].with_columns(ward=pl.format("ward-{}", "male")) for name in SITES}
-    with Processes(tmp_path, {**frames, "anna": None}) as sites:
+    with Sites(tmp_path, {**frames, "anna": None}) as sites:
         tables = course() | {"privacy": {"mode": "ldp", "epsilon": 5.0}, "data": {"label": "ill"}, "metrics": {}}
         view = sites["anna"].wait(approved(sites, tables), 200)
         assert view.state == "refused" and "values" in view.reason and "ward-" not in view.reason

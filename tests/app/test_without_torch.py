@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -70,6 +71,37 @@ def python(folder: Path, program: str, *arguments: str) -> str:
     return done.stdout
 
 
+IN_EACH_FOLDER = f"""{NO_TORCH}
+import contextlib, traceback
+from p2pfl.app.commands.main import main
+
+for line in sys.stdin:
+    with contextlib.chdir(line.rstrip()), open("said.txt", "w") as said:
+        with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
+            try:
+                code = int(main(sys.argv[1:]))
+            except Exception:
+                code = 1
+                traceback.print_exc()
+    print(code, flush=True)
+"""
+
+
+@pytest.fixture(scope="module")
+def simulate_in(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Path], None]]:
+    """Runs `p2pfl simulate` in a folder. One Python without torch does so for all cases."""
+    words = ["simulate", "course.toml", "--run", "one", "--compare-alone", "always", "--verbose"]
+    line, own = [sys.executable, "-c", IN_EACH_FOLDER, *words], environment(tmp_path_factory.mktemp("home"))
+    with subprocess.Popen(line, env=own, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+
+        def simulate(folder: Path) -> None:
+            print(folder, file=process.stdin, flush=True)
+            assert process.stdout.readline() == "0\n", (folder / "said.txt").read_text()
+
+        yield simulate
+        process.kill()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "change"),
@@ -81,9 +113,11 @@ def python(folder: Path, program: str, *arguments: str) -> str:
         ("boost", {"partition": {"scheme": "dirichlet", "alpha": 5.0}}),
     ],
 )
-def test_the_command_simulates_each_method(tmp_path: Path, name: str, change: dict[str, Any]) -> None:
+def test_the_command_simulates_each_method(
+    tmp_path: Path, simulate_in: Callable[[Path], None], name: str, change: dict[str, Any]
+) -> None:
     (tmp_path / "course.toml").write_text(course_text(p2pfl.from_mapping(course(tmp_path, name, change))))
-    python(tmp_path, COMMAND, "simulate", "course.toml", "--run", "one", "--compare-alone", "always", "--verbose")
+    simulate_in(tmp_path)
     report = json.loads((tmp_path / "runs/one/report.json").read_text())
     assert report["ended"] == "all sums are done" and ("privacy" in report) == (change is NOISE)
     assert "verdict" in report or name in ("kaplan-meier", "kmeans", "statistics")

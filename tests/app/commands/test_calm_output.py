@@ -62,6 +62,7 @@ def test_on_a_terminal_a_bar_replaces_the_lines(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("preloaded_workers")
 def test_the_command_after_a_search_works(capsys: pytest.CaptureFixture[str]) -> None:
     search = ["--over", "train.lr=0.1,0.2", "--scheduler", "grid", "--course.rounds", "1", "--runs", "my runs"]
     lines = printed(capsys, "tune", "digits", *search, "-v")

@@ -113,6 +113,7 @@ def test_a_bug_in_a_users_own_course_is_found_and_comes_again_under_its_seed(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("preloaded_workers")
 def test_side_by_side_the_same_is_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     said = []
     for jobs in ("1", "2"):

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from functools import cache
 from importlib.metadata import version
 from pathlib import Path
 
@@ -178,6 +179,7 @@ def test_who_reads_no_further_gets_no_traceback(tmp_path: Path, options: list[st
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [["--json"], full([])], ids=["json", "text"])
+@pytest.mark.preloaded
 def test_a_run_goes_on_while_the_disk_behind_stdout_is_full(tmp_path: Path, options: list[str]) -> None:
     command = [*RUN, "--runs", str(tmp_path), "--run", "a", "--course.rounds", "2", *options]
     with Path("/dev/full").open("w") as full:
@@ -202,6 +204,14 @@ def test_help_needs_no_course_file(capsys: pytest.CaptureFixture[str]) -> None:
 _HEAVY = ("torch", "numpy", "aiohttp")
 
 
+@cache
+def loaded_by(command: str) -> list[str]:
+    """The modules that a new Python has after the import of a command."""
+    module = f"p2pfl.{COMMANDS[command].partition(':')[0]}" if command in COMMANDS else "p2pfl"
+    program = f"import sys, p2pfl.app.commands.main, {module}; print(*sys.modules)"
+    return subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, check=True).stdout.split()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "unneeded"),
@@ -223,10 +233,7 @@ _HEAVY = ("torch", "numpy", "aiohttp")
     ],
 )
 def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: tuple[str, ...]) -> None:
-    module = f"p2pfl.{COMMANDS[command].partition(':')[0]}" if command in COMMANDS else "p2pfl"
-    program = f"import sys, p2pfl.app.commands.main, {module}; print(*sys.modules)"
-    loaded = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, check=True).stdout
-    assert set(unneeded).intersection(loaded.split()) == set()
+    assert set(unneeded).intersection(loaded_by(command)) == set()
 
 
 @pytest.mark.slow

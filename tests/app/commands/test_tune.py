@@ -28,6 +28,7 @@ def tune(folder: Path, *options: str) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("preloaded_workers")
 def test_the_best_trial_is_the_run_of_its_course_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Though it has paused twice."""
     assert tune(tmp_path, *RATE, "--scheduler", "halving", "--trials", "4", "--eta", "2", "--json") == 0
@@ -59,6 +60,7 @@ def test_trials_read_a_table_that_the_command_has_read_before(tmp_path: Path, mo
 
 @pytest.mark.slow
 @pytest.mark.preloaded
+@pytest.mark.usefixtures("preloaded_workers")
 def test_an_interrupted_search_goes_on_by_the_same_command(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "p2pfl", "tune", DIGITS, *SMALL, *RATE, "--trials", "20", "--runs", str(tmp_path)]
     with subprocess.Popen([*command, "--workers", "2"], stdout=subprocess.PIPE, text=True) as process:

@@ -44,6 +44,7 @@ def course(trap: Trap) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["simulate", "check", "data show", "tune", "fuzz"])
+@pytest.mark.usefixtures("preloaded_workers")
 def test_a_course_file_from_elsewhere(command: str, trap: Trap, capsys: pytest.CaptureFixture[str]) -> None:
     file = trap.file.with_name("course.toml")
     file.write_text(course_text(from_mapping(course(trap))))

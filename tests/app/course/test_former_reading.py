@@ -37,6 +37,7 @@ def test_older_hosts_are_not_sent_the_setting():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("preloaded_workers")
 def test_the_remaining_trials_of_an_older_search_read_as_its_first_did(tmp_path):
     (tmp_path / "course.toml").write_text(course_text(from_mapping(COURSE)))
     command = [str(tmp_path / "course.toml"), "--over", "train.lr=0.1,0.2", "--runs", str(tmp_path / "runs")]

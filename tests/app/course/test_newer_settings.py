@@ -19,6 +19,7 @@ from p2pfl.app.course.identity import portable, stored_differences
 from p2pfl.app.course.newer_settings import _released_fields
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
+from tests.preloaded import forking
 
 FIELD = '    novel: Literal["old", "new"] = field(default="old", kw_only=True)\n    """A way that no release has."""\n'
 CLASSES = {"train": ("learn/specs.py", "TrainSpec"), "course": ("rounds/server/settings.py", "FedAvgSettings")}
@@ -64,7 +65,8 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         docstring, end, rest = body.partition('"""\n\n')
         path.write_text(before + head + docstring + end + FIELD + rest, "utf-8")
     (home / "course.toml").write_text('[course]\nname = "fedavg"\n')
-    done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=home, capture_output=True, text=True, check=False)
+    with forking():
+        done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=home, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 

@@ -162,6 +162,7 @@ name = "{tmp_path}/mine.py:net"
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["simulate", "check", "data show", "tune", "audit"])
+@pytest.mark.usefixtures("preloaded_workers")
 def test_a_course_file_from_elsewhere_runs_code_only_with_the_users_word(
     command: str, elsewhere: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -18,6 +18,8 @@ from p2pfl.app.tuning.worker import TrialWorker
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.rounds.stopping import Goal
 
+pytestmark = pytest.mark.usefixtures("preloaded_workers")
+
 RATES = (0.001, 0.01, 0.1, 0.3)
 
 

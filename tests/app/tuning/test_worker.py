@@ -70,6 +70,7 @@ def heard(worker: TrialWorker) -> list[int | TrialDone | TrialFailed]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("preloaded_workers")
 def test_a_process_tells_each_round_and_survives_what_fails(tmp_path: Path) -> None:
     worker = TrialWorker()
     try:
@@ -119,6 +120,7 @@ def test_a_process_ends_with_its_parent_though_there_are_others() -> None:
     first = TrialWorker()
     second = TrialWorker()
     try:
+        os.kill(second.pid, signal.SIGSTOP)  # it keeps what it has inherited, and need not load torch for that
         first.pipe.close()
         first._process.join(30)
         assert first._process.exitcode == 0

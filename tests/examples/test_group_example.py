@@ -16,6 +16,7 @@ from aiohttp import web
 
 import p2pfl
 from tests.end_to_end.process import free_port
+from tests.examples.forks import GROUP
 from tests.group.members import all_of
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "group.py"
@@ -23,7 +24,12 @@ LINE = pytest.approx([1, -2, 3], abs=0.05)
 fit = runpy.run_path(str(EXAMPLE))["fit"]
 
 USUAL = ("waiting for", "no link to", "WARNING: the run in the folder state-3 was at step 1")
-WITHOUT_TORCH = "import sys; sys.modules['torch'] = None\n"
+WITHOUT_TORCH = """
+import sys
+
+loaded = {name: module for name, module in sys.modules.items() if name.partition(".")[0] == "torch"}  # in a fork
+sys.modules.update(dict.fromkeys(["torch", *loaded]))
+"""
 AS_IT_IS = f"import runpy; runpy.run_path({str(EXAMPLE)!r}, run_name='__main__')"
 JOURNEY = """
 import json, os, time, numpy as np, p2pfl
@@ -116,6 +122,7 @@ async def test_five_processes_run_the_example_without_torch(tmp_path):
 
 
 @pytest.mark.sockets
+@pytest.mark.preloaded(*GROUP)
 async def test_the_leader_is_killed_and_taken_back(tmp_path):
     async with processes(JOURNEY, 5, tmp_path) as start:
         hosts = [await start(number) for number in range(5)]
@@ -128,6 +135,7 @@ async def test_the_leader_is_killed_and_taken_back(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.sockets
+@pytest.mark.preloaded(*GROUP)
 async def test_ctrl_c_ends_a_member_that_waits(tmp_path):
     async with processes(JOURNEY, 5, tmp_path) as start:
         hosts = [await start(number) for number in range(5)]
@@ -139,6 +147,7 @@ async def test_ctrl_c_ends_a_member_that_waits(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.sockets
+@pytest.mark.preloaded(*GROUP)
 @pytest.mark.parametrize("masked", [True, False])
 async def test_a_large_tree_reaches_a_latecomer(masked, tmp_path, entries=2_000_000):
     async with processes(f"MASKED = {masked}; ENTRIES = {entries}\n{LARGE}", 4, tmp_path, 240) as start:

@@ -20,6 +20,7 @@ from safetensors.torch import load_file
 from sklearn.datasets import load_digits
 from torch import nn
 
+from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import Outcome, simulate
@@ -27,7 +28,7 @@ from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.learn.model import Model
 from tests.app.client.sites import rows
 from tests.end_to_end.process import free_port
-from tests.preloaded import NODE
+from tests.examples.forks import TRAINING_LOOP
 
 pytestmark = pytest.mark.slow
 
@@ -111,7 +112,7 @@ async def python(folder: Path, *arguments: str) -> tuple[int | None, str]:
 
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(("name", "kills"), [*((name, True) for name in COURSES), ("dpsgd", False)])
-@pytest.mark.preloaded(*NODE, "sklearn.datasets")
+@pytest.mark.preloaded(*TRAINING_LOOP)
 async def test_a_course(name: str, kills: bool, tmp_path: Path) -> None:
     hub, file = f"127.0.0.1:{free_port()}", tmp_path / "course.json"
     file.write_text(json.dumps(tables_of(name)))
@@ -154,9 +155,13 @@ async def test_a_course(name: str, kills: bool, tmp_path: Path) -> None:
 
 
 @pytest.mark.sockets(patient=True)
-async def test_launch(tmp_path: Path) -> None:
+@pytest.mark.preloaded(*TRAINING_LOOP)
+def test_launch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
     course = ("--course", str(SCRIPT.with_name("peers.toml")))
-    code, said = await python(tmp_path, "-m", "p2pfl", "launch", *course, "3", str(SCRIPT), "{rank}")
+    code = main(["launch", *course, "3", str(SCRIPT), "{rank}"])
+    said = "".join(capsys.readouterr())
     assert code == 0, said
     assert sorted(re.findall(r"^\[(\d)\] site (\d) ends with the accuracy 0\.[89]", said, re.MULTILINE)) == [
         ("0", "0"),

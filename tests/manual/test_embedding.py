@@ -18,6 +18,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl import NetworkKey, Node
+from tests.examples.forks import GROUP
+from tests.preloaded import NODE
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/how-to/embedding.md").read_text("utf-8")
@@ -45,7 +47,10 @@ async def main():
 asyncio.run(main())
 """
 
+STRICT = ("-X", "dev", "-W", "error")
+
 pytestmark = pytest.mark.sockets(patient=True)
+preloaded = pytest.mark.preloaded(*NODE, *GROUP, "fastapi", "uvicorn", options=STRICT)
 
 
 class Program:
@@ -89,7 +94,7 @@ async def running(folder: Path, *arguments: str) -> AsyncIterator[Program]:
         if not (folder / name).exists():  # an earlier process may be reading it
             (folder / name).write_text(text, encoding="utf-8")
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-X", "dev", "-W", "error", *arguments,
+        sys.executable, *STRICT, *arguments,
         cwd=folder, env={**os.environ, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"},
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip
@@ -126,6 +131,7 @@ async def test_three_terminals_chat(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@preloaded
 async def test_three_terminals_average(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [text] = FILES["mean.py"]
     monkeypatch.setitem(FILES, "mean.py", [re.sub(r":770\d", lambda _: f":{free_port()}", text)])
@@ -205,6 +211,7 @@ async def test_the_cells_of_a_notebook(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@preloaded
 async def test_applications_train_together_and_answer_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,7 @@
-"""The three uses of the README work as they stand there, on real processes."""
+"""The three uses of the README work as they stand there, on real processes.
+
+Most are forks of a Python that has loaded only third-party libraries. The first simulation starts a new Python.
+"""
 
 import pytest
 
@@ -7,6 +10,7 @@ from tests.manual import ways_in
 
 @pytest.mark.slow
 @pytest.mark.sockets
+@pytest.mark.preloaded
 @pytest.mark.parametrize("way", [ways_in.hosts, ways_in.simulations, ways_in.program])
 def test_a_use_of_the_readme(way, tmp_path):
     way(tmp_path)

@@ -24,6 +24,7 @@ from p2pfl.learn.own_module import OwnModule
 from p2pfl.learn.seeded import reseed
 from p2pfl.rounds.seeds import seed_of
 from tests.end_to_end.process import node
+from tests.examples.forks import TRAINING_LOOP
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "examples" / "training_loop"
@@ -97,7 +98,7 @@ def by_hand(seats: list[int], initial: dict[str, np.ndarray]) -> dict[str, np.nd
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
-@pytest.mark.preloaded
+@pytest.mark.preloaded(*TRAINING_LOOP)
 async def test_a_killed_script_goes_on_and_the_model_is_the_same(tmp_path: Path) -> None:
     """It dies in its second round, when it has trained, and before it has sent the update."""
     model = f"{FOLDER / 'alone.py'}:Net"

@@ -45,17 +45,25 @@ class Terminal:
         path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
         self._environment = {**os.environ, "PATH": path, "PYTHONPATH": "", "XDG_DATA_HOME": str(folder / "share")}
 
-    def type(self, line: str) -> str:
-        """The output of a command that has ended well."""
-        return subprocess.check_output(
-            shlex.split(line), cwd=self.folder, env=self._environment, text=True, timeout=SECONDS
-        )
+    def type(self, line: str, *, by_name: bool = False) -> str:
+        """The output of a command that has ended well. `by_name`: the system finds and starts it, so it is no fork."""
+        words = shlex.split(line) if by_name else self._with_python(line)
+        return subprocess.check_output(words, cwd=self.folder, env=self._environment, text=True, timeout=SECONDS)
+
+    def _with_python(self, line: str) -> list[str]:
+        """A command as this Python with its arguments. The mark `preloaded` forks only such commands."""
+        name, *arguments = shlex.split(line)
+        if name == "python":
+            return [sys.executable, *arguments]
+        script = shutil.which(name, path=self._environment["PATH"])
+        assert script, f"{name} is not installed"
+        return [sys.executable, script, *arguments]
 
     @contextmanager
     def start(self, line: str) -> Iterator[subprocess.Popen[bytes]]:
         with (self.folder / "log.txt").open("wb") as log:
             self._process = subprocess.Popen(
-                shlex.split(line), cwd=self.folder, env=self._environment, stdout=log, stderr=log
+                self._with_python(line), cwd=self.folder, env=self._environment, stdout=log, stderr=log
             )
         try:
             yield self._process
@@ -106,9 +114,9 @@ def hosts(home: Path) -> None:
     terminals = [Terminal(home / str(seat)) for seat in range(int(init.split()[-1]))]
     first = terminals[0]
     for terminal in terminals:
-        terminal.type("p2pfl sample patients.csv")
+        terminal.type("p2pfl sample patients.csv", by_name=True)
     first.type(init)
-    first.type(key)
+    first.type(key, by_name=True)
     for terminal in terminals[1:]:
         for name in ("course.toml", "network.key"):
             shutil.copy(first.folder / name, terminal.folder)
@@ -125,7 +133,7 @@ def simulations(home: Path) -> None:
     lines = commands(section("Many nodes in one process"))
     assert lines
     for line in lines:
-        shown = Terminal(home).type(line)
+        shown = Terminal(home).type(line, by_name=line == lines[0])
         assert "final model" in shown, shown
         print(line, shown, sep="\n")
 
@@ -144,7 +152,7 @@ def program(home: Path) -> None:
     """Each host adds its number in each step. Three can begin, so the first steps may lack the fourth."""
     addresses = free_addresses(4)
     text = on_this_host(block(section("A node in your own program"), "python"), addresses)
-    Terminal(home).type("p2pfl key network.key")
+    Terminal(home).type("p2pfl key network.key", by_name=True)
     terminals = [Terminal(home / str(number)) for number in range(len(addresses))]
     for number, terminal in enumerate(terminals):
         shutil.copy(home / "network.key", terminal.folder)

@@ -15,10 +15,10 @@ PYTEST := $(BIN)/python -m pytest -n auto --dist loadgroup --durations 15 $(TEST
 test: .venv/quick lint # one of the tests is `make types`
 	$(PYTEST) --part quick
 
-test-slow: .venv/installed docs
+test-slow: .venv/installed # one of the tests is `make docs`
 	$(PYTEST) --part slow $(SLOW_OPTIONS)
 
-test-all: .venv/installed lint docs
+test-all: .venv/installed lint
 	$(PYTEST) -m "" --hypothesis-profile thorough
 
 lint: .venv/quick

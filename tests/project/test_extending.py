@@ -64,6 +64,7 @@ def test_a_metric_is_one_row(copy: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded
 def test_a_rule_is_a_field_and_a_check(copy: Path) -> None:
     insert(copy / "p2pfl/privacy/policy.py", "    epsilon_delta: float", RULE)
     insert(copy / "p2pfl/app/site/rules.py", "def _abilities(", CHECK)

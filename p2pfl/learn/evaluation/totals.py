@@ -265,7 +265,7 @@ def _with_plots(quality: Quality, counts: Floats, tallies: Floats, least: float)
 def _groups(cells: Floats, size: float, least: float) -> Iterator[list[float]]:
     """Sums of runs of bins with about `size` rows. The first two columns count rows; no run makes these small."""
     done, summed = np.zeros(3), cells.cumsum(axis=0)
-    for upto in summed:
+    for upto in summed[cells[:, :2].any(axis=1)]:  # no run ends at an empty bin, and most are empty
         group, rest = (upto - done)[:2], (summed[-1] - upto)[:2]
         full = group.sum() >= size and rest.sum() >= size / 2 and not _has_small((*group, *rest), least)
         if full or (group.any() and not rest.any()):

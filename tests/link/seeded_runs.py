@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from blake3 import blake3
 
 import p2pfl
 from p2pfl.link.memory import MemoryLink
@@ -28,7 +28,7 @@ class Recording:
         self.packets: list[tuple[float, str, str, bytes, str]] = []
 
     def _note(self, link: MemoryLink, packet: Packet) -> None:
-        content = hashlib.sha256(b"".join(packet.buffers)).hexdigest()
+        content = blake3(b"".join(packet.buffers)).hexdigest()
         self.packets.append((asyncio.get_running_loop().time(), *link.path, packet.head, content))
 
     def run(self, program: Program, *, has_faults: bool = False, folder: Path | None = None) -> list[Any]:
@@ -91,5 +91,6 @@ if __name__ == "__main__":
     for name, (program, has_faults) in RUNS.items():
         recording = Recording(seed=7)
         results = recording.run(program, has_faults=has_faults)
-        digest = hashlib.sha256(repr((recording.packets, results)).encode()).hexdigest()
+        models = [result and blake3(result).hexdigest() for result in results]
+        digest = blake3(repr((recording.packets, models)).encode()).hexdigest()
         print(name, len(recording.packets), sum(result is not None for result in results), digest)

@@ -47,9 +47,10 @@ def play(folder: Path, *options: str) -> dict[str, Any]:
 def test_a_course_ends_with_the_same_model(
     course: str, device: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    here = play(tmp_path / "here", *ALGORITHMS[course])
+    options = [*ALGORITHMS[course], *([] if course == "server" else ["--compare-alone", "never"])]
+    here = play(tmp_path / "here", *options)
     before = BACKEND.operations
-    there = play(tmp_path / "there", *ALGORITHMS[course], "--compute.device", device, "-v")
+    there = play(tmp_path / "there", *options, "--compute.device", device, "-v")
     assert BACKEND.operations > before
     assert there["model_hash"] == here["model_hash"] and there["metrics"] == here["metrics"]
     assert here["device"] == "cpu"

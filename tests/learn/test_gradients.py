@@ -1,6 +1,7 @@
 """Each training backend against torch's own training, with modules that do unusual things to their gradients."""
 
 from collections.abc import Callable, Iterator
+from functools import cache
 from random import Random
 
 import pytest
@@ -259,6 +260,20 @@ def examples() -> Dataset:
     return Dataset("some", x, torch.arange(ROWS) % CLASSES, (), torch.arange(ROWS), torch.arange(0))
 
 
+def spec_of(seed: int, tier: str = "auto") -> TrainSpec:
+    decay, momentum = ((0.0, 0.0), (0.1, 0.0), (0.1, 0.8))[seed % 3]
+    return TrainSpec(batch_size=5, lr=0.1, momentum=momentum, weight_decay=decay, tier=tier)
+
+
+def shards_of(dataset: Dataset) -> list[Shard]:
+    return [Shard(dataset, dataset.train_indices[:size]) for size in (23, 14)]
+
+
+@cache
+def trained_by_torch(seed: int) -> list[dict[str, Tensor]]:
+    return [own_training(Unusual(seed), shard, spec_of(seed), 3) for shard in shards_of(examples())]
+
+
 @pytest.fixture(params=[2**15, 1], ids=["small", "large"])
 def large(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(fused, "_LARGE", request.param)
@@ -274,12 +289,9 @@ def large(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
 def test_every_backend_trains_as_torch_does(tier: str, group: int) -> None:
     dataset, tiers = examples(), set[str]()
     for seed in range(group * 16, group * 16 + 16):
-        decay, momentum = ((0.0, 0.0), (0.1, 0.0), (0.1, 0.8))[seed % 3]
-        spec = TrainSpec(batch_size=5, lr=0.1, momentum=momentum, weight_decay=decay, tier=tier)
-        module = Unusual(seed)
-        shards = [Shard(dataset, dataset.train_indices[:size]) for size in (23, 14)]
+        spec, module, shards = spec_of(seed, tier), Unusual(seed), shards_of(dataset)
         try:
-            trained = [own_training(Unusual(seed), shard, spec, 3) for shard in shards]
+            trained = trained_by_torch(seed)
         except RuntimeError:  # torch itself cannot train it
             continue
         model = Model.of(module, functional.cross_entropy, *dataset.batch(torch.arange(2)))

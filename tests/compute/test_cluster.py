@@ -8,10 +8,11 @@ import os
 import secrets
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -19,10 +20,11 @@ from torch import nn
 
 from p2pfl.compute.cluster import Ray
 from p2pfl.compute.job import EvaluateJob, FitJob
+from p2pfl.compute.remote import DeviceShare, RemoteWorker
 from p2pfl.errors import ConfigError, MissingPackage
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import TrainSpec
-from tests.compute.kit import Call, blobs, check_compute, fit_job
+from tests.compute.kit import Call, blobs, can_be_cancelled, check_compute, closes, fit_job
 from tests.compute.test_processes import deadly_jobs, jobs_of_one_model
 
 needs_ray = pytest.mark.skipif(importlib.util.find_spec("ray") is None, reason="needs Ray: pip install ray")
@@ -55,6 +57,27 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="module")
+def actors(cluster: None) -> list[Any]:
+    """Two actors that load torch once for several tests. They leave the cluster's CPUs to the actors of other tests."""
+    import ray
+
+    return [ray.remote(num_cpus=0)(RemoteWorker).remote(DeviceShare()) for _ in range(2)]
+
+
+@pytest.fixture
+def on_running_actors(actors: list[Any]) -> Callable[[], Ray]:
+    """Makes a compute that borrows these actors, for tests that are not about their start or end."""
+
+    def make() -> Ray:
+        compute = Ray(workers=2)
+        for worker, actor in zip(compute._workers, actors, strict=True):
+            worker._actor, worker.end = actor, lambda: None
+        return compute
+
+    return make
+
+
 pytestmark = pytest.mark.filterwarnings("default:::ray", "ignore::ResourceWarning", "ignore::FutureWarning")
 
 
@@ -64,12 +87,13 @@ pytestmark = pytest.mark.filterwarnings("default:::ray", "ignore::ResourceWarnin
 class TestOnTwoWorkers:
     @pytest.mark.slow
     @check_compute
-    async def test_conformance(self, check):
-        await check(lambda: Ray(workers=2))
+    async def test_conformance(self, check, on_running_actors):
+        ends_actors = check in (can_be_cancelled, closes)
+        await check((lambda: Ray(workers=2)) if ends_actors else on_running_actors)
 
     @pytest.mark.slow
-    async def test_many_jobs_give_the_bytes_and_the_errors_of_inline(self):
-        compute, jobs = Ray(workers=2), jobs_of_one_model(12)
+    async def test_many_jobs_give_the_bytes_and_the_errors_of_inline(self, on_running_actors):
+        compute, jobs = on_running_actors(), jobs_of_one_model(12)
         mindful = TrainSpec(momentum=0.5)
         jobs[0] = replace(jobs[0], spec=mindful, memory=torch.full_like(jobs[0].params, 0.1))
         evaluation = EvaluateJob(jobs[0].params, jobs[0].model, jobs[5].shard)
@@ -85,10 +109,10 @@ class TestOnTwoWorkers:
         await compute.close()
 
     @pytest.mark.slow
-    async def test_what_many_jobs_share_is_sent_once(self, monkeypatch):
+    async def test_what_many_jobs_share_is_sent_once(self, on_running_actors, monkeypatch):
         import ray
 
-        compute, jobs, sent = Ray(workers=2), jobs_of_one_model(8), []
+        compute, jobs, sent = on_running_actors(), jobs_of_one_model(8), []
         put = ray.put
         monkeypatch.setattr(ray, "put", lambda thing: sent.append(type(thing).__name__) or put(thing))
         await compute.run_all(jobs)
@@ -109,7 +133,7 @@ class TestOnTwoWorkers:
         assert all(torch.equal(result.params, job().params) for result, job in zip(found, jobs, strict=True))
         await compute.close()
 
-    async def test_a_model_with_running_statistics_is_sent_with_each_weight_once(self, monkeypatch):
+    async def test_a_model_with_running_statistics_is_sent_with_each_weight_once(self, on_running_actors, monkeypatch):
         import ray
 
         dataset, sizes = blobs(), []
@@ -126,7 +150,7 @@ class TestOnTwoWorkers:
             return put(thing)
 
         monkeypatch.setattr(ray, "put", measured)
-        compute = Ray(workers=1)
+        compute = on_running_actors()
         found = await compute.run(job)
         assert torch.equal(found.params, job().params), "the model is as it was, here and there"
         assert sizes[0] < 1.1 * model.initial.nbytes + 20_000

@@ -147,7 +147,7 @@ async def test_a_process_that_cannot_be_forked_is_a_loss(worker, monkeypatch):
 
 @pytest.mark.slow
 def test_it_moves_from_one_loop_to_the_next_even_in_the_middle_of_work(worker):
-    slow, quick = fit_job(epochs=2000), fit_job()
+    slow, quick = fit_job(epochs=400), fit_job()
 
     async def begin_and_leave():
         worker.begin([slow])

@@ -64,10 +64,20 @@ def test_initial_weights_on_disk_give_the_same_model(tmp_path: Path, caplog: pyt
     assert simulated(setup) == before and not [*tmp_path.iterdir()]
 
 
+FORKING_BENCHMARK = """
+import multiprocessing, sys
+from tests.benchmarks import large
+fork = multiprocessing.get_context("fork")
+multiprocessing.get_context = lambda method: fork  # so its nodes need not load torch
+sys.exit(large.main())
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.sockets
+@pytest.mark.preloaded
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
 def test_neither_end_holds_a_third_model() -> None:
-    command = [sys.executable, "-m", "tests.benchmarks.large", "--gib", "0.125"]
+    command = [sys.executable, "-c", FORKING_BENCHMARK, "--gib", "0.125"]
     rows = subprocess.run(command, capture_output=True, text=True, check=True, timeout=600).stdout.splitlines()[-2:]
     assert all(1 < float(row.removesuffix("as it must be").split()[-1]) < 2.7 for row in rows), rows

@@ -215,18 +215,14 @@ for seed in (0, 1):
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded
 def test_two_processes_play_the_same_to_the_last_bit_and_another_seed_something_else():
     """Sets and dicts of objects have another order in every process, and must leave no mark."""
     root = Path(__file__).resolve().parents[2]
+    other_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     processes = [
-        subprocess.Popen(
-            [sys.executable, "-c", SCRIPT],
-            cwd=root,
-            env=os.environ | {"PYTHONHASHSEED": seed},
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        for seed in ("1", "2")
+        subprocess.Popen([sys.executable, "-c", SCRIPT], cwd=root, env=environment, stdout=subprocess.PIPE, text=True)
+        for environment in (os.environ, os.environ | {"PYTHONHASHSEED": other_seed})
     ]
     first, second = (process.communicate()[0].splitlines() for process in processes)
     assert [process.returncode for process in processes] == [0, 0]

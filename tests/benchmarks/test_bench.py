@@ -6,14 +6,23 @@ import json
 import random
 import subprocess
 from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
 
 from tests.benchmarks import __main__ as bench
+from tests.benchmarks.against_release import driver
 from tests.benchmarks.against_release.comparison import Costs, Series, compare
 from tests.benchmarks.against_release.scenarios import SCENARIOS, Scenario, measure
 from tests.benchmarks.against_release.trees import ROOT, BenchError, export
+from tests.preloaded import forking
+from tests.releases.kit import old_names
+from tests.studies.kit import SERVICE
+
+IN_THIS_PROCESS = ("lenet-10", "lenet-64", "cnn", "gossip", "secagg", "masked-peers", "question")
+"""Scenarios that measure neither a start nor memory. The simulation `mlp` has a process all the same."""
 
 
 def compared(ratios: Iterable[float]) -> Series:
@@ -108,9 +117,17 @@ def test_a_scenario_runs_the_code_of_its_tree_and_no_other(tmp_path: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@old_names
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_each_scenario_runs_at_toy_size(name: str) -> None:
-    [costs] = measure(SCENARIOS[name], [ROOT], toy=True)
+def test_each_scenario_runs_at_toy_size(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    scenario = SCENARIOS[name]
+    if name in IN_THIS_PROCESS:
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setenv("PYTHONPATH", str(ROOT))
+        with forking(*SERVICE) if name == "question" else nullcontext():
+            costs = getattr(driver, scenario.function)(**deepcopy({**scenario.arguments, **scenario.toy}))
+    else:
+        [costs] = measure(scenario, [ROOT], toy=True)
     assert costs is not None
-    assert len(costs) == 1 + SCENARIOS[name].memory
+    assert len(costs) == 1 + scenario.memory
     assert all(cost > 0 for cost in costs.values())

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import pty
 import re
+import shlex
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
 
 import orjson
@@ -18,6 +19,7 @@ import pandas
 import pytest
 import xgboost
 
+from p2pfl.app.commands.main import main
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
 
@@ -61,6 +63,11 @@ class Terminal:
         """Type a command, and wait until it has ended well."""
         assert self.start(line).wait(_SECONDS) == 0, self.text
 
+    def prepare(self, line: str) -> None:
+        """Run a command in this process, if only its files matter."""
+        with chdir(self.folder):
+            assert main(shlex.split(line)[1:]) == 0
+
     def answer(self, line: str) -> None:
         os.write(self._screen, f"{line}\n".encode())
 
@@ -101,8 +108,9 @@ def alike(line: str) -> str:
 def test_three_machines_end_with_the_same_model(tmp_path: Path) -> None:
     first, *clinics = terminals = [Terminal(tmp_path / name) for name in ("first", "north", "south")]
     tables, [*alone, host], [join] = (commands(number) for number in (1, 2, 3))
-    for terminal, table in zip(terminals, tables, strict=True):
-        terminal.type(table)
+    first.type(tables[0])
+    for clinic, table in zip(clinics, tables[1:], strict=True):
+        clinic.prepare(table)
     for line in alone:
         first.type(line)
     [here] = re.findall(rf"`({host} --listen 127\.0\.0\.1:)7700`", section(2))
@@ -144,8 +152,8 @@ def test_three_machines_end_with_the_same_model(tmp_path: Path) -> None:
 def test_a_site_that_says_no_to_single_rows_sends_nothing(tmp_path: Path) -> None:
     hub, site = (Terminal(tmp_path / name) for name in ("hub", "site"))
     for terminal, table in zip((hub, site), commands(1), strict=False):
-        terminal.type(table)
-    hub.type(commands(2)[0])
+        terminal.prepare(table)
+    hub.prepare(commands(2)[0])
     with running(hub, f"p2pfl host --listen :{free_port()}"), running(site, hub.see(r"(p2pfl join p2pfl1.*)")) as asked:
         site.see(r"Take part all the same\?.*")
         assert "single rows" in " ".join(site.text.split())

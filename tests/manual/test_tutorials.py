@@ -19,6 +19,7 @@ import pytest
 import p2pfl
 from p2pfl.app.commands.main import main
 from tests.end_to_end.process import free_port
+from tests.examples.forks import GROUP
 from tests.group.members import all_of
 from tests.manual.test_docs import ROOT, blocks
 from tests.sweeps import slow
@@ -102,7 +103,7 @@ async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.timeout(180)
-@pytest.mark.preloaded
+@pytest.mark.preloaded(*GROUP)
 def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     """Peers train until the test has seen the killed one again, so its speed does not matter."""
     program = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda _: str(free_port()), blocks(MODEL, "python")[0])

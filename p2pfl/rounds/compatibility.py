@@ -78,9 +78,15 @@ class _Options:
     tables: Mapping[str, Any]
     algorithm: Algorithm | None
     traits: Traits | None
+    _values: dict[str, Any]  # by field, since many requirements ask for the same one
 
     def value(self, field: str) -> Any:
         """The value of a field; of a table, whether it is given."""
+        if field not in self._values:
+            self._values[field] = self._value(field)
+        return self._values[field]
+
+    def _value(self, field: str) -> Any:
         found = self._found(field)
         if not _is_table(found):
             return found
@@ -106,7 +112,11 @@ class _Options:
                 yield self._conflict(requirement, field, values)
 
     def _have(self, wanted: Mapping[str, Values]) -> bool:
-        return all((value := self.value(name)) is not _Absent and wanted[name].allow(value) for name in wanted)
+        for field, values in wanted.items():
+            value = self.value(field)
+            if value is _Absent or not values.allow(value):
+                return False
+        return True
 
     def _conflict(self, requirement: Requirement, field: str, values: Values) -> Conflict:
         fields = frozenset((*requirement.when, field))
@@ -149,7 +159,7 @@ def conflicts(algorithm: Algorithm | None, tables: Mapping[str, Any], traits: Tr
     traits = traits or (None if algorithm is None else algorithm.traits)
     own = () if traits is None else traits.requires
     name = CommonSettings(tables.get("course")).name or ("" if algorithm is None else algorithm.name)
-    options = _Options(name, tables, algorithm, traits)
+    options = _Options(name, tables, algorithm, traits, {})
     return [conflict for requirement in (*own, *TABLE) for conflict in options.unmet(requirement)]
 
 

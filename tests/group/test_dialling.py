@@ -12,6 +12,8 @@ from p2pfl.group.dialling import ABSENCE_SECONDS
 from tests.group.members import Hosts, until
 from tests.group.test_guests import counted_dials
 
+pytestmark = pytest.mark.usefixtures("one_thread")
+
 
 class Steps:
     """A program that adds for ever, and notes the last total of each member."""

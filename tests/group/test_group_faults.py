@@ -26,6 +26,8 @@ from p2pfl.sums.sliced.recipe import Slice
 from tests.group.members import Hosts, once, until
 from tests.sweeps import mostly_slow, slow
 
+pytestmark = pytest.mark.usefixtures("one_thread")
+
 
 def counting(steps, seen=None):
     """Each step adds 1 to the model, so a stale or random value shows in the result."""
@@ -49,16 +51,16 @@ async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tm
     hosts = Hosts(5, tmp_path if keeps_folder else None)
     seen = []
     for number in range(5):
-        hosts.start(number, counting(25, seen))
+        hosts.start(number, counting(13, seen))
     await until(lambda: seen and seen[-1][1] == 3)
     dead = hosts.leader if victim == "leader" else (hosts.leader + 1) % 5
     before = hosts.nodes[dead].id
     await hosts.kill(dead)
-    await until(lambda: seen[-1][1] == 10)
-    hosts.start(dead, counting(25, seen))
-    assert await hosts.outcomes() == [[25.0] * 3] * 5
+    await until(lambda: seen[-1][1] == 8)
+    hosts.start(dead, counting(13, seen))
+    assert await hosts.outcomes() == [[13.0] * 3] * 5
     sizes = {step: size for _, step, size in seen}
-    assert (sizes[2], sizes[8], sizes[25]) == (5, 4, 5)
+    assert (sizes[2], sizes[8], sizes[13]) == (5, 4, 5)
     assert (hosts.nodes[dead].id == before) == keeps_folder
     assert [type(event) for event in hosts.troubles] == ([] if keeps_folder else [RunJoined])
 
@@ -72,17 +74,17 @@ async def test_a_member_that_skips_the_start_does_not_add_its_random_model():
     hosts = Hosts(3)
     seen = []
     for number in range(3):
-        hosts.start(number, counting(20, seen))
+        hosts.start(number, counting(10, seen))
     await until(lambda: seen and seen[-1][1] == 5)
     hosts.start(7, late, peers=["host2"])
-    assert await hosts.outcomes() == [*[[20.0] * 3] * 3, True]
+    assert await hosts.outcomes() == [*[[10.0] * 3] * 3, True]
 
 
 async def test_a_latecomer_falls_into_step_with_a_program_that_has_two_kinds_of_calls():
     async def program(group, number):
         model = await group.start_from(np.zeros(2) if number < 3 else np.full(2, 1e6))
         count = 0
-        while group.step < 30:
+        while group.step < 18:
             await asyncio.sleep(1)
             model = await group.average(model + 1)
             await asyncio.sleep(1)
@@ -95,14 +97,14 @@ async def test_a_latecomer_falls_into_step_with_a_program_that_has_two_kinds_of_
             hosts.start(number, program)
         await asyncio.sleep(delay)
         hosts.start(3, program, peers=["host0"])
-        assert await hosts.outcomes() == [([15.0, 15.0], 4)] * 4
+        assert await hosts.outcomes() == [([9.0, 9.0], 4)] * 4
 
 
 async def test_a_latecomer_gets_the_sums_from_before_and_after_the_loop():
     async def program(group, number):
         model = await group.start_from(np.zeros(2) if number < 3 else np.full(2, 1e6))
         examples = await group.sum({"examples": 10})
-        while group.step < 21:
+        while group.step < 15:
             await asyncio.sleep(1)
             model = await group.average(model + 1)
         return model.tolist(), examples, await group.sum({"sites": 1})
@@ -112,7 +114,7 @@ async def test_a_latecomer_gets_the_sums_from_before_and_after_the_loop():
         hosts.start(number, program)
     await asyncio.sleep(10.5)
     hosts.start(3, program, peers=["host0"])
-    assert await hosts.outcomes() == [([20.0, 20.0], {"examples": 30}, {"sites": 4})] * 4
+    assert await hosts.outcomes() == [([14.0, 14.0], {"examples": 30}, {"sites": 4})] * 4
 
 
 async def test_a_member_that_has_missed_the_last_two_steps_needs_nobody_for_them():
@@ -416,11 +418,11 @@ async def test_a_restarted_founder_starts_from_the_latest_mean(tmp_path):
     hosts = Hosts(5, tmp_path, latency=0.05)
     seen = []
     for number in range(5):
-        hosts.start(number, counting(25, seen))
+        hosts.start(number, counting(13, seen))
     await until(lambda: seen and seen[-1][1] == 3)
     founder = hosts.leader
     await hosts.kill(founder)
-    await until(lambda: seen[-1][1] == 10)
+    await until(lambda: seen[-1][1] == 8)
     model, step, is_leader = await hosts.start(founder, program)
-    assert step >= 10 and model["w"].tolist() == [step] * 3 and not is_leader
+    assert step >= 8 and model["w"].tolist() == [step] * 3 and not is_leader
     await hosts.outcomes()

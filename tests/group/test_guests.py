@@ -11,6 +11,8 @@ from p2pfl import ConfigError, Group, LinkError, MemoryNetwork, Message, Node, P
 from tests.group.members import Hosts, all_of, until
 from tests.node.kit import Log
 
+pytestmark = pytest.mark.usefixtures("one_thread")
+
 NAMES = list("abc")
 
 

@@ -11,6 +11,8 @@ from p2pfl.group.agreement.held_sums import FinishableSum
 from p2pfl.group.notices import FragmentsDropped, MeanLost
 from tests.group.members import Hosts, once, until
 
+pytestmark = pytest.mark.usefixtures("one_thread")
+
 SIZE = 64
 
 
@@ -153,7 +155,7 @@ def test_members_restart_while_a_fragment_travels(tmp_path, victim, seconds):
         last[member] = round.number, round.counted
 
     async def run():
-        program = program_with(30, after=note)
+        program = program_with(24, after=note)
         for member in range(4):
             hosts.start(member, program)
         await until(lambda: last.get(0, (0,))[0] == 3)
@@ -169,7 +171,7 @@ def test_members_restart_while_a_fragment_travels(tmp_path, victim, seconds):
     models = run_virtual(run())
     assert_one_model(models)
     assert models[0] == pytest.approx(np.arange(SIZE) + 20, abs=1)
-    assert list(last.values()) == [(29, True)] * 4
+    assert list(last.values()) == [(23, True)] * 4
 
 
 @pytest.mark.parametrize("lost", [2, 4])

@@ -13,6 +13,8 @@ from p2pfl.group.quiet_log import QuietLog
 from p2pfl.node.events import UpdateMissing
 from tests.group.members import Hosts, all_of, until
 
+pytestmark = pytest.mark.usefixtures("one_thread")
+
 REFUSED = PeerUnreached("north", "refused", 1.0, fault="refused")
 
 

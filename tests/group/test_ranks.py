@@ -11,9 +11,10 @@ from tests.end_to_end.process import free_port
 from tests.modules.jobs import run_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
+GROUP = ("p2pfl.group.group", "p2pfl.group.own_node", "p2pfl.group.status.pages")
 
 
-@pytest.mark.preloaded
+@pytest.mark.preloaded("pytest", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", *GROUP)
 def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_members(tmp_path):
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     codes, outputs = run_job("tests.group.ranked_job", 5, tmp_path, *hosts)

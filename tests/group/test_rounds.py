@@ -26,6 +26,8 @@ from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, once, until
 from tests.sweeps import slow
 
+pytestmark = pytest.mark.usefixtures("one_thread")
+
 
 def now():
     return asyncio.get_running_loop().time()

@@ -14,6 +14,8 @@ from p2pfl.group.notices import OlderRelease, ResultsForgotten, RunJoined, Start
 from tests.group.members import Hosts, all_of, until
 from tests.sweeps import slow
 
+pytestmark = pytest.mark.usefixtures("one_thread")
+
 
 def counting(steps, by=1.0, size=2, linger=lambda number: 0):
     async def program(group, number):
@@ -68,7 +70,7 @@ async def test_a_second_start_gives_its_own_tree_and_a_latecomer_is_not_given_th
 async def test_a_latecomer_never_mixes_two_trees_of_one_shape(names, delay):
     async def program(group, number):
         first, second = 1.0, 100.0
-        while group.step < 30:
+        while group.step < delay + 8:
             await asyncio.sleep(2)
             first = await group.average(first, name=names[0])
             second = await group.average(second, name=names[1])

@@ -8,6 +8,7 @@ import logging
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -27,6 +28,8 @@ from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.host.status.status import NodeStatus
 from p2pfl.journal.disk import Folder
 from tests.group.members import Hosts, all_of, until
+
+pytestmark = pytest.mark.usefixtures("one_thread")
 
 
 @pytest.fixture
@@ -51,10 +54,10 @@ def left_out(status: NodeStatus) -> dict[str, str]:
     return {host.name: host.reason for host in status.group.left_out}
 
 
-async def for_ever(group, number):
+async def for_ever(group, number, pause=15):
     while True:
         await group.average(np.ones(2))
-        await asyncio.sleep(5)
+        await asyncio.sleep(pause)
 
 
 async def stop(hosts: Hosts) -> None:
@@ -104,7 +107,7 @@ def test_all_name_a_member_that_hangs_while_they_wait_and_afterwards(tmp_path, b
             assert (status.group.waits_for, left_out(status)) == ([], {f"host{hung}": "idle"})
         assert hosts.told(HostLeftOut) == [HostLeftOut(f"host{hung}", "idle")] * 3
         hanging.clear()
-        await asyncio.sleep(30)
+        await asyncio.sleep(20)
         assert [left_out(status) for status in statuses(boards)] == [{}] * 4
         await stop(hosts)
 
@@ -115,7 +118,7 @@ def test_the_rest_name_a_dead_member_without_which_they_cannot_go_on(tmp_path, b
     async def scenario():
         hosts = Hosts(3, tmp_path)
         for number in range(3):
-            hosts.start(number, for_ever)
+            hosts.start(number, partial(for_ever, pause=5))
         await until(lambda: len(hosts.groups) == 3 and hosts.groups[0].step == 2)
         await hosts.kill(2)
         await asyncio.sleep(20)

@@ -17,6 +17,8 @@ from tests.group.members import Hosts
 from tests.group.test_consensus import Bench
 from tests.group.test_driver_io import staged
 
+pytestmark = pytest.mark.usefixtures("one_thread")
+
 
 def change(round, before, after, by=None, **fields):
     return VoterChange(named(*before), committed(round, by=by or before, voters=named(*after), **fields))

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import multiprocessing
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
+from multiprocessing import forkserver
+from multiprocessing.context import BaseContext
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +50,25 @@ def devices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(BACKEND, "present", True)
 
 
+@pytest.fixture(scope="module")
+def fork_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BaseContext]:
+    """A new interpreter that has loaded torch with the devices, and has not used them."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["torch._dynamo", "p2pfl.compute.spawned", "tests.compute.test_processes"])
+    forkserver._forkserver._stop()  # that of another test would have no devices
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", python_path(tmp_path_factory.mktemp("plugin")))
+        forkserver.ensure_running()
+    yield context
+    forkserver._forkserver._stop()
+
+
+@pytest.fixture
+def preloaded_workers(fork_server: BaseContext, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Workers are forks of that interpreter. test_fork_safety.py has workers that start as usual."""
+    monkeypatch.setattr("p2pfl.compute.spawned.spawning", partial(nullcontext, fork_server))
+
+
 async def shares_after_training(compute: Compute, folder: Path) -> list[tuple[str, float]]:
     """Train a model from a user's file as on the CPU. Returns each worker's device and its share of the memory."""
     (folder / "net.py").write_text(OWN_MODEL)
@@ -65,6 +88,7 @@ async def shares_after_training(compute: Compute, folder: Path) -> list[tuple[st
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("preloaded_workers")
 async def test_three_processes_share_two_devices(tmp_path: Path) -> None:
     before = set(multiprocessing.active_children())
     compute = make_compute(ComputeOptions("processes", 3, "pretend"), auto="cohort")
@@ -75,6 +99,7 @@ async def test_three_processes_share_two_devices(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("preloaded_workers")
 async def test_a_worker_goes_on_after_a_model_that_cannot_be_sent_and_after_its_death(tmp_path: Path) -> None:
     compute = DeviceProcesses(["pretend:1"])
     (job,) = deadly_jobs(1, 0, tmp_path / "died")
@@ -88,6 +113,7 @@ async def test_a_worker_goes_on_after_a_model_that_cannot_be_sent_and_after_its_
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("preloaded_workers")
 @check_compute
 async def test_conformance(check: Any) -> None:
     await check(lambda: DeviceProcesses(["pretend:0", "pretend:1"]))

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 from p2pfl.learn.training.accelerator import devices_of
-from tests.learn.pretend_plugin import python_path
+from tests.preloaded import NODE
 
 OPTIONS = {  # the tier, and the options that lead to it
     "cohort": ("cohort", ""),
@@ -25,12 +25,16 @@ OPTIONS = {  # the tier, and the options that lead to it
     "bfloat16": ("plain", "--train.precision bfloat16"),
     "processes": ("cohort", "--compute processes --compute.workers 2"),
 }
-BROKEN = """
+PRETENDING = """
 from p2pfl.app.commands.main import run
 from p2pfl.learn.training import backends
-backends.together = backends.fit_functional = None
+from tests.learn.pretend_device import plug_in
+plug_in()
+{change}
 run()
 """
+WORKING = PRETENDING.format(change="")
+BROKEN = PRETENDING.format(change="backends.together = backends.fit_functional = None")
 
 
 def play(case: str, device: str, folder: Path, program: Sequence[str] = ("-m", "p2pfl")) -> dict[str, Any]:
@@ -69,10 +73,13 @@ def test_a_course_ends_with_the_model_of_the_cpu(case: str, device: str, tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded(*NODE)
 @pytest.mark.parametrize("case", ["cohort", "functional"])
 def test_a_tier_that_fails_is_noticed(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
-    monkeypatch.setitem(OPTIONS, case, (case, f"--train.tier {case} --data.subsample 0.1 --train.steps 1"))
-    play(case, "pretend", tmp_path / "working")
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
+    monkeypatch.setitem(
+        OPTIONS, case, (case, f"--train.tier {case} --data.subsample 0.1 --train.steps 1 --compare-alone never")
+    )
+    play(case, "pretend", tmp_path / "working", ("-c", WORKING))
     with pytest.raises(AssertionError, match="a slower tier has taken over"):
         play(case, "pretend", tmp_path / "broken", ("-c", BROKEN))

@@ -238,7 +238,8 @@ async def test_jobs_of_other_kinds_run_here():
 
 
 SCRIPT = """
-import asyncio, os, sys
+import asyncio, os, warnings
+warnings.simplefilter("error")
 from p2pfl.compute.processes import Processes
 from tests.compute.kit import fit_job
 
@@ -250,11 +251,12 @@ async def main():
     print(*(worker.pid for worker in compute._forks._workers), flush=True)
     {then}
 
-asyncio.run(main())
+asyncio.run(main(), debug=True)
 """
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded
 @pytest.mark.parametrize(
     ("then", "number"),
     [
@@ -267,7 +269,7 @@ asyncio.run(main())
 )
 def test_no_worker_outlives_the_parent(then, number):
     run = subprocess.run(
-        [sys.executable, "-W", "error", "-X", "dev", "-c", SCRIPT.format(then=then)],
+        [sys.executable, "-c", SCRIPT.format(then=then)],
         cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     workers = list(map(int, run.stdout.split()))
@@ -405,6 +407,7 @@ class Net(nn.Sequential):
 def test_a_run_fails_if_no_worker_trains_after_a_death(then, cause, tmp_path, capsys):
     (tmp_path / "net.py").write_text(BREAKING.format(parent=os.getpid(), then=then))
     options = f"digits --model.name {tmp_path}/net.py:Net --course.rounds 4 --topology.n 3 --train.steps 1"
+    options += " --compare-alone never"
     code = simulate_command(f"{options} --compute processes --compute.workers 1 --runs {tmp_path}".split())
     failures = [line for line in capsys.readouterr().out.splitlines() if line.startswith("FAILED")]
     assert (tmp_path / "died").exists()

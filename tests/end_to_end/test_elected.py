@@ -20,6 +20,7 @@ from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.node import Node
 from tests.end_to_end.process import Running, node
+from tests.preloaded import NODE
 from tests.releases.kit import in_folder, p2pfl
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets, pytest.mark.timeout(200)]
@@ -141,7 +142,8 @@ async def test_two_leaders_die_and_a_sixth_site_joins(sites: Sites, capsys: pyte
     assert (await sixth.row("round", round=ROUNDS))["participants"] == 4
 
     course, runs, kept_back = str(sites.home / "course.toml"), sites.home / "runs", sites.home / "kept-back.csv"
-    assert await asyncio.to_thread(p2pfl, "simulate", course, "--runs", str(runs), "--run", "calm") == 0
+    options = ("--runs", str(runs), "--run", "calm", "--compare-alone", "never")
+    assert await asyncio.to_thread(p2pfl, "simulate", course, *options) == 0
     table(kept_back, 2000)
     calm = accuracy(runs / "calm", kept_back, capsys)
     assert calm > 0.95 and accuracy(disturbed, kept_back, capsys) == pytest.approx(calm, abs=0.01)
@@ -158,6 +160,7 @@ async def test_a_killed_site_resumes_in_a_closed_course_whose_author_is_dead(sit
     assert 0 < (await resumed.row("resumed"))["round"] < ROUNDS
 
 
+@pytest.mark.preloaded(*NODE)
 async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
     """By `p2pfl host`, `invite` and `join`, each in the folder of its site."""
     async with AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""A node without torch that sends numbered messages to the other of seats 1 and 2.
+"""A node that sends numbered messages to the other of seats 1 and 2.
 
 Its argument has the keywords of the node as JSON. It answers each line on stdin with its state.
 The line "pause" ends the sending.
@@ -27,6 +27,8 @@ from p2pfl.wire.message import Message
 from p2pfl.wire.session import SessionLimits
 from p2pfl.wire.tensor import Tensors
 
+NOISE = random.Random(0).randbytes(1_600_000)
+
 
 class Numbered(Message):
     n: int
@@ -34,7 +36,8 @@ class Numbered(Message):
 
 
 def content(n: int) -> bytes:
-    return random.Random(n).randbytes(1_500_000 if n % 20 == 0 else 1000)
+    """A piece of the noise that begins at another place for each message."""
+    return NOISE[n : n + (1_500_000 if n % 20 == 0 else 1000)]
 
 
 class Talker:

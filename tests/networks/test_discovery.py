@@ -15,6 +15,7 @@ from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import MissingPackage
 from tests.networks.internet import HERE, Internet, Remote
+from tests.preloaded import NODE
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
@@ -48,6 +49,7 @@ def lan() -> Iterator[Lan]:
         yield Lan(stack)
 
 
+@pytest.mark.preloaded(*NODE)
 def test_only_nodes_with_the_key_and_the_option_meet_and_strangers_learn_nothing(lan: Lan) -> None:
     stranger = lan.start(1, "stranger")
     shy, other = lan.start(2, "node", "open-shy", "ours", "off"), lan.start(3, "node", "open-other", "theirs", "on")
@@ -65,6 +67,7 @@ def test_only_nodes_with_the_key_and_the_option_meet_and_strangers_learn_nothing
         assert secret not in (sent := bytes.fromhex(seen.bytes)) and secret.hex().encode() not in sent
 
 
+@pytest.mark.preloaded(*NODE)
 def test_a_repeated_announcement_is_not_dialled_and_a_new_session_has_a_new_name(lan: Lan) -> None:
     stranger, member = lan.start(1, "stranger"), lan.start(2, "node", "open", "ours", "on")
     before = stranger.until(lambda state: state.names).names

@@ -13,7 +13,7 @@ import pytest
 from tests.networks.internet import HERE, HUB, Internet, Remote
 from tests.preloaded import NODE
 
-pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True), pytest.mark.preloaded(*NODE)]
 BETWEEN = "iifname != site0 oifname != site0"
 
 
@@ -104,7 +104,6 @@ def test_a_forwarded_port_is_learned_and_an_advertised_address_stays(net: Intern
 
 
 @pytest.mark.parametrize("router", ["", "keeps ports"])
-@pytest.mark.preloaded(*NODE)
 def test_gossip_goes_on_when_the_first_host_leaves(
     net: Internet, router: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

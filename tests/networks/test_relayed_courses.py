@@ -41,10 +41,11 @@ def test_a_course_needs_no_public_node(net: Internet, tmp_path: Path, kind: str)
     key = start(home, "key", "--for-relay").stdout.read().strip()
     net.site(0)  # no relay runs there
     start(net.site(1), "relay", key)
-    hub = start(home, "host", str(course), "--relay", "198.18.0.2:7700", "198.18.1.2:7700")
+    quick = ("--compare-alone", "never")
+    hub = start(home, "host", str(course), *quick, "--relay", "198.18.0.2:7700", "198.18.1.2:7700")
     assert any(line.startswith("others join") for line in hub.stdout)
     invitation = start(home, "invite").stdout.read().strip()
-    for node in (hub, *[start(site, "join", invitation) for site in sites]):
+    for node in (hub, *[start(site, "join", invitation, *quick) for site in sites]):
         output = node.stdout.read()
         assert node.wait() == 0 and "broke the protocol" not in output, output
     hashes = [json.loads(report.read_text())["model_hash"] for report in tmp_path.glob("*/runs/*/report.json")]

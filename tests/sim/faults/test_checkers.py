@@ -47,6 +47,7 @@ from p2pfl.sums.masked.messages import Mask, Masked, Reveal, Seeds
 from p2pfl.sums.vectors import digest, tensors_of
 from p2pfl.topology.families import build
 from p2pfl.wire.packet import Packet
+from tests.sim.faults.kit import LeanTrial, give_up_soon
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -58,7 +59,7 @@ def settled() -> Iterator[None]:
 def trial(course: Algorithm, *invariants: str, recast: Callable[[object], object] = lambda role: role) -> Trial:
     """The course with other roles, on its own topology of four."""
     changed = replace(course, play=lambda place: tuple(recast(role) for role in course.play(place)))
-    return Trial(changed, course.settings(rounds=2), build(course.family, 4), invariants or checked(course))
+    return LeanTrial(changed, course.settings(rounds=2), build(course.family, 4), invariants or checked(course))
 
 
 def as_a(kind: type, of: type) -> Callable[[object], object]:
@@ -172,7 +173,7 @@ def secret(*invariants: str, recast: Callable[[object], object] = lambda role: r
     """Federated averaging of six that add up in secret."""
     changed = replace(FEDAVG, play=lambda place: tuple(recast(role) for role in FEDAVG.play(place)))
     settings = FEDAVG.settings(rounds=2, privacy=CONSISTENT, weights="equal", secagg=SecAggSpec(bits=bits))
-    return Trial(changed, settings, build("star", 7), invariants or checked(FEDAVG, settings))
+    return LeanTrial(changed, settings, build("star", 7), invariants or checked(FEDAVG, settings))
 
 
 @pytest.mark.slow
@@ -212,8 +213,9 @@ class Curious(Server):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [16, 20])
-def test_i4_sees_what_is_not_masked(bits: int) -> None:
+def test_i4_sees_what_is_not_masked(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not found(secret("I4", bits=bits))
+    give_up_soon(monkeypatch)
     violations = found(secret("I4", recast=as_a(Unmasked, SecretTrainer), bits=bits))
     assert "seat 1 has sent an update as masked that is not masked" in sentences(violations)
 
@@ -244,7 +246,7 @@ def private(mode: str, *invariants: str, course: Algorithm = FEDAVG, **spec: Any
     settings = course.settings(rounds=2, **given)
     privacy = PrivacySpec(mode, noise_multiplier=2.0, **spec)
     chosen = invariants or checked(course, settings, privacy)
-    return Trial(course, settings, build(course.family, 7), chosen, privacy=privacy)
+    return LeanTrial(course, settings, build(course.family, 7), chosen, privacy=privacy)
 
 
 CRASH = Crash(0.5, 0.9, 1)

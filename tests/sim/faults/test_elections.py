@@ -37,6 +37,7 @@ from p2pfl.sums.secagg import Revealed
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.topology.families import build
+from tests.sim.faults.kit import LeanTrial, give_up_soon
 from tests.sweeps import full
 
 SECRET = {"privacy": "secagg"}
@@ -74,7 +75,8 @@ def trial_of(*invariants: str, name: str = "fedavg", is_open: bool = False, **se
     holds = checked(algorithm, chosen)
     opening = TopologySpec(open=True, n=5, least=4) if is_open else None
     holds = invariants or (checked_when_open(holds) if is_open else holds)
-    return Trial(algorithm, chosen, build("star", 5), holds, opening=opening)
+    kind = LeanTrial if invariants else Trial
+    return kind(algorithm, chosen, build("star", 5), holds, opening=opening)
 
 
 @cache
@@ -218,6 +220,7 @@ def test_i1_sees_an_update_that_counts_twice_in_a_slice(monkeypatch: pytest.Monk
 @pytest.mark.slow
 @pytest.mark.usefixtures("slices")
 def test_i4_sees_a_slice_without_masks(monkeypatch: pytest.MonkeyPatch) -> None:
+    give_up_soon(monkeypatch)
     masking = member.masking
     monkeypatch.setattr(member, "masking", lambda words, masks, *rest: masking(words, (), *rest))
     assert "as masked that is not masked" in sentences(trial_of("I4", **SECRET))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from random import Random
@@ -247,7 +248,8 @@ def test_no_deadline_depends_on_a_wall_clock() -> None:
         (folder, path.name, node.attr)
         for folder in DEADLINES
         for path in (root / folder).rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if re.search(r"time\s*\.", text := path.read_text(encoding="utf-8"))
+        for node in ast.walk(ast.parse(text))
         if isinstance(node, ast.Attribute) and node.attr in ("time", "time_ns", "now", "utcnow", "today", "monotonic")
         if ast.unparse(node.value) in ("time", "datetime", "datetime.datetime")
     }

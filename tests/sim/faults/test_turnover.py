@@ -17,16 +17,17 @@ from p2pfl.sim.faults.turnover import Arrival, Departure, Expulsion
 from p2pfl.sim.report import Departed
 from p2pfl.topology.families import build
 from p2pfl.topology.graph import OPEN, Topology
+from tests.sim.faults.kit import LeanTrial, give_up_soon
 from tests.sweeps import full
 
 OPENING = ["dpsgd", "gossip-diloco", "epidemic", "adpsgd", "pushsum", "gossip-learning", "fedavg"]
 
 
-def trial_of(name, n=6):
+def trial_of(name, n=6, kind=LeanTrial):
     algorithm = ALGORITHMS[name]
     topology = build("star", n) if algorithm.traits.server else Topology(((),) * n, family=OPEN)
     spec = TopologySpec(open=True, n=n, degree=6 if algorithm.traits.server else 3)
-    return Trial(algorithm, algorithm.settings(), topology, checked_when_open(checked(algorithm)), opening=spec)
+    return kind(algorithm, algorithm.settings(), topology, checked_when_open(checked(algorithm)), opening=spec)
 
 
 def seats_with(history, kind):
@@ -54,6 +55,7 @@ def test_i13_sees_a_node_that_ignores_a_removal(monkeypatch):
 
 @pytest.mark.slow
 def test_i16_sees_a_node_that_accuses_a_newcomer(monkeypatch):
+    give_up_soon(monkeypatch)
     monkeypatch.setattr(Overlay, "seat_of", lambda self, peer: require_seat(peer, *range(6)))
     violations, _ = trial_of("dpsgd").violations(0, [Arrival(1.5, 1.5, 6)])
     assert any(each.invariant == "I16" and "accuses seat 6" in str(each) for each in violations)
@@ -65,7 +67,7 @@ def test_i16_sees_a_node_that_accuses_a_newcomer(monkeypatch):
     [*((name, range(8, 10)) for name in OPENING), *(full(name, range(60)) for name in OPENING)],
 )
 def test_invariants_hold_while_nodes_come_and_go(name, seeds):
-    trial = trial_of(name, 7)
+    trial = trial_of(name, 7, Trial)
     with settled_memory():
         for seed in seeds:
             failure = try_seed(trial, trial.bears, seed)

@@ -53,15 +53,24 @@ def sends_of(role: type) -> Sends:
         if owner in seen:
             continue
         seen.add(owner)
-        for tree, resolve in _functions(owner):
-            reader = _Reader(resolve, sends, reads_parameters=owner is role)
-            reader.visit(tree)
-            waiting.extend(
-                callee
-                for callee in reader.called
-                if callee.__module__ == role.__module__ or callee.__module__.startswith(_SHARED)
-            )
+        own, called = _read(owner, is_role=owner is role)
+        sends.built.update(own.built)
+        sends.told.update(own.told)
+        waiting.extend(
+            callee for callee in called if callee.__module__ == role.__module__ or callee.__module__.startswith(_SHARED)
+        )
     return sends
+
+
+@lru_cache(1024)  # most roles share their helpers
+def _read(owner: type | FunctionType, *, is_role: bool) -> tuple[Sends, set[Any]]:
+    """The messages that a function or a class sends by itself, and the functions and classes that it calls."""
+    sends, called = Sends(), set[Any]()
+    for tree, resolve in _functions(owner):
+        reader = _Reader(resolve, sends, reads_parameters=is_role)
+        reader.visit(tree)
+        called |= reader.called
+    return sends, called
 
 
 def signature_of(role: type, method: str) -> Signature:

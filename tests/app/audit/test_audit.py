@@ -115,7 +115,7 @@ def test_no_digit_is_recovered_under_dp_sgd_at_epsilon_three(name: str) -> None:
 
 @pytest.mark.slow
 def test_a_search_recovers_the_digit_of_a_cnn() -> None:
-    assert audited(course(model={"name": "cnn"})).run("inversion").score == 1
+    assert audited(course(model={"name": "cnn", "hidden": [32]})).run("inversion").score == 1
 
 
 def test_members_of_a_small_site_are_found_unless_there_is_noise() -> None:
@@ -134,7 +134,8 @@ def test_an_exact_row_counts_though_guesses_come_near_other_rows() -> None:
 @pytest.mark.slow
 def test_classes_are_drawn_unless_there_is_noise() -> None:
     tables = {"topology": {"n": 3}, "train": {}, "model": {"name": "logistic"}}
-    plain, noised = (audited(course(**tables, privacy=each)).run("class representatives") for each in ({}, NOISE))
+    courses = (course({"rounds": 2}, **tables, privacy=each) for each in ({}, NOISE))
+    plain, noised = (audited(each).run("class representatives") for each in courses)
     assert (plain.outcome, noised.outcome) == ("succeeded", "failed")
 
 

@@ -180,6 +180,7 @@ def test_a_model_that_branches_on_its_inputs_is_refused(capsys: pytest.CaptureFi
 
 
 @pytest.mark.usefixtures("new")
+@pytest.mark.preloaded
 def test_a_convolutional_model_runs_without_p2pfl() -> None:
     run = trained("cnn", 'source = "digits", subsample = 0.1', 'model.name = "cnn"')
     assert main(["export", str(run), "--to", "out"]) == 0

@@ -34,8 +34,8 @@ def columns(file: Path | str) -> dict[str, list[str]]:
     [
         ("three", {"patience": 1, "lr": 1.0, "rounds": 9}, "torch"),
         ("number", {"loss": "absolute", "rounds": 6}, "torch"),
-        ("two", {"name": "vertical-forest"}, "torch"),
-        ("three", {"name": "vertical-forest", "rounds": 20}, "onnx"),
+        ("two", {"name": "vertical-forest", "depth": 3}, "torch"),
+        ("three", {"name": "vertical-forest", "rounds": 20, "depth": 3}, "onnx"),
     ],
 )
 def test_the_commands_agree_with_the_training(

@@ -170,6 +170,8 @@ def test_a_course_file_from_elsewhere_runs_code_only_with_the_users_word(
     words = [*command.split(), str(elsewhere)]
     if command == "tune":
         words += ["--over", "train.lr=0.1,0.2", "--trials", "1"]
+    elif command == "audit":  # its attacks may run out of time
+        words += ["--seconds", "0.01"]
     assert main(words) == 2
     assert not ran.exists()
     said = capsys.readouterr().err

@@ -51,7 +51,7 @@ async def test_a_minority_says_whom_it_waits_for(tmp_path: Path) -> None:
 
 
 async def test_an_open_course_outlives_the_nodes_that_began_it(tmp_path: Path) -> None:
-    async with running(tmp_path, elected({"open": True, "least": 3}, rounds=60)) as sites:
+    async with running(tmp_path, elected({"open": True, "least": 3}, rounds=45)) as sites:
         for name in ("hub", "ann", "bob"):
             sites.start(name)
         await sites.round("ann", 4)

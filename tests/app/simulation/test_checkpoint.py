@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -212,6 +213,13 @@ def test_the_command_prolongs_a_finished_run(tmp_path, capsys):
     assert "short has run 4 rounds" in capsys.readouterr().err
 
 
+@pytest.fixture(scope="module")
+def ended_run(tmp_path_factory):
+    runs = tmp_path_factory.mktemp("runs")
+    command(str(DIGITS), "--topology.n", "3", "--course.rounds", "1", "--runs", str(runs), "--run", "run")
+    return runs / "run"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "mend"),
@@ -224,8 +232,8 @@ def test_the_command_prolongs_a_finished_run(tmp_path, capsys):
         (("digits.toml", "--checkpoint-every", "-1"), "--checkpoint-every is -1"),
     ],
 )
-def test_what_cannot_be_gone_on_with(arguments, mend, tmp_path, capsys):
-    command(str(DIGITS), "--topology.n", "3", "--course.rounds", "1", "--runs", str(tmp_path), "--run", "run")
+def test_what_cannot_be_gone_on_with(arguments, mend, ended_run, tmp_path, capsys):
+    shutil.copytree(ended_run, tmp_path / "run")
     where = str(tmp_path / "run") if arguments[0] == "run" else str(DIGITS)
     for name in (CHECKPOINT, "report.json"):  # as if it were killed before its end
         (tmp_path / "run" / name).unlink()

@@ -11,7 +11,7 @@ import inspect
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, cached_property
 from itertools import product
 
 import pytest
@@ -20,7 +20,7 @@ import torch
 from p2pfl.algorithms.server.hierarchical import Edge
 from p2pfl.app.client.arrivals import Arrivals
 from p2pfl.app.client.flower.roles import AppClient
-from p2pfl.app.course.build import prepare
+from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.first_model import FirstModelServer
@@ -146,10 +146,19 @@ VARIANTS = {  # settings that bring other roles, beside those of the matrix
 }
 
 
+def usual_tables(name):
+    line, settings = VARIANTS.get(name, (name, {}))
+    return tables_of(line, rounds=ROUNDS + 2 * (line == "fedsage"), **settings)
+
+
+@cache
+def usual_settings(name):
+    return from_mapping(usual_tables(name)).course
+
+
 def tables_under(name, sums, noise, evaluate):
     line, settings = VARIANTS.get(name, (name, {}))
-    tables = tables_of(line, rounds=ROUNDS + 2 * (line == "fedsage"), **settings)
-    usual = from_mapping(tables).course
+    tables, usual = usual_tables(name), usual_settings(name)
     tables["data"]["subsample"] = 0.2 if "partition" in tables else 0.05
     if hasattr(usual, "privacy") or sums != "plain":
         tables["course"]["privacy"] = sums
@@ -161,46 +170,59 @@ def tables_under(name, sums, noise, evaluate):
     if name.endswith("exchanged"):
         tables["compress"] = {"up": {"select": "top-k", "fraction": 0.01}}
     if name.endswith(("slices", "exchanged")):
-        tables["model"] = {"name": "mlp", "hidden": [SLICED_FROM // 64]}
+        tables["model"] = {"name": "mlp", "hidden": [SLICED_FROM // 400]}
     if line.startswith("dpsgd"):  # sums need enough neighbours, and here all have the same weight
         tables["topology"] = {"open": True, "n": 4} if name.endswith("open") else {"family": "full", "n": 4}
     return tables
 
 
+@dataclass
+class Course:
+    """A prepared course, and the facts about it that several tests need."""
+
+    setup: Setup
+
+    @cached_property
+    def terms(self):
+        return terms_of(self.setup.config)
+
+    @cached_property
+    def listed(self):
+        """The kinds of messages that may leave a site."""
+        return {Reveals.NOTHING, *(kind for row, _ in leaving(self.terms) for kind in row.kinds)}
+
+    @cached_property
+    def accepts_own_code(self):
+        """Whether a client without torch takes a seat in this course."""
+        found = breaches(Policy(), self.terms, SiteFacts(own_code=True, without_torch=True))
+        return not any(breach.binding for breach in found) and bool(self.setup.plain_layout)
+
+    @cached_property
+    def roles(self):
+        """The classes of all roles that a host can have in this course."""
+        setup = self.setup
+        played = {type(role) for seat in range(setup.topology.n) for role in setup.roles(seat, Inline())}
+        played |= {ArrayTrainer} if self.accepts_own_code else set()
+        played |= set(OF_A_VOTER) if setup.config.shape.settings.is_elected else set()
+        return {*played, *OF_EVERY_HOST, *OF_THE_HUB, PredictingPassiveParty if setup.parts else FirstModelServer}
+
+
 @cache
-def setups(name):
+def courses(name):
     """The course under each protection that it can have, with and without evaluation by clients."""
     found = []
     noises = dict.fromkeys(("plain", *COORDINATED, *GOSSIPING))
     for sums, noise, evaluate in product((*PRIVACY, HOOD), noises, ("", "none", "clients")):
         if evaluate or (sums, noise) == ("plain", "plain"):
             with suppress(ConfigError):
-                found.append(prepare(from_mapping(tables_under(name, sums, noise, evaluate))))
+                found.append(Course(prepare(from_mapping(tables_under(name, sums, noise, evaluate)))))
     assert found
     return found
-
-
-def accepts_own_code(setup):
-    """Whether a client without torch takes a seat in this course."""
-    found = breaches(Policy(), terms_of(setup.config), SiteFacts(own_code=True, without_torch=True))
-    return not any(breach.binding for breach in found) and bool(setup.plain_layout)
-
-
-def roles_of(setup):
-    """The classes of all roles that a host can have in a course."""
-    played = {type(role) for seat in range(setup.topology.n) for role in setup.roles(seat, Inline())}
-    played |= {ArrayTrainer} if accepts_own_code(setup) else set()
-    played |= set(OF_A_VOTER) if setup.config.shape.settings.is_elected else set()
-    return {*played, *OF_EVERY_HOST, *OF_THE_HUB, PredictingPassiveParty if setup.parts else FirstModelServer}
 
 
 def handlers(roles):
     """The message that each handler takes, by its function. A role shares the handlers that it inherits."""
     return {inspect.getattr_static(role, name): kind for role in roles for name, kind in handled_by(role)}
-
-
-def listed(setup):
-    return {Reveals.NOTHING, *(kind for row, _ in leaving(terms_of(setup.config)) for kind in row.kinds)}
 
 
 # -- a course in progress ----------------------------------------------------------------------------------------------
@@ -252,17 +274,17 @@ class Gated(Inline):
 
 
 @asynccontextmanager
-async def begun(setup):
+async def begun(course):
     """Begin a course. Gives the seats, and a function that plays it to its end, after which the nodes still answer.
 
     The last seat is a client with its own code, if the course accepts one.
     """
-    compute = Gated()
+    setup, compute = course.setup, Gated()
     setup = replace(setup, budgets=setup.budgets and replace(setup.budgets, accounts={}))
     network, register, seats = MemoryNetwork(), Register(setup.topology.n), []
     async with asyncio.timeout(3600), AsyncExitStack() as stack:
         for number in range(setup.topology.n):
-            is_own = number == setup.topology.n - 1 and accepts_own_code(setup)
+            is_own = number == setup.topology.n - 1 and course.accepts_own_code
             roles, members = (
                 (own_code(setup),) if is_own else setup.roles(number, compute),
                 register.membership(number),
@@ -433,18 +455,18 @@ CHARGES = {
 """For handlers that answer with the update of a site, in a course with noise. They are called after the last round."""
 
 
-def proofs_needed(setup):
+def proofs_needed(course):
     """The proof for each handler that the declaration of its reply does not settle. Fails if there is none."""
-    needed, terms = {}, terms_of(setup.config)
-    for handler, kind in handlers(roles_of(setup)).items():
+    needed, terms = {}, course.terms
+    for handler, kind in handlers(course.roles).items():
         replies = {reveals_of(reply) for reply in answer_of(kind).kinds} if issubclass(kind, Request) else set()
         if handler is Slicer.fetch_slice:  # it gives what its client would have sent; the run shows which reply it uses
             replies = {Reveals.MASKED_UPDATE if terms.sums else Reveals.UPDATE}
         if handler is Slicer.await_slice and not terms.sums:  # only a masked session has a plan of slices
             replies = set()
-        if Reveals.MASKED_EXTENTS not in listed(setup) and kind in (Share, SpreadShare):  # the run shows its reply
+        if Reveals.MASKED_EXTENTS not in course.listed and kind in (Share, SpreadShare):  # the run shows its reply
             replies.discard(Reveals.MASKED_EXTENTS)
-        if not replies <= listed(setup):
+        if not replies <= course.listed:
             assert handler in REFUSALS, f"{handler.__qualname__} reveals what is not listed; show that it refuses"
             needed[handler] = REFUSALS[handler]
         elif (replies & OF_ONE_SITE and not terms.noise.plain) or (Reveals.MIXED_MODEL in replies and terms.sums):
@@ -468,10 +490,10 @@ async def test_each_handler_refuses_charges_or_is_listed(name, monkeypatch):
     if name == "fedavg, elected":  # as in a large group
         monkeypatch.setattr(spreader, "SPREAD_FROM_RECEIVERS", 2)
         monkeypatch.setattr(spreader, "SPREAD_FROM_BYTES", 1)
-    for setup in setups(name):
-        terms, needed = terms_of(setup.config), proofs_needed(setup)
+    for course in courses(name):
+        setup, terms, needed = course.setup, course.terms, proofs_needed(course)
         print(name, terms.sums, terms.noise.mode, terms.settings.evaluate)  # shown if the test fails
-        async with begun(setup) as (seats, finish):
+        async with begun(course) as (seats, finish):
             if refusals := {handler: proof for handler, proof in needed.items() if handler in REFUSALS}:
                 await until(lambda: any(server_of(seats, seat) for seat in seats))
                 await asyncio.sleep(0.1)  # edges pass the request on
@@ -479,32 +501,32 @@ async def test_each_handler_refuses_charges_or_is_listed(name, monkeypatch):
             probed = [len(seat.sent) for seat in seats]
             await finish()
             sent = {body.reveals for seat, at in zip(seats, probed, strict=True) for _, body, _ in seat.sent[at:]}
-            assert sent <= listed(setup), "a host would bar a message that the course needs"
+            assert sent <= course.listed, "a host would bar a message that the course needs"
             await prove({handler: needed[handler] for handler in needed if handler not in refusals}, setup, seats)
 
 
 @pytest.mark.slow
 def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
-    plain = [prepare(from_mapping(tables_of(name))) for name in ALGORITHMS]
-    protected = [setup for name in ("fedavg", "dpsgd", *VARIANTS) for setup in setups(name)]
+    plain = [Course(prepare(from_mapping(tables_of(name)))) for name in ALGORITHMS]
+    protected = [course for name in ("fedavg", "dpsgd", *VARIANTS) for course in courses(name)]
     roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_GROUP, *OF_A_RELAY, *OF_A_SERVICE}
-    covered = handlers({*roles, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
+    covered = handlers({*roles, *(role for course in (*plain, *protected) for role in course.roles)})
     assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
 
 
 @pytest.mark.slow
 def test_every_protection_and_every_proof_is_used():
-    chosen = [setup for name in ("fedavg", "dpsgd", "hierarchical", *VARIANTS) for setup in setups(name)]
-    terms = [terms_of(setup.config) for setup in chosen]
+    chosen = [course for name in ("fedavg", "dpsgd", "hierarchical", *VARIANTS) for course in courses(name)]
+    terms = [course.terms for course in chosen]
     assert {each.sums for each in terms} == {"", *PRIVACY[1:], HOOD}
     assert {each.noise.mode for each in terms} == {"plain", *COORDINATED, *GOSSIPING}
-    assert {handler for setup in chosen for handler in proofs_needed(setup)} == {*REFUSALS, *CHARGES}
+    assert {handler for course in chosen for handler in proofs_needed(course)} == {*REFUSALS, *CHARGES}
 
 
 def test_a_client_without_torch_takes_no_seat_in_a_protected_course():
     """It can neither mask its update nor add noise, so its handlers must never run there."""
-    for setup in setups("fedavg"):
-        terms = terms_of(setup.config)
+    for course in courses("fedavg"):
+        terms = course.terms
         refuses = any(each.binding for each in breaches(Policy(), terms, SiteFacts(own_code=True, without_torch=True)))
         assert refuses == (bool(terms.sums) or not terms.noise.plain)

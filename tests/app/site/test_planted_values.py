@@ -14,6 +14,7 @@ import struct
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 
 import numpy as np
 import orjson
@@ -81,30 +82,43 @@ def failing_metric(outputs, targets):
 # -- the search --------------------------------------------------------------------------------------------------------
 
 
-def readings(value):
-    """The bytes of all texts and numbers in a JSON value, also as they read when they are base64 or hex."""
+def leaves(value):
+    """All texts and numbers in a JSON value, as texts."""
     if isinstance(value, dict | list):
         for part in (*value, *value.values()) if isinstance(value, dict) else value:
-            yield from readings(part)
-        return
-    text = str(value)
+            yield from leaves(part)
+    else:
+        yield str(value)
+
+
+def readings(text):
+    """The bytes of a text, also as it reads when it is base64 or hex."""
     yield text.encode()
     for decode in (base64.b64decode, base64.urlsafe_b64decode, bytes.fromhex):
         with suppress(ValueError):
             yield decode(text)
 
 
+@cache  # most texts are in many packets
+def found_in_text(text, texts, numbers):
+    return {each for content in readings(text) for each in found_in_bytes(content, texts, numbers)}
+
+
+def found_in_bytes(content, texts, numbers):
+    lowered = content.lower()
+    found = {text for text in texts if text.lower().encode() in lowered}
+    written = [float(each) for each in re.findall(rb"\d+\.\d+(?:e[-+]?\d+)?", content)]
+    for number in numbers:
+        binary = (struct.pack("<f", number), struct.pack("<d", number), struct.pack("<d", np.float32(number)))
+        if any(each in content for each in binary) or any(math.isclose(number, n, rel_tol=1e-6) for n in written):
+            found.add(number)
+    return found
+
+
 def found_in(head, buffers, texts=TEXTS, numbers=NUMBERS):
     """The texts and numbers that a packet contains. Letter case does not matter."""
-    found = set()
-    for content in (*readings(orjson.loads(head)), *buffers):
-        found |= {text for text in texts if text.lower().encode() in content.lower()}
-        written = [float(each) for each in re.findall(rb"\d+\.\d+(?:e[-+]?\d+)?", content)]
-        for number in numbers:
-            binary = (struct.pack("<f", number), struct.pack("<d", number), struct.pack("<d", np.float32(number)))
-            if any(each in content for each in binary) or any(math.isclose(number, n, rel_tol=1e-6) for n in written):
-                found.add(number)
-    return found
+    in_head = (found_in_text(text, texts, numbers) for text in leaves(orjson.loads(head)))
+    return set().union(*in_head, *(found_in_bytes(buffer, texts, numbers) for buffer in buffers))
 
 
 @pytest.mark.parametrize(

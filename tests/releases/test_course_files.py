@@ -48,6 +48,12 @@ def homes(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
     return found
 
 
+@pytest.fixture(scope="module")
+def exit_codes() -> dict[str, int]:
+    """Those of the files that were played, by their meaning. A file that was only renamed needs no second run."""
+    return {}
+
+
 def check_prepared(home: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     file = home / "examples" / name
     monkeypatch.chdir(file.parent if name.startswith("training_loop/") else home)  # where its user stands
@@ -82,7 +88,14 @@ def test_a_course_file_with_a_pretrained_model_is_prepared(
     ids=lambda edition: edition.id,
 )
 def test_a_course_file_is_played_unchanged(
-    edition: Edition, homes: dict[Path, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    edition: Edition,
+    homes: dict[Path, Path],
+    exit_codes: dict[str, int],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(homes[edition.release])
-    assert p2pfl("simulate", f"examples/{edition.name}", "--course.rounds", "1", "--runs", str(tmp_path)) == 0
+    if edition.meaning not in exit_codes:
+        options = ("--course.rounds", "1", "--compare-alone", "never", "--runs", str(tmp_path))
+        exit_codes[edition.meaning] = p2pfl("simulate", f"examples/{edition.name}", *options)
+    assert exit_codes[edition.meaning] == 0

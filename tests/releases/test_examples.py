@@ -14,14 +14,15 @@ from typing import Any
 import pytest
 
 from tests.end_to_end.process import free_port
+from tests.examples.forks import GROUP, forking_group_leaders
 from tests.examples.test_examples import ALONE, EXAMPLES, HERE
+from tests.preloaded import NODE
 from tests.releases.editions import Edition, code_of, editions, meaning_of
 from tests.releases.kit import FIFTH, SECOND, in_folder, old_names, run_script, unpacked
 
 pytestmark = old_names
 
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
-IN_A_PROCESS = {"demo.py", "without_torch.py"}  # they start processes, or show that torch is not loaded
 TESTED_APART = ("training_loop/", "group.py", "compare/normalised.py")  # the last is the model of compare/fedbn.toml
 
 
@@ -61,10 +62,14 @@ def test_a_program_runs_unchanged(
     release: Path, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(unpacked("examples", tmp_path, release))
-    if name in IN_A_PROCESS:
+    monkeypatch.setattr(sys, "argv", [name])
+    if name == "without_torch.py":  # it shows that torch is not loaded
         subprocess.run([sys.executable, f"examples/{name}"], check=True)
+    elif name == "demo.py":  # it starts five hosts
+        with forking_group_leaders(*NODE), pytest.raises(SystemExit) as end:
+            runpy.run_path(f"examples/{name}", run_name="__main__")
+        assert end.value.code == 0
     else:
-        monkeypatch.setattr(sys, "argv", [name])
         monkeypatch.setattr("logging.config.dictConfig", lambda config: None)  # uvicorn's would close pytest's streams
         runpy.run_path(f"examples/{name}", run_name="__main__")
     assert capfd.readouterr().out
@@ -85,6 +90,7 @@ async def test_a_notebook_runs_unchanged(
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded(*GROUP)
 async def test_the_program_of_a_group_runs_unchanged(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     unpacked("examples", tmp_path, FIFTH)
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
@@ -97,7 +103,7 @@ async def test_the_program_of_a_group_runs_unchanged(tmp_path: Path, capfd: pyte
 
 @pytest.mark.slow
 @pytest.mark.sockets
-@pytest.mark.preloaded
+@pytest.mark.preloaded("sklearn.datasets")
 async def test_the_training_scripts_run_unchanged(tmp_path: Path) -> None:
     """`client.py` dials port 7700, so this test needs that port for its own server."""
     try:

@@ -12,6 +12,7 @@ import pytest
 
 from p2pfl import Identity, InvalidTree
 from tests.end_to_end.process import free_port
+from tests.examples.forks import GROUP
 from tests.group.members import Hosts
 from tests.releases.kit import FIFTH, unpacked
 
@@ -38,6 +39,7 @@ async def test_another_model_is_refused(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded(*GROUP)
 def test_the_program_of_an_unfinished_run_goes_on(tmp_path):
     unpacked("groups", tmp_path, FIFTH)
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]

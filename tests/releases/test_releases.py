@@ -27,6 +27,7 @@ from p2pfl import load_run
 from p2pfl.app.course.config import course_hash, from_mapping
 from p2pfl.app.course.model_inputs import read_inputs
 from tests.end_to_end.process import Running, launch, node, places
+from tests.preloaded import NODE
 from tests.releases.kit import (
     FIFTH,
     FIRST,
@@ -180,6 +181,7 @@ class TestARunOfHostsThatWereKilled:
             assert now.read_text() == (home / "predictions.csv").read_text()
 
     @pytest.mark.slow
+    @pytest.mark.preloaded(*NODE)
     @since_second
     async def test_with_clients_that_have_their_own_training_code(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("own_code", tmp_path, release)
@@ -194,7 +196,7 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, first)
 
     @pytest.mark.slow
-    @pytest.mark.preloaded
+    @pytest.mark.preloaded(*NODE)
     @since_second
     async def test_by_host_and_join_with_the_stored_invitation(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("invitations", tmp_path, release)
@@ -284,8 +286,10 @@ def simulations(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
 def test_a_simulation_goes_on_from_a_checkpoint(
     release: Path, name: str, simulations: dict[Path, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The comparison with training alone follows the run. It is made only for the newest release."""
     monkeypatch.chdir(simulations[release])
-    assert p2pfl("simulate", f"runs/{name}", "--resume") == 0
+    options = () if release == RELEASES[-1] else ("--compare-alone", "never")
+    assert p2pfl("simulate", f"runs/{name}", "--resume", *options) == 0
     folder = Path("runs", name)
     rounds = [json.loads(line)["round"] for line in (folder / "metrics.jsonl").read_text().splitlines()]
     assert rounds == sorted({*rounds, 5})

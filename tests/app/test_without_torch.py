@@ -20,6 +20,7 @@ import p2pfl
 from p2pfl.app.course.config import course_text
 from p2pfl.compute.inline import Inline
 from p2pfl.learn.params import model_hash
+from tests.preloaded import forking
 
 NO_TORCH = "import sys; sys.modules['torch'] = None\n"
 COMMAND = f"{NO_TORCH}from p2pfl.app.commands.main import run; run()"
@@ -216,7 +217,9 @@ def test_a_site_that_trains_loads_torch_beside_its_event_loop(tmp_path: Path) ->
         (tmp_path / name).mkdir()
     words = ["node", "--course", "digits", "--topology.n", "2", "--course.rounds", "1", "--listen", "127.0.0.1:0"]
     line, own = [sys.executable, "-c", run, *words], environment(tmp_path / "hub")
-    with subprocess.Popen(line, cwd=tmp_path / "hub", env=own, stdout=subprocess.PIPE, text=True) as hub:
+    with forking():  # only the site has to load torch itself
+        hub = subprocess.Popen(line, cwd=tmp_path / "hub", env=own, stdout=subprocess.PIPE, text=True)
+    with hub:
         try:
             address = next(found[0] for said in hub.stdout if (found := re.search(r"127\.0\.0\.1:[1-9]\d*", said)))
             said = python(tmp_path / "site", watch + run, "node", "--peers", address)

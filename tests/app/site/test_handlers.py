@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from itertools import product
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -21,6 +22,8 @@ from p2pfl.algorithms.server.hierarchical import Edge
 from p2pfl.app.client.arrivals import Arrivals
 from p2pfl.app.client.flower.roles import AppClient
 from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building import horizontal, seat_data
+from p2pfl.app.course.building.own_data import load_examples
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.first_model import FirstModelServer
@@ -50,6 +53,7 @@ from p2pfl.group.status.attendance import GroupAttendance
 from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.host.duplicate_identity import TwinGuard
 from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.learn.model import build_model
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.diagnostics.probe import Probed
@@ -207,7 +211,27 @@ class Course:
         return {*played, *OF_EVERY_HOST, *OF_THE_HUB, PredictingPassiveParty if setup.parts else FirstModelServer}
 
 
+@contextmanager
+def building_once():
+    """In the block, courses with equal settings for data and model share them, as the seats of one course do."""
+    datasets, models = {}, {}
+
+    def examples(spec, seed, data):
+        if (key := repr((spec, seed, data))) not in datasets:
+            datasets[key] = load_examples(spec, seed, data)
+        return datasets[key]
+
+    def model(spec, dataset, seed, **more):
+        if (key := repr((spec, seed, more))) not in models:
+            models[key] = build_model(spec, dataset, seed, **more)
+        return models[key]
+
+    with patch.object(seat_data, "load_examples", examples), patch.object(horizontal, "build_model", model):
+        yield
+
+
 @cache
+@building_once()
 def courses(name):
     """The course under each protection that it can have, with and without evaluation by clients."""
     found = []

@@ -32,6 +32,11 @@ def _mark(name: ChangeId) -> int:
     return 1 << 20 | int.from_bytes(hashlib.blake2b(b"%d/%d" % name, digest_size=3).digest()) >> 4
 
 
+@lru_cache(maxsize=32)  # a node compares the same logs again after each event
+def _sum_of_marks(names: frozenset[ChangeId], round: int) -> int:
+    return sum(_mark(each) for each in names if each.round < round)
+
+
 class FragmentChange(NamedTuple):
     """One node's compressed change of one fragment."""
 
@@ -55,7 +60,7 @@ class LogSummary(NamedTuple):
         """The sum of the marks before a round, which is at least `first`. It grows with each change."""
         if round == self.first:
             return self.forgotten
-        return self.forgotten + sum(_mark(each) for each in self.kept if each.round < round)
+        return self.forgotten + _sum_of_marks(frozenset(self.kept), round)
 
     def outweighs(self, other: LogSummary) -> bool:
         """Whether this log has seen more than the other, in the rounds that one of them has forgotten."""

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from itertools import combinations
 
 import numpy as np
@@ -119,7 +120,8 @@ class ChangeExchange:
     def lacking(self, node: Node) -> set[ChangeId]:
         """The changes that neighbours offer, and for which the log has room."""
         offered = set[ChangeId]().union(*(each.summary.kept for each in self.heard(node).values() if not each.failed))
-        return {each for each in offered - self.log.changes.keys() if each.round in self._room(self.log.first)}
+        room = self._room(self.log.first)
+        return {each for each in offered.difference(self.log.changes) if each.round in room}
 
     async def contribute(self, node: Node, round: int, change: FragmentChange) -> None:
         """Add our change of a round, unless a neighbour delivers one that we have signed before a crash."""
@@ -301,8 +303,7 @@ class ChangeExchange:
         bits = int.from_bytes(told.kept, "little").bit_length()
         if max(told.round, told.first) > self._rounds or bits > n * len(self._room(told.first)):
             raise RemoteProtocolError("received a list of changes from rounds that the course does not keep")
-        places = np.flatnonzero(np.unpackbits(np.frombuffer(told.kept, np.uint8), bitorder="little")).tolist()
-        kept = frozenset(ChangeId(told.first + place // n, place % n) for place in places)
+        kept = _listed(told.kept.rstrip(b"\0"), told.first, n)
         if seat in self._forged:
             self._forged[seat] &= kept
             kept -= self._forged[seat]
@@ -348,6 +349,13 @@ class ChangeExchange:
         mark = self.log.summary.mark(first)
         then = await offload(len(self.common.total), self.common.before, first, dict(self.log.changes))
         return TotalSent(first, mark, Tensors(self._total, (as_buffer(then.total),)))
+
+
+@lru_cache(maxsize=32)  # most neighbours have the same changes
+def _listed(bits: bytes, first: int, seats: int) -> frozenset[ChangeId]:
+    """The changes in an announcement, which has a bit for each seat in each round from `first` on."""
+    places = np.flatnonzero(np.unpackbits(np.frombuffer(bits, np.uint8), bitorder="little")).tolist()
+    return frozenset(ChangeId(first + place // seats, place % seats) for place in places)
 
 
 def _same_history(one: LogSummary, other: LogSummary) -> bool:

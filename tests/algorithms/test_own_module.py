@@ -161,7 +161,7 @@ def seats_of(name: str) -> range:
 def simulated(name: str, problem: Problem, folder: Path) -> p2pfl.Outcome:
     seats = seats_of(name)
     settings: dict[str, Any] = {"topology.n": seats.stop, "partition.scheme": "own", "course.rounds": 10}
-    settings |= {"train.lr": 0.1, "train.batch_size": 16}
+    settings |= {"train.lr": 0.1, "train.batch_size": 16, "course.evaluate_every": 1000}  # only the last round
     if ALGORITHMS[name].settings().evaluate != "clients":
         settings["course.evaluate"] = "both"
     settings |= SETTINGS.get(name, {})

@@ -67,11 +67,28 @@ def test_a_robust_rule_withstands_a_liar(kind):
     assert not events[CaughtUp] and len(events[RoundStarted]) == 4 * 12
 
 
+def accuracy_of_ten(kind, *, liars, rule):
+    """The course of benchmarks/liars.py for ten peers. In streaming, each gets the changes of all, which is slow."""
+    robust = {} if rule == "mean" else {"robust": {"rule": rule, "byzantine": 2}}
+    tables = {
+        "seed": 1,
+        "data": {},
+        "partition": {"scheme": "dirichlet", "alpha": 1.0},
+        "train": {"steps": 4, "batch_size": 32, "lr": 0.5},
+        "devices": {"examples_per_second": 128},
+    }
+    if liars:
+        tables["attack"] = {"name": "sign-flip", "seats": [0, 5], "lies": LIES}
+    outcome, _ = run(config(KINDS[kind] | {"rounds": 20, "history": 8} | robust, n=10, **tables))
+    return accuracy(outcome)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dpsgd", "epidemic", "streaming"])
 def test_a_fifth_of_the_peers_lie_in_vain(kind):
-    honest = liars.accuracy(kind, liars=False, rule="mean")
-    assert liars.accuracy(kind, liars=True, rule=liars.KINDS[kind][1]) > honest - 0.05
+    reached = accuracy_of_ten if kind == "streaming" else liars.accuracy
+    honest = reached(kind, liars=False, rule="mean")
+    assert reached(kind, liars=True, rule=liars.KINDS[kind][1]) > honest - 0.05
 
 
 @pytest.mark.parametrize("kind", mostly_slow(KINDS, ["adpsgd"]))

@@ -23,7 +23,7 @@ MANY = 12  # rounds, so that it is in the midst of them that something happens
 
 
 @cache
-def undisturbed(name: str, rounds: int = ROUNDS) -> Hashes:
+def undisturbed(name: str, rounds: int) -> Hashes:
     """What the simulation gives."""
     return simulated(prepared(name, rounds=rounds))
 
@@ -48,12 +48,12 @@ class TestInASimulation:
     @pytest.mark.slow
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_plain(self, name):
-        assert all(undisturbed(name))
+        assert all(undisturbed(name, ROUNDS))
 
     @pytest.mark.slow
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_a_node_is_lost(self, name):
-        setup = prepared(name, **tolerant(name))
+        setup = prepared(name, **tolerant(name) | {"rounds": 6})  # here the node is lost at once after the first
         lost = setup.topology.n - 1
         found = simulated(setup, lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]

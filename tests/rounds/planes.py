@@ -38,6 +38,7 @@ class Planes:
         trace.write_text("\n".join(["seat,seconds,online", *(f"{seat},0,1" for seat in offline), *changes]))
         usual = {
             "course.round_seconds": 1,
+            "course.evaluate": "none",
             "topology.n": len(self.rows),
             "data.task": "regression",
             "data.standardise": False,

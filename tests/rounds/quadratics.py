@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import mse_loss
 
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.specs import PartitionSpec
@@ -37,15 +38,15 @@ def quadratics(
     `steepness`: h of each client, 1 if there is none. `counts`: its examples, 1 if there is none; they are equal but
     for `noise`, their deviation from its point.
     """
-    h = torch.tensor(steepness or [1.0] * len(wanted)).sqrt()
+    h = torch.tensor(steepness or [1.0] * len(wanted))
     counts = list(counts) or [1] * len(wanted)
     each = torch.tensor(counts)
     points = wanted.repeat_interleave(each, 0)
     points = points + noise * torch.randn(points.shape, generator=torch.Generator().manual_seed(seed))
-    x = h.repeat_interleave(each)[:, None]
+    x = (h * wanted.shape[1] / 2).sqrt().repeat_interleave(each)[:, None]  # the loss is a mean over the numbers
     data = Dataset("points", x, x * points, (), torch.arange(len(x)), torch.arange(0))
     played = Played(course, settings, build("star", len(wanted) + 1), seed, train=train)
-    played.model = Model.of(nn.Linear(1, wanted.shape[1], bias=False), _half_square, torch.ones(2, 1), points[:2])
+    played.model = Model.of(nn.Linear(1, wanted.shape[1], bias=False), mse_loss, torch.ones(2, 1), points[:2])
     played.shards = dict(enumerate((Shard(data, rows) for rows in data.train_indices.split(counts)), 1))
     return played.play()
 
@@ -65,10 +66,10 @@ def valley(course: Algorithm, settings: Any, train: TrainSpec, topology: Topolog
 
     Gradient descent leaves .98 of it in a step at best, with a learning rate of 2 / 1.01; the heavy ball .82.
     """
-    x = torch.diag(torch.tensor([2.0, 0.02]).sqrt())  # the mean over two examples halves it
+    x = torch.diag(torch.tensor([1.0, 0.01]).sqrt())  # the mean over two examples halves each square
     data = Dataset("valley", x, torch.zeros(2, 1), (), torch.arange(2), torch.arange(0))
     played = Played(course, settings, topology, train=train, split=PartitionSpec("bootstrap", examples_per_client=2))
-    played.model = Model.of(nn.Linear(2, 1, bias=False), _half_square, data.x, data.y)
+    played.model = Model.of(nn.Linear(2, 1, bias=False), mse_loss, data.x, data.y)
     played.model.initial.fill_(1.0)
     played.shards = dict.fromkeys(played.shards, data.train)
     return max(float(params.norm()) for params in played.play().params) / 2**0.5
@@ -77,7 +78,3 @@ def valley(course: Algorithm, settings: Any, train: TrainSpec, topology: Topolog
 def apart(a: Tensor, b: Tensor) -> float:
     """The distance between two points."""
     return float((a - b).norm())
-
-
-def _half_square(found: Tensor, y: Tensor) -> Tensor:
-    return (found - y).square().sum(1).mean() / 2

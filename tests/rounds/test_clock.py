@@ -20,6 +20,8 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.sim.faults.nemesis import Partition
 from p2pfl.sim.world import World
 
+VERY_LONG = 700.0  # seconds: more than twice the least default deadline
+
 
 class Run:
     """A simulation in which a training takes `seconds(seat, round)`, and moves the model towards its seat's number."""
@@ -150,7 +152,7 @@ def test_a_round_names_a_node_that_hangs_and_goes_on_without_it(monkeypatch, nam
         waits.extend(what for what, _ in run.world.seats[0].node.waits())
 
     def seconds(seat, round):
-        return 3000.0 if (seat, round) == (3, 2) else 1.0
+        return VERY_LONG if (seat, round) == (3, 2) else 1.0
 
     run = Run(monkeypatch, {"name": name, "rounds": 3}, {"n": 4, **topology}, seconds, weather)
     assert 300 < run.told(RoundEnded, 0)[-1][0] < 310
@@ -161,7 +163,7 @@ def test_a_round_names_a_node_that_hangs_and_goes_on_without_it(monkeypatch, nam
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["dpsgd", "fedavg"])
 @pytest.mark.parametrize(
-    "seconds", [lambda seat, round: 3000.0 if seat == 3 else 1.0, lambda seat, round: 3000.0 if round else 1.0]
+    "seconds", [lambda seat, round: VERY_LONG if seat == 3 else 1.0, lambda seat, round: VERY_LONG if round else 1.0]
 )
 def test_the_default_deadline_spares_a_node_that_is_always_slow_and_a_group_that_slows_down(monkeypatch, name, seconds):
     topology = {"n": 4, **({"family": "full"} if name == "dpsgd" else {})}

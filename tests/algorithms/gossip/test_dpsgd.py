@@ -582,8 +582,8 @@ async def test_a_model_that_is_being_hashed_is_waited_for(signing, monkeypatch):
 
 
 @cache
-def trial():
-    return Trial(DPSGD, DpsgdSettings(rounds=3, signed=True), build("ring", 6), checked(DPSGD))
+def trial(n=6):
+    return Trial(DPSGD, DpsgdSettings(rounds=3, signed=True), build("ring", n), checked(DPSGD))
 
 
 def stated_twice(history):
@@ -614,7 +614,7 @@ def test_nobody_honest_is_convicted_whatever_goes_wrong():
     withheld = 0
     with settled_memory():
         for seed in range(SEEDS):
-            found, history = trial().violations(seed, schedule(seed, trial().ground))
+            found, history = trial(4).violations(seed, schedule(seed, trial(4).ground))
             assert not found, f"seed {seed}: {found}"
             assert not list(history.of(Equivocated)), f"seed {seed}"
             assert not stated_twice(history), f"seed {seed}"

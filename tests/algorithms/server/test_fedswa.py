@@ -56,5 +56,6 @@ def test_where_steps_are_noisy_the_average_is_nearer_to_the_optimum_than_the_las
     noisy = {"counts": [20, 20], "noise": 1.0, "seed": seed}
     last = quadratics(FEDAVG, FedAvgSettings(rounds=40, evaluate="none"), train, wanted, **noisy)
     mean = quadratics(FEDSWA, FedSwaSettings(rounds=40, evaluate="none", swa_start=0.25), train, wanted, **noisy)
-    optimum = last.shards[1].dataset.y.mean(0)
+    points = last.shards[1].dataset
+    optimum = (points.y / points.x).mean(0)
     assert apart(mean.params[0], optimum) < 0.5 * apart(last.params[0], optimum)

@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from functools import cache
 from random import Random
 
 import pytest
@@ -26,11 +27,22 @@ from tests.rounds.election.peers import peers
 WAYS = {"plain": ("plain", 1 << 30), "sliced": ("plain", 1), "masked": ("secagg", 1 << 30), "both": ("secagg", 1)}
 
 
-@pytest.fixture
-def course(monkeypatch, way):
+def course_by(way, monkeypatch):
     privacy, sliced_from = WAYS[way]
     monkeypatch.setattr(slicing, "SLICED_FROM", sliced_from)
     return lambda n, **more: peers(n=n, privacy=privacy, **{"rounds": 2, "evaluate": "none", **more})
+
+
+@pytest.fixture
+def course(monkeypatch, way):
+    return course_by(way, monkeypatch)
+
+
+@cache
+def honest_run(way, n):
+    """The same course without a fault. Call it before anything is patched."""
+    with pytest.MonkeyPatch.context() as patch:
+        return course_by(way, patch)(n).run()
 
 
 def cheat(monkeypatch, change, *, asks_witnesses=True):
@@ -130,16 +142,16 @@ CASES = [(way, change) for way in WAYS for change in (*EVERYWHERE, *(FROM_A_SUM 
 
 
 @pytest.mark.parametrize(("way", "change"), CASES)
-def test_a_leader_of_three_that_alters_its_round_is_replaced(monkeypatch, course, change):
-    honest = course(3).run()
+def test_a_leader_of_three_that_alters_its_round_is_replaced(monkeypatch, course, way, change):
+    honest = honest_run(way, 3)
     cheat(monkeypatch, change)
     assert_replaced(course(3).run(), honest, 3)
 
 
 @pytest.mark.parametrize("way", ["sliced", "masked", "both"])
 @pytest.mark.parametrize("change", [mean, members])
-def test_a_leader_of_five_that_asks_no_witness_is_replaced(monkeypatch, course, change):
-    honest = course(5).run()
+def test_a_leader_of_five_that_asks_no_witness_is_replaced(monkeypatch, course, way, change):
+    honest = honest_run(way, 5)
     cheat(monkeypatch, change, asks_witnesses=False)
     assert_replaced(course(5).run(), honest, 5)
 
@@ -194,7 +206,7 @@ def test_peers_get_the_slice_of_a_lost_owner_from_the_leader(monkeypatch, course
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_round_that_only_its_leader_has_endorsed_outlives_a_restart_of_all(monkeypatch, course):
+def test_a_round_that_only_its_leader_has_endorsed_outlives_a_restart_of_all(monkeypatch, course, way):
     async def hang(self, certificate, peer):
         if certificate.round == 1 and not is_cut.is_set():
             is_cut.set()
@@ -210,7 +222,7 @@ def test_a_round_that_only_its_leader_has_endorsed_outlives_a_restart_of_all(mon
 
     is_cut = asyncio.Event()
     judge = Replica._judge
-    honest = course(3).run()
+    honest = honest_run(way, 3)
     monkeypatch.setattr(Replica, "_judge", hang)
     run = course(3)
     disks = [SimulatedDisk(Random(seat)) for seat in range(3)]

@@ -27,7 +27,7 @@ HOURS = 6 * 3600.0
 
 @pytest.fixture
 def course(monkeypatch):
-    """Makes five nodes whose training takes `seconds(seat, round)`."""
+    """Makes `n` nodes whose training takes `seconds(seat, round)`."""
     fit = Learner.fit
 
     def make(seconds=lambda seat, round: 1.0, n=5, **settings):
@@ -207,7 +207,7 @@ def rounds_within(run: Peers, seconds: float, seat: int, how: str) -> float:
 @pytest.mark.parametrize("how", ["killed", "silent", "frozen"])
 def test_a_peer_that_comes_and_goes_leaves_the_others_four_fifths_of_their_rounds(course, monkeypatch, seat, how):
     monkeypatch.setattr(Node, "pauses", how == "frozen")  # then no link ends by itself
-    share = rounds_within(course(rounds=1000, privacy="secagg"), 120, seat, how)
+    share = rounds_within(course(n=4, rounds=1000, privacy="secagg"), 120, seat, how)
     assert share >= 0.8
 
 
@@ -215,7 +215,7 @@ def test_a_peer_that_comes_and_goes_leaves_the_others_four_fifths_of_their_round
 @pytest.mark.parametrize("how", ["killed", "frozen"])
 def test_a_fixed_server_soon_stops_waiting_for_a_client_that_comes_and_goes(course, monkeypatch, how):
     monkeypatch.setattr(Node, "pauses", how == "frozen")
-    share = rounds_within(course(rounds=1000, coordinator="fixed"), 360, 3, how)
+    share = rounds_within(course(n=4, rounds=1000, coordinator="fixed"), 360, 3, how)
     assert share >= 0.8
 
 

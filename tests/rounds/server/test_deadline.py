@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import doctest
+from unittest.mock import patch
 
 import pytest
 
@@ -12,10 +14,11 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import UpdateMissing
 from p2pfl.rounds.server import deadline
+from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.deadline import AdaptiveDeadline, DeadlineDoubled
 from p2pfl.rounds.server.exclusion import ClientExcluded
 from tests.app.host.kit import Sites, played
-from tests.benchmarks.deadline import good_deadline, phones
+from tests.benchmarks.deadline import phones
 
 ADAPTIVE = {"name": "fedavg", "rounds": 12, "deadline": "adaptive", "deadline_seconds": 0.1, "min_clients": 3}
 
@@ -96,9 +99,26 @@ def test_courses_that_cannot_have_it(settings) -> None:
         config(**settings)
 
 
+def good_deadline() -> float:
+    """The shortest deadline with which each round of phones.toml reaches its quorum: the longest wait for one."""
+    gather = Clients.gather
+    waits = []
+
+    async def timed(*arguments):
+        began = asyncio.get_running_loop().time()
+        expired = await gather(*arguments)
+        waits.append(asyncio.get_running_loop().time() - began)
+        return expired
+
+    with patch.object(Clients, "gather", timed):
+        outcome = phones(evaluate="none")
+    assert {done.participants for done in outcome.rounds} == {80}, "the quorum"
+    return max(waits)
+
+
 @pytest.mark.slow
 def test_phones_end_within_a_factor_of_two_of_a_good_deadline() -> None:
     good = good_deadline()
     for factor in (0.01, 100):
-        outcome = phones(deadline="adaptive", deadline_seconds=good * factor)
+        outcome = phones(deadline="adaptive", deadline_seconds=good * factor, evaluate="none")
         assert good / 2 <= deadlines(outcome)[-1] <= good * 2

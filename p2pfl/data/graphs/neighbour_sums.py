@@ -25,7 +25,7 @@ FEWEST_TERMS = 2
 """A sum with fewer foreign terms is withheld."""
 _UNIT = 2.0**24  # the integer that stands for 1
 _LARGEST = 2.0**16  # of a feature: leaves room for the sum, and for the numbers that hide it
-_BLOCK = 1 << 22  # numbers that are gathered at once
+_BLOCK = 1 << 16  # numbers that are gathered at once; they fit the processor's cache
 
 
 class ForeignSums(NamedTuple):
@@ -67,7 +67,7 @@ class NeighbourTerms:
         total, step = torch.zeros(len(ids), x.shape[1], dtype=torch.int64), max(1, _BLOCK // self.width)
         places, sources = self._matched(ids)
         for at, rows in zip(torch.split(places, step), torch.split(sources, step), strict=True):
-            total.index_add_(0, at, (x[rows].double() * self._scales[rows, None]).round().long())
+            total.index_add_(0, at, x.index_select(0, rows).double().mul_(self._scales[rows, None]).round_().long())
         return total
 
     def _matched(self, ids: Tensor) -> tuple[Tensor, Tensor]:

@@ -7,7 +7,10 @@ from functools import cache
 
 import pytest
 
-from tests.benchmarks.compare import STUDIES, cost, ended, played
+from tests.benchmarks import compare
+from tests.benchmarks.compare import STUDIES, cost, ended
+
+played = cache(compare.played)  # several cases have the same baseline
 
 
 @pytest.mark.slow
@@ -51,7 +54,6 @@ def test_where_clients_are_alike_one_update_at_a_time_is_there_in_half_the_time(
     assert cost(played("alike", "fedasync", 1, 150), 0.9, "virtual seconds") <= 0.5 * waiting < math.inf
 
 
-@cache
 def ends(study: str, course: str, seed: int, rounds: int) -> list[float]:
     """Mean and bottom decile of the clients' accuracy."""
     done = played(study, course, seed, rounds)

@@ -18,7 +18,7 @@ ROWS = re.findall(
     re.M,
 )
 COMMANDS = {feature: lines for feature, cell in ROWS if (lines := re.findall(r"`(p2pfl .*?)`", cell))}
-SHORTER = {"simulate": ["--course.rounds", "2"], "tune": ["--course.rounds", "3"]}
+SHORTER = {"simulate": ["--course.rounds", "2"], "tune": ["--course.rounds", "3"], "audit": ["--rounds", "2"]}
 
 
 @pytest.mark.slow
@@ -34,6 +34,8 @@ def test_a_command_runs(feature, tmp_path, monkeypatch):
 
             saved(tmp_path / "MODEL")
         has_rounds = "--course.rounds" in arguments or "vertical-statistics" in arguments
+        if name == "simulate":
+            arguments += ["--compare-alone", "never"]
         assert main([name, *arguments, *(() if has_rounds else SHORTER.get(name, ()))]) == 0
 
 

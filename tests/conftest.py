@@ -20,7 +20,7 @@ import pytest
 from p2pfl.sim.loop import VirtualLoop
 from tests.deadline import SOCKETS, Deadline, Shuffle
 from tests.parts import PARTS
-from tests.preloaded import forking
+from tests.preloaded import STARTERS, forking, forking_workers
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for each core, makes small models slow
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
@@ -118,6 +118,16 @@ def preloaded_python(request: pytest.FixtureRequest) -> Iterator[None]:
         return
     with forking(*mark.args, **mark.kwargs):
         yield
+
+
+@pytest.fixture
+def preloaded_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The workers of `tune` and `fuzz` are forked from a Python that has only imported modules, which saves seconds.
+
+    They share no memory with the test. Their environment is that of the first test with this fixture.
+    """
+    for module in STARTERS:
+        monkeypatch.setattr(f"{module}.spawning", forking_workers)
 
 
 def pytest_asyncio_loop_factories(

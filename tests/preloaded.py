@@ -13,6 +13,7 @@ from __future__ import annotations
 import atexit
 import ctypes
 import json
+import multiprocessing
 import os
 import socket
 import subprocess
@@ -21,6 +22,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
+from multiprocessing.context import BaseContext
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +31,9 @@ import pytest
 LIBRARIES = ("numpy.random", "torch", "torch._dynamo", "safetensors.torch", "aiohttp.web")
 NODE = ("p2pfl.app.commands.node", "p2pfl.app.host.model_run")
 """Further libraries for a test that starts many hosts of this version, and is not about what they import."""
+STARTERS = ("p2pfl.app.tuning.worker", "p2pfl.app.commands.fuzz")
+"""The modules that start workers through multiprocessing."""
+_WORKER = (*STARTERS, "p2pfl.compute.forked", "p2pfl.app.course.building.horizontal", "p2pfl.algorithms.server.fedavg")
 _READ_AT_START = ("PYTHON", "OMP_", "MKL_", "LC_", "LANG", "LD_")  # beginnings of the names of variables
 _READ_BY_FORK = ("PYTHONPATH", "PYTHONUNBUFFERED")
 _PR_SET_CHILD_SUBREAPER = 36
@@ -126,3 +131,14 @@ def forking(*libraries: str, options: Sequence[str] = ()) -> Iterator[None]:
             template = _template(tuple(options), libraries, frozenset(_fixed_at_start(os.environ).items()))
             patch.setattr(subprocess, "_fork_exec", partial(_fork_exec, template, subprocess._fork_exec))
         yield
+
+
+@contextmanager
+def forking_workers() -> Iterator[BaseContext]:
+    """Stands in for `spawning` in the STARTERS."""
+    from p2pfl.compute.daemons import spawning
+
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload([*_WORKER])
+    with spawning():
+        yield context

@@ -24,6 +24,7 @@ SHORTER = {"simulate": ["--course.rounds", "2"], "tune": ["--course.rounds", "3"
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("feature", COMMANDS)
+@pytest.mark.usefixtures("preloaded_workers")
 def test_a_command_runs(feature, tmp_path, monkeypatch):
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     monkeypatch.chdir(tmp_path)
@@ -34,8 +35,6 @@ def test_a_command_runs(feature, tmp_path, monkeypatch):
 
             saved(tmp_path / "MODEL")
         has_rounds = "--course.rounds" in arguments or "vertical-statistics" in arguments
-        if name == "simulate":
-            arguments += ["--compare-alone", "never"]
         assert main([name, *arguments, *(() if has_rounds else SHORTER.get(name, ()))]) == 0
 
 

@@ -96,6 +96,6 @@ def test_a_course_file_is_played_unchanged(
 ) -> None:
     monkeypatch.chdir(homes[edition.release])
     if edition.meaning not in exit_codes:
-        options = ("--course.rounds", "1", "--compare-alone", "never", "--runs", str(tmp_path))
+        options = ("--course.rounds", "1", "--runs", str(tmp_path))
         exit_codes[edition.meaning] = p2pfl("simulate", f"examples/{edition.name}", *options)
     assert exit_codes[edition.meaning] == 0

@@ -286,10 +286,8 @@ def simulations(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
 def test_a_simulation_goes_on_from_a_checkpoint(
     release: Path, name: str, simulations: dict[Path, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The comparison with training alone follows the run. It is made only for the newest release."""
     monkeypatch.chdir(simulations[release])
-    options = () if release == RELEASES[-1] else ("--compare-alone", "never")
-    assert p2pfl("simulate", f"runs/{name}", "--resume", *options) == 0
+    assert p2pfl("simulate", f"runs/{name}", "--resume") == 0
     folder = Path("runs", name)
     rounds = [json.loads(line)["round"] for line in (folder / "metrics.jsonl").read_text().splitlines()]
     assert rounds == sorted({*rounds, 5})

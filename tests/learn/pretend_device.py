@@ -11,14 +11,14 @@ import gc
 import os
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 from torch.utils._mode_utils import no_dispatch
 from torch.utils.backend_registration import _DummyBackendModule, _setup_privateuseone_for_python_backend
 
@@ -181,7 +181,7 @@ class PretendTensor(torch.Tensor):
 def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     BACKEND.use()
     BACKEND.operations += 1
-    flat, spec = pytree.tree_flatten((args, kwargs))
+    flat = _leaves((*args, *kwargs.values()))
     here = [each for each in flat if isinstance(each, PretendTensor)]
     device = kwargs.get("device") or here[0].device
     hosts = device.type == "cpu" or any(type(each) is Tensor and each.dim() > 0 for each in flat)
@@ -192,8 +192,7 @@ def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if func is aten.copy_.default:
         _inner(args[0]).copy_(_inner(args[1]))
         return args[0]
-    inner_args, inner_kwargs = pytree.tree_unflatten([_inner(each) for each in flat], spec)
-    found = func(*inner_args, **inner_kwargs)
+    found = func(*_mapped(_inner, args), **{key: _mapped(_inner, value) for key, value in kwargs.items()})
     if func.overloadpacket in _RESHAPING:
         with no_dispatch():
             func(*args, **kwargs)  # changes only the shape of the wrapper
@@ -201,9 +200,33 @@ def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if device.type == "cpu":
         return found
     given = {id(each.inner): each for each in here}  # in-place operations return it
-    return pytree.tree_map_only(
-        Tensor, lambda each: given[id(each)] if id(each) in given else _placed(each, device), found
-    )
+
+    def wrapped(each: Any) -> Any:
+        if not isinstance(each, Tensor):
+            return each
+        return given[id(each)] if id(each) in given else _placed(each, device)
+
+    return _mapped(wrapped, found)
+
+
+def _leaves(value: Any) -> list[Any]:
+    """The values in nested lists and tuples. This and `_mapped` are much faster than torch's pytree."""
+    return [leaf for each in value for leaf in _leaves(each)] if type(value) in (list, tuple) else [value]
+
+
+def _mapped(change: Callable[[Any], Any], value: Any) -> Any:
+    return type(value)([_mapped(change, each) for each in value]) if type(value) in (list, tuple) else change(value)
+
+
+@cache
+def _tags(func: Any) -> frozenset[torch.Tag]:
+    return frozenset(func.tags)
+
+
+@cache
+def _is_written(func: Any) -> dict[str, bool]:
+    """For each argument of an operation, in their order."""
+    return {each.name: each.alias_info is not None and each.alias_info.is_write for each in func._schema.arguments}
 
 
 def _reads(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
@@ -211,7 +234,7 @@ def _reads(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     if func.overloadpacket in _INDEXED:
         masked = any(index is not None and index.dtype == torch.bool for index in args[1])
         return masked and (func.overloadpacket is aten.index or isinstance(args[2], PretendTensor))
-    return not _READING.isdisjoint(func.tags) and kwargs.get("output_size") is None
+    return not _READING.isdisjoint(_tags(func)) and kwargs.get("output_size") is None
 
 
 def _check_devices(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], here: list[PretendTensor]) -> None:
@@ -219,16 +242,15 @@ def _check_devices(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], her
     if len({each.device for each in here}) > 1:
         raise RuntimeError(f"Expected all tensors to be on the same device, but {func} got two")
     name = func.overloadpacket.__name__.rstrip("_")
-    elementwise = name in _FILLING or torch.Tag.pointwise in func.tags
-    formal = {each.name: each for each in func._schema.arguments}
-    for key, value in (dict(zip(formal, args, strict=False)) | kwargs).items():
+    elementwise = name in _FILLING or torch.Tag.pointwise in _tags(func)
+    is_written = _is_written(func)
+    for key, value in (dict(zip(is_written, args, strict=False)) | kwargs).items():
         if isinstance(value, torch.Generator):
             raise RuntimeError(f"Expected a 'pretend' device type for generator but found '{value.device}'")
         if key == "indices" and func.overloadpacket in _INDEXED:
             continue
-        written = formal[key].alias_info is not None and formal[key].alias_info.is_write
-        scalar = (elementwise and not written) or (name.startswith("_fused_") and key == "lr")
-        for each in pytree.tree_leaves(value):
+        scalar = (elementwise and not is_written[key]) or (name.startswith("_fused_") and key == "lr")
+        for each in _leaves(value):
             if isinstance(each, Tensor) and not isinstance(each, PretendTensor) and (each.dim() > 0 or not scalar):
                 raise RuntimeError(f"Expected all tensors to be on the same device, but {key} of {func} is on the CPU")
 

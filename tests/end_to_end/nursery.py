@@ -6,11 +6,12 @@ stderr, and one that is told its process id and, later, its exit code.
 
 from __future__ import annotations
 
-import asyncio.constants
 import ctypes
 import encodings.idna  # noqa: F401 - a node looks its peers' addresses up
 import gc
+import importlib
 import json
+import linecache
 import os
 import selectors
 import signal
@@ -19,6 +20,8 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from traceback import StackSummary
+from typing import Any
 
 import filelock  # noqa: F401 - as the next ones
 import safetensors.torch  # noqa: F401
@@ -29,10 +32,20 @@ import p2pfl.app.course.building.horizontal
 import p2pfl.app.course.building.vertical
 import p2pfl.app.host.model_run  # noqa: F401 - this is what takes seconds
 from p2pfl.app.commands.main import run
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.host.options import host_command
 
 COURSE = Path(__file__).parents[2] / "examples" / "digits.toml"
 MAX_BYTES = 1 << 16  # of a command line
+LOADED_LATER = (
+    "numpy.ma",
+    "p2pfl.app.host.lost_run",
+    "p2pfl.app.host.voters.voting",
+    "p2pfl.rounds.assembly.summing",
+    "p2pfl.rounds.election.finishing",
+    "p2pfl.rounds.election.local_meter",
+)
+"""Modules that many nodes import only when their course needs them."""
 
 
 class Nursery:
@@ -96,10 +109,24 @@ def skip_destructors() -> None:
     libc.on_exit(libc._exit, None)  # gets the exit code, and runs before the handlers that are there already
 
 
+def shorten_noted_stacks() -> None:
+    """Development mode notes a stack for each future and callback. Keep two frames, and assume unchanged sources."""
+    extract = StackSummary.extract
+
+    def shortened(frames: Any, *, limit: int | None = None, lookup_lines: bool = True, **more: Any) -> StackSummary:
+        return extract(frames, limit=limit if lookup_lines else 2, lookup_lines=lookup_lines, **more)
+
+    StackSummary.extract = staticmethod(shortened)
+    linecache.checkcache = lambda filename=None: None
+
+
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # an interrupt of the tests: they end their nodes themselves
     host_command(["--course", str(COURSE), "--listen", ":0"])  # what the first command line brings in lasts for all
-    asyncio.constants.DEBUG_STACK_DEPTH = 2  # development mode notes a stack for each future and callback
+    assert all(ALGORITHMS.values())  # imports them
+    for module in LOADED_LATER:
+        importlib.import_module(module)
+    shorten_noted_stacks()
     skip_destructors()
     gc.freeze()  # or the first collection of each node would copy all pages
     with socket.socket(fileno=int(sys.argv[1])) as orders:

@@ -18,7 +18,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from p2pfl.compute.inline import Inline
+from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.job import Compute
 from p2pfl.compute.threads import Threads
 from p2pfl.data.dataset import Dataset, Shard
@@ -70,7 +70,7 @@ class Played:
     split: PartitionSpec = field(default_factory=lambda: PartitionSpec("dirichlet", alpha=1.0, min_examples=4))
     network: NetworkSpec = field(default_factory=NetworkSpec)
     devices: DeviceSpec = field(default_factory=DeviceSpec)
-    compute: Compute = field(default_factory=Inline)
+    compute: Compute = field(default_factory=CohortCompute)
     metrics: MetricsSpec = field(default_factory=MetricsSpec)
     recast: Callable[[int, Roles], Sequence[object]] = lambda seat, roles: roles
     """Gives a seat other roles than the course would."""
@@ -174,7 +174,8 @@ class At:
 def check_course(course: Algorithm, settings: Any, topology: AnySchedule, *, still: Collection[int] = ()) -> None:
     """Everything that holds for every course. `still`: the seats whose model stays as it began."""
     _is_in_order(course, settings, topology)
-    _annotates_its_messages(course.cast(settings))
+    for role in course.cast(settings):
+        _annotates_its_messages(role)
     first = Played(course, settings, topology).play()
     _ends(first)
     _everybody_holds_a_model(first, still)
@@ -188,17 +189,17 @@ def _is_in_order(course: Algorithm, settings: Any, topology: AnySchedule) -> Non
     assert set(course.learners(topology.union)) <= set(range(topology.n))
 
 
-def _annotates_its_messages(roles: Collection[type]) -> None:
+@cache
+def _annotates_its_messages(role: type) -> None:
     """Every handler says what it takes and what it answers, so that the flow of messages can be drawn and checked."""
-    for role in roles:
-        handlers = {kind: getattr(role, name) for name, kind in handled_by(role)}
-        assert handlers or issubclass(role, Runs) or role.accompanies, f"{role.__name__} does nothing"
-        for kind, method in handlers.items():
-            hints = typing.get_type_hints(method)
-            _, message, peer = list(inspect.signature(method).parameters)
-            assert hints[message] is kind and hints[peer] is Peer
-            answers = answer_of(kind).kinds if issubclass(kind, Request) else (type(None),)
-            assert (typing.get_args(hints["return"]) or (hints["return"],)) == answers
+    handlers = {kind: getattr(role, name) for name, kind in handled_by(role)}
+    assert handlers or issubclass(role, Runs) or role.accompanies, f"{role.__name__} does nothing"
+    for kind, method in handlers.items():
+        hints = typing.get_type_hints(method)
+        _, message, peer = list(inspect.signature(method).parameters)
+        assert hints[message] is kind and hints[peer] is Peer
+        answers = answer_of(kind).kinds if issubclass(kind, Request) else (type(None),)
+        assert (typing.get_args(hints["return"]) or (hints["return"],)) == answers
 
 
 def _ends(played: Played) -> None:

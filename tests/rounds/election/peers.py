@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
-from p2pfl.compute.inline import Inline
+from p2pfl.compute.cohort import CohortCompute
 from p2pfl.node.events import Trouble
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.algorithm import HoldsModel
@@ -62,6 +62,7 @@ def peers(name="fedavg", n=None, more=None, network=None, **course):
     tables["topology"] = {**(more or {}).get("topology", {}), "n": n or tables["topology"]["n"]}
     setup = prepare(from_mapping({"seed": 3, **tables}))
     network = network or NetworkSpec(latency_ms=10)
-    return Peers(
-        World(setup.topology.n, setup.roles, Inline(), network, DeviceSpec(100.0), mortal=True, settings=NodeSettings())
+    world = World(
+        setup.topology.n, setup.roles, CohortCompute(), network, DeviceSpec(100.0), mortal=True, settings=NodeSettings()
     )
+    return Peers(world)

@@ -182,6 +182,7 @@ def test_a_sum_that_is_lost_after_the_masks_costs_no_round_even_if_training_has_
 
 
 @pytest.mark.parametrize(("chosen", "summed"), [(4, False), (5, True)])
+@pytest.mark.usefixtures("few_retries")
 def test_a_leader_cannot_pick_fewer_than_half_of_the_peers_for_a_sum(monkeypatch, chosen, summed):
     call = Clients._call
     monkeypatch.setattr(Clients, "_call", lambda self, node, drawn: call(self, node, sorted(drawn)[:chosen]))

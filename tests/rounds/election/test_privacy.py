@@ -124,6 +124,7 @@ def test_all_peers_get_what_a_sampler_has_seen():
 
 
 @pytest.mark.parametrize("seat", [0, 1])
+@pytest.mark.usefixtures("few_retries")
 def test_a_policy_counts_one_peer_fewer_in_a_session_also_at_the_leader(seat):
     policies = {seat: Policy(require="secure-sum")}
     assert updates(peers(prepared("masks", 4), policies)) == [4]
@@ -131,6 +132,7 @@ def test_a_policy_counts_one_peer_fewer_in_a_session_also_at_the_leader(seat):
         peers(prepared("masks", 3), policies).run()
 
 
+@pytest.mark.usefixtures("few_retries")
 def test_a_leader_that_cheats_can_choose_a_sum_of_three_unless_a_policy_or_the_noise_forbids_it(monkeypatch):
     call = Clients._call
     monkeypatch.setattr(Clients, "_call", lambda self, node, drawn: call(self, node, sorted(drawn)[:3]))

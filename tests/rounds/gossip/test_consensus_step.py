@@ -52,8 +52,8 @@ def test_nodes_that_send_whole_models_do_not_drift_apart(name):
 @pytest.mark.slow
 def test_they_do_if_they_go_further():
     tenth = COMPRESSED["a tenth"]
-    assert left(Replicated, tenth, 1.0) > 1
-    assert left(Squeezing, tenth, 1.0) > 1
+    assert left(Replicated, tenth, 1.0, rounds=60) > 1
+    assert left(Squeezing, tenth, 1.0, rounds=60) > 1
 
 
 def test_all_the_way_is_right_where_little_is_withheld():

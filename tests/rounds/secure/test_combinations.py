@@ -45,6 +45,7 @@ from tests.end_to_end.process import free_port, places
 from tests.end_to_end.test_endless import entries_of
 
 ELECTED = {"coordinator": "elect"}
+FEWER_ROWS = {"data": {"source": "digits", "subsample": 0.25}}
 
 
 @dataclass
@@ -99,13 +100,13 @@ def compared(name: str, privacy: str = "secagg", tables: Any = None, **course: A
 @pytest.mark.parametrize("name", ["scaffold", "feddyn", "fednova", "qfedavg"])
 def test_further_parts_and_differences_are_masked(name: str, course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slicing, "SLICED_FROM", 1 << 30)  # so all words are in one message
-    for masked in compared(name, **course).sent(Masked):
+    for masked in compared(name, tables=FEWER_ROWS, **course).sent(Masked):
         assert np.unpackbits(np.frombuffer(masked.words["words"], "u1")).mean() == pytest.approx(0.5, abs=0.02)
 
 
 @pytest.mark.parametrize("privacy", ["secagg+consistency", "additive", "threshold"])
 def test_every_protocol_adds_further_parts(privacy: str) -> None:
-    compared("qfedavg", privacy, q=3.0)
+    compared("qfedavg", privacy, FEWER_ROWS, q=3.0)
 
 
 def test_peers_add_further_parts_by_slices(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,7 +150,7 @@ def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
     "name", ["apfl", "fedbabu", "fedem", "fedper", "fedproto", "fedrep", "perfedavg", "pfedme", "local"]
 )
 def test_personal_algorithms_are_masked(name: str, course: Any) -> None:
-    compared(name, **course)
+    compared(name, tables=FEWER_ROWS, **course)
 
 
 def test_unseen_clients_have_a_sum_of_their_own() -> None:

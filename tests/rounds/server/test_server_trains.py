@@ -147,6 +147,7 @@ def played(settings: FedAvgSettings, n: int, policy: Policy, *, clients_know: bo
 
 
 @pytest.mark.parametrize("privacy", ["secagg", "additive"])
+@pytest.mark.usefixtures("few_retries")
 def test_a_client_does_not_count_the_hub_in_a_session(privacy: str) -> None:
     settings = FedAvgSettings(rounds=1, privacy=privacy, server_trains=True)
     assert played(settings, 4, Policy(min_cohort=3)).told(RoundEnded)[0].participants == 4

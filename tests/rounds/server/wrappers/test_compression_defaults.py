@@ -64,6 +64,7 @@ USUAL = [
 def digits(server, compression, **more):
     tables = tomllib.loads(included()["digits"].read_text())
     tables["course"] |= SERVERS.get(server, {"name": server})
+    tables["course"]["evaluate_every"] = tables["course"]["rounds"]
     if server in GOSSIP:
         tables["topology"] = {"family": "ring", "n": 8}
     tables["compress"] = {way: table | more for way, table in COMPRESSIONS[compression].items()}

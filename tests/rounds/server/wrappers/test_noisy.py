@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import cache
 from random import Random
 from typing import Any
 
@@ -29,7 +30,7 @@ from p2pfl.privacy.account import Account
 from p2pfl.privacy.gaussian import epsilon_of
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.noise import DeterministicNoise, Keyed
-from p2pfl.privacy.plan import plan_of
+from p2pfl.privacy.plan import Plan, plan_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.durable import RoundStore
@@ -52,9 +53,14 @@ CDP = PrivacySpec("cdp", clip=CLIP, noise_multiplier=2.0)
 LDP = replace(CDP, mode="ldp")
 
 
-def account(spec: PrivacySpec, nodes: int = 4, rounds: int = ROUNDS, owner: bool = True) -> Account:
+@cache
+def first_plan(spec: PrivacySpec, nodes: int, rounds: int) -> Plan:
     (plan, *_) = plan_of(spec, nodes, [(spec.sensitivity**2,) * rounds] * nodes)
-    return Account(PrivacyLedger("data"), plan, "run", owner=owner)
+    return plan
+
+
+def account(spec: PrivacySpec, nodes: int = 4, rounds: int = ROUNDS, owner: bool = True) -> Account:
+    return Account(PrivacyLedger("data"), first_plan(spec, nodes, rounds), "run", owner=owner)
 
 
 def place(spec: PrivacySpec, seat: int = 1, settings: FedAvgSettings = SETTINGS, n: int = 5) -> SeatContext:

@@ -87,7 +87,7 @@ def test_momentum_moves_an_entry_only_in_its_turn(name):
 @pytest.mark.parametrize("name", WITH_MOMENTUM)
 def test_a_tenth_of_the_entries_learns_with_momentum(name, privacy):
     tables = {
-        "course": {"rounds": 40, "privacy": privacy, **WITH_MOMENTUM[name]},
+        "course": {"rounds": 40, "evaluate_every": 40, "privacy": privacy, **WITH_MOMENTUM[name]},
         "topology": {"n": 5},
         "train": {"steps": 10, "lr": 0.05},
         "compress": {"up": {"select": "random-k", "fraction": 0.1}},

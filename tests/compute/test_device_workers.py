@@ -64,7 +64,7 @@ def fork_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BaseContex
 
 
 @pytest.fixture
-def preloaded_workers(fork_server: BaseContext, monkeypatch: pytest.MonkeyPatch) -> None:
+def forked_workers(fork_server: BaseContext, monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers are forks of that interpreter. test_fork_safety.py has workers that start as usual."""
     monkeypatch.setattr("p2pfl.compute.spawned.spawning", partial(nullcontext, fork_server))
 
@@ -88,7 +88,7 @@ async def shares_after_training(compute: Compute, folder: Path) -> list[tuple[st
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("preloaded_workers")
+@pytest.mark.usefixtures("forked_workers")
 async def test_three_processes_share_two_devices(tmp_path: Path) -> None:
     before = set(multiprocessing.active_children())
     compute = make_compute(ComputeOptions("processes", 3, "pretend"), auto="cohort")
@@ -99,7 +99,7 @@ async def test_three_processes_share_two_devices(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("preloaded_workers")
+@pytest.mark.usefixtures("forked_workers")
 async def test_a_worker_goes_on_after_a_model_that_cannot_be_sent_and_after_its_death(tmp_path: Path) -> None:
     compute = DeviceProcesses(["pretend:1"])
     (job,) = deadly_jobs(1, 0, tmp_path / "died")
@@ -113,7 +113,7 @@ async def test_a_worker_goes_on_after_a_model_that_cannot_be_sent_and_after_its_
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("preloaded_workers")
+@pytest.mark.usefixtures("forked_workers")
 @check_compute
 async def test_conformance(check: Any) -> None:
     await check(lambda: DeviceProcesses(["pretend:0", "pretend:1"]))

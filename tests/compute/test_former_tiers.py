@@ -56,7 +56,7 @@ def test_a_simulation_goes_on_in_its_tier(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     course, run = course_file(tmp_path, width, rounds=4), Path("runs/run")
-    begin = ("--run", "run", "--course.rounds", "1", "--checkpoint-every", "1", "--compare-alone", "never")
+    begin = ("--run", "run", "--course.rounds", "1", "--checkpoint-every", "1")
     with monkeypatch.context() as then:
         if tier != "cohort":
             then.setattr("p2pfl.learn.training.backends._not_cohort", lambda *_: "its forward uses conv2d")
@@ -69,7 +69,7 @@ def test_a_simulation_goes_on_in_its_tier(
         tensors = {name: tensor.clone() for name, tensor in load_file(path).items()}
         save_file(tensors, path, text | {"standing": json.dumps(standing)})
     for rounds in ("2", "4"):  # the second time from a checkpoint of this release
-        assert p2pfl("simulate", str(run), "--resume", "--course.rounds", rounds, "--compare-alone", "never") == 0
+        assert p2pfl("simulate", str(run), "--resume", "--course.rounds", rounds) == 0
     report = object_of(run / "report.json")
     assert report["tier"].startswith(tier)
     assert report["model_hash"] == model_in(tier, course) != model_in("plain" if tier == "cohort" else "auto", course)

@@ -407,7 +407,6 @@ class Net(nn.Sequential):
 def test_a_run_fails_if_no_worker_trains_after_a_death(then, cause, tmp_path, capsys):
     (tmp_path / "net.py").write_text(BREAKING.format(parent=os.getpid(), then=then))
     options = f"digits --model.name {tmp_path}/net.py:Net --course.rounds 4 --topology.n 3 --train.steps 1"
-    options += " --compare-alone never"
     code = simulate_command(f"{options} --compute processes --compute.workers 1 --runs {tmp_path}".split())
     failures = [line for line in capsys.readouterr().out.splitlines() if line.startswith("FAILED")]
     assert (tmp_path / "died").exists()

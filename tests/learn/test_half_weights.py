@@ -86,7 +86,7 @@ def test_a_run_loads_and_predicts(form: str, tmp_path: Path, monkeypatch: pytest
         model = {{ name = "{HALF}", parameters = {{ form = "{form}", dtype = "bfloat16" }} }}
         """
     )
-    assert command("simulate", "course.toml", "--run", "run", "--compare-alone", "never") == 0
+    assert command("simulate", "course.toml", "--run", "run") == 0
     dataset = setup_of(form, "bfloat16").dataset
     outputs = p2pfl.load_run("runs/run", [HALF])(dataset.x)
     assert outputs.dtype == torch.float32

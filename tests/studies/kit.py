@@ -43,7 +43,6 @@ SITES = ("east", "north", "south")
 GLM: dict[str, Any] = {"course": {"name": "glm"}, "data": {"label": "ill"}}
 SERVICE = (
     *NODE,
-    "p2pfl.algorithms.gossip.dpsgd",
     "p2pfl.studies.serve_command",
     "p2pfl.studies.training.published",
     "p2pfl.studies.training_links",

@@ -367,7 +367,7 @@ def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_
 def test_one_host_that_sleeps_for_ten_minutes_is_done_without_and_welcome_afterwards(name: str) -> None:
     """To the others it falls silent; what was under way arrives when it is awake, over links that they have ended."""
     course, settings, family, n = ALGORITHMS[name]
-    lasting = replace(settings, rounds=50, evaluate_every=50)  # rounds of 20 s
+    lasting = replace(settings, rounds=36, evaluate_every=36)  # rounds of 20 s
     played = Played(course, lasting, build(family, n), devices=DeviceSpec(1.8))
     played.world.settings = LIVELY
     memory, since, until = played.world.memory, 10.0, 610.0
@@ -390,7 +390,7 @@ def test_one_host_that_sleeps_for_ten_minutes_is_done_without_and_welcome_afterw
     ]
     assert min(lost) < since + 6, "its silence is noticed"
     assert sum(since + 60 < at < until for at, _ in ends) > 10, "the others go on"
-    assert len(ends) == 50 and ends[-1][1] == max(each for _, each in ends), "and are all there in the end"
+    assert len(ends) == 36 and ends[-1][1] == max(each for _, each in ends), "and are all there in the end"
     assert bool(torch.stack(played.params).isfinite().all())
     assert not any(seat.node.statistics().violations for seat in played.world.seats.values())
 

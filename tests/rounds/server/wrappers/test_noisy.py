@@ -41,7 +41,7 @@ from p2pfl.rounds.server.strategy import Strategy, Trained, Training, averaging
 from p2pfl.rounds.server.wrappers import noisy as subject
 from p2pfl.rounds.server.wrappers.noisy import check_model, noised
 from p2pfl.sim.disk import SimulatedDisk
-from p2pfl.topology.families import build
+from p2pfl.topology.families import AnySchedule, build
 from tests.rounds.kit import Played, dataset
 from tests.rounds.test_durable import Told
 
@@ -63,9 +63,14 @@ def account(spec: PrivacySpec, nodes: int = 4, rounds: int = ROUNDS, owner: bool
     return Account(PrivacyLedger("data"), first_plan(spec, nodes, rounds), "run", owner=owner)
 
 
+@cache
+def star(n: int) -> AnySchedule:
+    return build("star", n)
+
+
 def place(spec: PrivacySpec, seat: int = 1, settings: FedAvgSettings = SETTINGS, n: int = 5) -> SeatContext:
     paying = account(spec, n - 1, settings.rounds, owner=seat > 0)
-    return SeatContext(seat, build("star", n), PLAYED.learner(min(seat, 1)), settings, privacy=spec, account=paying)
+    return SeatContext(seat, star(n), PLAYED.learner(min(seat, 1)), settings, privacy=spec, account=paying)
 
 
 class Fixed(Training):

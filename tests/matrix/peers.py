@@ -11,13 +11,14 @@ from typing import Any
 from p2pfl.app.commands.init import init_command
 from tests.matrix.features import FEATURES, chosen_settings, nested
 
-__all__ = ["OF_PEERS", "peer_tables"]
+__all__ = ["DEATH_SECONDS", "OF_PEERS", "peer_tables"]
 
 _NEED_A_SERVER = ("`fedbuff`", "`hierarchical`")
 OF_PEERS = [name for name in FEATURES if name not in _NEED_A_SERVER]
 _SMALL = {"course.rounds": 12, "course.round_seconds": 1, "train.lr": 0.5, "partition.holdout": 0.2}
 _GROUPS = {"course.robust.groups": 3, "topology.n": 12}  # a group of three could not lose a member
-_DEATH = "seat,seconds,online\n0,0,1\n0,1.5,0\n"
+DEATH_SECONDS = 1.5
+_DEATH = f"seat,seconds,online\n0,0,1\n0,{DEATH_SECONDS},0\n"
 
 
 @cache

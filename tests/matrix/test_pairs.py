@@ -3,7 +3,6 @@
 Each pair also runs on top of the course of `init --peers`, where it must deliver a good model although a peer dies.
 """
 
-from collections import Counter
 from functools import cache
 from itertools import combinations
 
@@ -14,9 +13,9 @@ import p2pfl
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.node.events import RoundEnded
+from p2pfl.node.events import PeerLost
 from tests.matrix.features import FEATURES, refusal, tables
-from tests.matrix.peers import OF_PEERS, peer_tables
+from tests.matrix.peers import DEATH_SECONDS, OF_PEERS, peer_tables
 from tests.sweeps import sweep
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
@@ -76,9 +75,10 @@ def test_among_peers_a_pair_outlasts_a_death_or_is_refused(pair, tmp_path):
         assert is_refused_among_peers(pair)
         return
     setup = prepare(config)
-    ends = Counter()
-    outcome = p2pfl.simulate(setup, told=lambda _, seat, event: ends.update({seat: isinstance(event, RoundEnded)}))
-    assert ends[0] <= 2 < len(outcome.rounds), "the run must outlast the death"
+    events = []
+    outcome = p2pfl.simulate(setup, told=lambda seconds, seat, event: events.append((seconds, event)))
+    assert DEATH_SECONDS in [seconds for seconds, event in events if isinstance(event, PeerLost)]
+    assert outcome.rounds[2].virtual_seconds > DEATH_SECONDS, "the run must outlast the death"
     assert all(each.participants for each in outcome.rounds)
     least = 0.5 if set(pair) & {"DP-SGD", "early stopping"} else 0.75  # guessing gives 0.1
     assert accuracy(outcome.module(), setup.dataset, setup.dataset.test_indices) > least

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from p2pfl.algorithms.server.fedsage import _fedsage, _impaired
+from p2pfl.algorithms.server.fedsage import FedSageSettings, _fedsage, _impaired
 from p2pfl.app.course.build import prepare
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
@@ -163,3 +163,9 @@ async def test_hosts_end_with_the_model_of_the_simulation(tmp_path):
 def test_what_cannot_work_is_refused(tables, field):
     with pytest.raises(ConfigError, match=field):
         prepare(course(**tables))
+
+
+@pytest.mark.parametrize(("settings", "megabytes"), [(FedSageSettings(), 61), (FedSageSettings(hidden=(64,)), 1.9)])
+def test_the_size_of_a_generator_for_cora(settings, megabytes):
+    generator = NeighbourGenerator(1433, 7, settings.hidden, settings.neighbours)
+    assert 4 * generator.shared / 1e6 == pytest.approx(megabytes, rel=0.02)

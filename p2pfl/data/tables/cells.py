@@ -174,7 +174,7 @@ def grid_of(frame: pl.DataFrame, wanted: Collection[str] = ()) -> Grid:
     """The cells of a data frame. `wanted`: columns that it should have."""
     index = [name for name in frame.columns if re.fullmatch(r"__index_level_\d+__", name) and name not in wanted]
     changes = tuple(DataChange("column_dropped", name, None, "it is the index of pandas") for name in index)
-    typed = {name: without_extension(column) for name, column in frame.drop(index).to_dict().items()}
+    typed = {name: without_extension(column) for name, column in frame.to_dict().items() if name not in index}
     columns = {name: plain_types(column) for name, column in typed.items()}
     declared = {name: declared_by(column) for name, column in typed.items()}
     return Grid(columns, np.arange(1, len(frame) + 1), changes=changes, declared=declared)

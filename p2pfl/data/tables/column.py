@@ -136,11 +136,13 @@ class Column:
 
     def missing_texts(self) -> DataChange:
         """The record of the cells that have a text, but count as missing."""
-        gaps = self.raw.filter(self.cells.is_null()) if self.cells.has_nulls() else self.raw.head(0)
-        texts = gaps.drop_nulls().cast(pl.String).str.strip_chars()
-        texts = texts.filter(texts != "")
-        reason = f"the text is {listed(texts.unique().sort().to_list())}"
-        return DataChange("read_as_missing", self.name, len(texts), reason, "data.missing_values")
+        count, spellings = 0, []
+        if self.cells.has_nulls():
+            texts = self.raw.filter(self.cells.is_null()).drop_nulls().cast(pl.String).str.strip_chars()
+            texts = texts.filter(texts != "")
+            count, spellings = len(texts), texts.unique().sort().to_list()
+        reason = f"the text is {listed(spellings)}"
+        return DataChange("read_as_missing", self.name, count, reason, "data.missing_values")
 
     def warnings(self, values: npt.NDArray[np.float64]) -> tuple[str, ...]:
         """Notes on numbers and dates that may not mean what they are read as. `values`: those that are not missing."""

@@ -80,7 +80,7 @@ class Numerals:
         """The same column, if the file stores these cells as numbers. No decimal mark applies to them."""
         if stored is None:
             return self
-        known = replace(self, stored=stored.fill_null(value=False))
+        known = replace(self, stored=stored.fill_null(value=False) if stored.has_nulls() else stored)
         return replace(known, decimal=self.decimal and _decimal(known.written))
 
     def filter(self, kept: pl.Series) -> Numerals:

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import zipfile
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate, islice
@@ -24,7 +25,6 @@ import orjson
 import polars as pl
 
 from p2pfl.data.limits import CELL_BYTES, MAX_DEPTH, SizeLimit, unpacked
-from p2pfl.data.tables.labelled import read_labelled
 from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError, require
 
@@ -90,8 +90,17 @@ def _outcome(path: Path, kind: Format, version: tuple[int, ...]) -> str | list[s
     return str(unreadable(path, said.rpartition("\n")[2] if done.returncode == 1 else crash))
 
 
+def _parser(kind: Format, path: Path) -> Callable[[bytes], pl.DataFrame]:
+    """The parser of a format other than Excel."""
+    if kind != "labelled":
+        return read_parquet if kind == "parquet" else read_json_lines
+    from p2pfl.data.tables.labelled import read_labelled  # noqa: PLC0415 - loads numpy
+
+    return lambda content: read_labelled(path, content).frame
+
+
 def _try(kind: Format, limit: SizeLimit) -> list[str]:
-    content = unpacked(limit.path)
+    parse, content = _parser(kind, limit.path), unpacked(limit.path)
     size = len(content)
     if kind == "excel":
         with suppress(zipfile.BadZipFile), zipfile.ZipFile(io.BytesIO(content)) as archive:  # .xls is no archive
@@ -108,11 +117,7 @@ def _try(kind: Format, limit: SizeLimit) -> list[str]:
         return []
     if kind == "jsonl":
         _require_shallow(limit.path, content)
-    if kind == "labelled":
-        frame = read_labelled(limit.path, content).frame
-    else:
-        frame = read_parquet(content) if kind == "parquet" else read_json_lines(content)
-    frame = pl.DataFrame([plain_types(column) for column in frame.iter_columns()])
+    frame = pl.DataFrame([plain_types(column) for column in parse(content).iter_columns()])
     _require_small(frame, limit, _MENDS[kind])
     return frame.columns
 

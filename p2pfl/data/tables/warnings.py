@@ -81,7 +81,10 @@ def _twins(cells: pl.Series) -> list[str]:
     >>> _twins(pl.Series(["250.1", "1", "1.0", "250.10"])), _twins(pl.Series(["1.50", "2.5"]))
     (['250.1', '250.10'], [])
     """
-    padded = cells.filter(cells.str.contains(r"\.\d*[1-9]0+$")).unique().sort()
+    padded = cells.filter(cells.str.contains(r"\.\d*[1-9]0+$"))
+    if padded.is_empty():
+        return []
+    padded = padded.unique().sort()
     found = padded.filter(padded.str.strip_chars_end("0").is_in(cells.implode())).head(1).to_list()
     return [each for text in found for each in (text.rstrip("0"), text)]
 

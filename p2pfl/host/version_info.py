@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 
 from p2pfl.link.encrypted.handshake import VERSIONS
@@ -22,6 +23,7 @@ def own_software() -> Software:
     )
 
 
+@cache
 def _version(distribution: str) -> str:
     try:
         return version(distribution)

@@ -24,4 +24,5 @@ def test_a_folder_of_sources_has_no_version(monkeypatch: pytest.MonkeyPatch) -> 
         raise PackageNotFoundError(distribution)
 
     monkeypatch.setattr(version_info, "version", missing)
+    monkeypatch.setattr(version_info, "_version", version_info._version.__wrapped__)  # without its cache
     assert own_software().p2pfl == "unknown"

@@ -83,6 +83,7 @@ def many(): return batches(12)
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded
 @pytest.mark.skipif(sys.platform != "linux", reason="the limit is one of Linux")
 def test_data_larger_than_the_memory_that_a_process_may_have(folder: Path) -> None:
     """240 MB of examples, of which the features are scaled, with 150 MB."""
@@ -93,6 +94,7 @@ def test_data_larger_than_the_memory_that_a_process_may_have(folder: Path) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded
 @pytest.mark.skipif(sys.platform != "linux", reason="the limit is one of Linux")
 def test_a_full_disk(folder: Path) -> None:
     (folder / "load.py").write_text(LOAD)

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.sockets, pytest.mark.slow, pytest.mark.filterwarnings(
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.preloaded
+@pytest.mark.preloaded("lightning.pytorch", "peft", "transformers.trainer", "transformers.models.llama.modeling_llama")
 async def test_two_ranks_are_one_site_and_end_with_the_common_weights(tmp_path: Path) -> None:
     from tests.integrations.ranks import EXAMPLES, ROUNDS, WAYS, hosts_of, language_model, save_base
 

@@ -63,6 +63,7 @@ def test_every_compute_has_a_name():
 
 
 @pytest.mark.slow
+@pytest.mark.preloaded
 def test_processes_train_on_the_cpu_of_a_host_with_an_accelerator(tmp_path: Path) -> None:
     """With Adam, the command tries one step itself. After it, autograd would refuse to work in a fork."""
     program = (

@@ -31,6 +31,9 @@ from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.wire.message import Request
 from tests.app.host.kit import course
 from tests.app.host.test_open_entry import OpenSites
+from tests.group.conftest import one_thread  # noqa: F401 - a fixture
+
+pytestmark = pytest.mark.usefixtures("one_thread")
 
 NAMES = ("hub", "ann", "bob", "cleo")
 PEERS = {"coordinator": "elect", "server_trains": True}

@@ -24,8 +24,9 @@ from p2pfl.group.agreement.voter import VOTE, Voter
 from p2pfl.learn.params import model_hash
 from tests.app.host.kit import Sites, course
 from tests.app.host.test_open_entry import SlowCompute
+from tests.group.conftest import one_thread  # noqa: F401 - a fixture
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 ALL = ("hub", "a", "b", "c")
 CLOSED, OPEN = {"n": 4}, {"open": True, "least": 4}

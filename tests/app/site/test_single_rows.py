@@ -114,6 +114,7 @@ class Adder:
     """Keeps what an honest adder asks and gets. With a `script`, it asks those questions."""
 
     method: object
+    setup: object
     script: list[Question] | None = None
     asked: list[Question] = field(default_factory=list)
     totals: list[Total] = field(default_factory=list)
@@ -139,7 +140,7 @@ class Adder:
 
 def overheard(case, frame, script=None):
     setup = setup_of(case, frame)
-    adder = Adder(setup.roles(0, Inline())[0].method, script)
+    adder = Adder(setup.roles(0, Inline())[0].method, setup, script)
 
     def roles(seat, compute):
         if not seat:
@@ -209,7 +210,7 @@ def test_totals_show_a_row_only_where_that_is_declared(name):
     case, run = CASES[name], honest(name)
     assert bool(run.result) != (case.strict and case.rare_pair)
     shown = verdict_shows(run) or shows(name, [PAIR]) or shows(name, [GAP, FAR])
-    assert shown == declares_rows(setup_of(case, planted()), strict=case.strict)
+    assert shown == declares_rows(run.setup, strict=case.strict)
 
 
 # -- results -----------------------------------------------------------------------------------------------------------
@@ -244,7 +245,7 @@ def exported(setup, result):
 @pytest.mark.parametrize("name", [name for name, case in CASES.items() if not (case.strict and case.rare_pair)])
 def test_no_result_export_or_question_has_a_trace_of_the_outlier(name):
     run = honest(name)
-    assert traces(exported(setup_of(CASES[name], planted()), run.result)) == []
+    assert traces(exported(run.setup, run.result)) == []
     for entry in {each for question in run.asked for each in (question.content, *question.history)}:
         content = msgspec.msgpack.decode(entry[entry[:1].isalpha() :])
         assert [each for each in traces(content) if abs(each) > 1] == []
@@ -254,7 +255,8 @@ def test_no_result_export_or_question_has_a_trace_of_the_outlier(name):
 @pytest.mark.parametrize("name", ["statistics", "kmeans", "linear", "boost of numbers"])
 def test_without_min_rows_the_outlier_is_found(name):
     case = replace(CASES[name], course=CASES[name].course | {"min_rows": 0})
-    assert traces(exported(setup_of(case, planted()), overheard(case, planted()).result))
+    run = overheard(case, planted())
+    assert traces(exported(run.setup, run.result))
 
 
 # -- parties with different columns ------------------------------------------------------------------------------------

@@ -1,6 +1,7 @@
 """Courses with noise on frames whose label is `y`, and a way to run them without messages."""
 
 import asyncio
+from dataclasses import replace
 
 import numpy as np
 import polars as pl
@@ -114,11 +115,20 @@ def study(family, rows, seed):
     return frame, STUDY | {"ranges": STUDY["ranges"] | {"y": [0, 10] if family == "poisson" else [-8, 8]}}
 
 
+def study_setups(family, rows, studies, epsilon):
+    """The course of each study. Twenty are read as one table, which is faster; with noise, each cell is read alone."""
+    for first in range(0, studies, 20):
+        frames, (data, *_) = zip(*(study(family, rows, seed) for seed in range(studies)[first:][:20]), strict=True)
+        course = from_mapping(tables_of("glm", data, epsilon, kind=family.replace("skewed", "gaussian")))
+        setup = prepare(course, 0, data={0: pl.concat(frames)})
+        for places in np.arange(len(frames) * rows).reshape(-1, rows):
+            yield replace(setup, tables={seat: setup.tables[0].take(places[seat::SITES]) for seat in range(SITES)})
+
+
 def coverage(family, rows, studies, epsilon=1.0):
     """Two arrays (studies, terms): whether an interval has the true coefficient, and whether it is given."""
     found = []
-    for seed in range(studies):
-        setup = setup_of("glm", *study(family, rows, seed), epsilon, kind=family.replace("skewed", "gaussian"))
+    for seed, setup in enumerate(study_setups(family, rows, studies, epsilon)):
         given = {each.name: each for each in result(setup, seed).coefficients if each.low is not None}
         found.append(
             [

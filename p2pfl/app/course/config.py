@@ -27,7 +27,7 @@ from p2pfl.app.course.references import (
 from p2pfl.app.course.run_files import host_trains
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.course.topology_spec import TopologySpec
-from p2pfl.app.course.typed_tables import field_types, nearest, readable_tables, typed_table
+from p2pfl.app.course.typed_tables import field_types, nearest, plain_tables, readable_tables, typed_table
 from p2pfl.app.terminal.options import Hidden
 from p2pfl.attacks.spec import AttackSpec
 from p2pfl.data.specs import DataSpec, PartitionSpec, SiteSpec
@@ -374,8 +374,8 @@ def with_words_of(config: Config[Any], run: Mapping[str, Any]) -> Config[Any]:
 
 def every_setting(config: Config[Any]) -> dict[str, Any]:
     """As `to_mapping`, but with the newer settings that have their default. Use it to look up values, never to hash."""
-    # `asdict` finds the defaults of classes without slots, which msgspec would leave out: a user's class may have none
-    plain: dict[str, Any] = msgspec.to_builtins(dataclasses.asdict(config))
+    # msgspec alone would leave out the defaults of classes without slots, and a user's class may have none
+    plain: dict[str, Any] = msgspec.to_builtins(plain_tables(config))
     for seats, node in plain["nodes"].items():  # older releases know only `train`
         plain["nodes"][seats] = {name: table for name, table in node.items() if table or name == "train"}
     if (formula := CommonSettings(config.course).formula) and config.shape.is_built_in:

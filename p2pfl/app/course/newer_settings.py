@@ -22,7 +22,7 @@ def without_unused(table: Mapping[str, Any], settings: Any) -> dict[str, Any]:
     for name, plain in table.items():
         value = getattr(settings, name)
         if name not in newer or value != newer[name]:
-            kept[name] = without_unused(plain, value) if is_dataclass(value) else plain
+            kept[name] = without_unused(plain, value) if isinstance(plain, dict) and is_dataclass(value) else plain
     return kept
 
 

@@ -8,6 +8,7 @@ import re
 import typing
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
+from types import NoneType
 from typing import Any
 
 import msgspec
@@ -15,7 +16,7 @@ import msgspec
 from p2pfl.bounds import choices_of, choose
 from p2pfl.errors import ConfigError
 
-__all__ = ["field_types", "nearest", "readable_tables", "typed_table"]
+__all__ = ["field_types", "nearest", "plain_tables", "readable_tables", "typed_table"]
 
 
 def readable_tables(given: Mapping[str, Any], types: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
@@ -67,6 +68,19 @@ def _check_names(name: str, kind: Any, value: Any) -> None:
         raise ConfigError(f"{name}.{key} is not known{nearest(key, known)}")
     for key, inner in value.items():
         _check_names(f"{name}.{key}", types[key], inner)
+
+
+def plain_tables(value: Any) -> Any:
+    """The value with a dict for each dataclass in it. Unlike `dataclasses.asdict`, this copies no other object."""
+    if isinstance(value, (str, int, float, NoneType)):
+        return value
+    if dataclasses.is_dataclass(value):
+        return {field.name: plain_tables(getattr(value, field.name)) for field in dataclasses.fields(value)}
+    if isinstance(value, dict):
+        return {key: plain_tables(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [*map(plain_tables, value)]
+    return tuple(map(plain_tables, value)) if isinstance(value, tuple) else value
 
 
 @lru_cache(maxsize=256)

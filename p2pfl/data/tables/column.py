@@ -136,7 +136,7 @@ class Column:
 
     def missing_texts(self) -> DataChange:
         """The record of the cells that have a text, but count as missing."""
-        count, spellings = 0, []
+        count, spellings = 0, list[str]()
         if self.cells.has_nulls():
             texts = self.raw.filter(self.cells.is_null()).drop_nulls().cast(pl.String).str.strip_chars()
             texts = texts.filter(texts != "")

@@ -32,10 +32,11 @@ CELLS = [
 
 
 async def agrees(setup: Setup, home: Path, *, in_step: bool = True, within: float = 1e-5, **options: Any) -> None:
-    found, outcome = await federation(setup, home, **options), await asyncio.to_thread(simulate, setup)
+    found = await federation(setup, home, **options)
+    outcome = await asyncio.to_thread(simulate, setup) if in_step else None
     for seat, weights in enumerate(found):
         assert not torch.equal(flat(weights), setup.model.initial) or setup.config.course.name == "local"
-        if in_step:
+        if outcome is not None:
             torch.testing.assert_close(flat(weights), outcome.own.get(seat, outcome.params), atol=within, rtol=0)
 
 

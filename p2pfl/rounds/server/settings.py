@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import cache
 from inspect import get_annotations
 from typing import TYPE_CHECKING, ClassVar, Literal
 
@@ -188,7 +189,7 @@ class FedAvgSettings(metaclass=KeepsPositions):
 
     def _declarer(self, name: str) -> type:
         """The class that has declared a field last."""
-        return next(base for base in type(self).__mro__ if name in get_annotations(base))
+        return _declarers(type(self))[name]  # type: ignore[arg-type]  # a class has a hash
 
     def optimizer_spec(self) -> OptimizerSpec:
         """The settings of the server's optimizer. A field that a user's class declares is not among them."""
@@ -255,3 +256,8 @@ class FedAvgSettings(metaclass=KeepsPositions):
         if not self.finetune_epochs:
             return None
         return replace(train, epochs=self.finetune_epochs, steps=0, lr=self.finetune_lr or train.lr)
+
+
+@cache
+def _declarers(settings: type) -> dict[str, type]:
+    return {name: base for base in reversed(settings.__mro__) for name in get_annotations(base)}

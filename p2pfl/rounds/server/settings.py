@@ -189,7 +189,7 @@ class FedAvgSettings(metaclass=KeepsPositions):
 
     def _declarer(self, name: str) -> type:
         """The class that has declared a field last."""
-        return _declarers(type(self))[name]  # type: ignore[arg-type]  # a class has a hash
+        return _declarers(type(self))[name]
 
     def optimizer_spec(self) -> OptimizerSpec:
         """The settings of the server's optimizer. A field that a user's class declares is not among them."""

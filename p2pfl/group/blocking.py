@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from typing import Any, Generic, TypeVar
 
@@ -42,28 +42,35 @@ class LoopThread:
 
         asyncio.run(serve())
 
-    def run(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
-        """Wait for a coroutine. Ctrl-C cancels it, and is raised once it has ended."""
+    def run(self, work: Callable[..., Awaitable[ResultT]], *arguments: Any) -> ResultT:
+        """Await `work(*arguments)` in the loop. Ctrl-C at any moment cancels it, and is raised once it has ended."""
         if not self._thread.is_alive():
-            work.close()
             raise UserError("the group has been left; call it within `with Group(...) as group:`")
         if threading.current_thread() is self._thread:
-            work.close()
             raise UserError("a handler cannot wait for a call of this group; make the call in your own loop")
         started = Future[asyncio.Task[ResultT]]()
         ended = threading.Event()
 
+        async def working() -> ResultT:
+            return await work(*arguments)
+
         def start() -> None:
-            task = self._loop.create_task(work)
+            task = self._loop.create_task(working())
             task.add_done_callback(lambda _: ended.set())
             started.set_result(task)
 
-        self._loop.call_soon_threadsafe(start)
+        def cancel() -> None:
+            if started.done():
+                started.result().cancel()
+            else:
+                ended.set()
+
         try:
+            self._loop.call_soon_threadsafe(start)
             while not ended.wait(_LOOK_SECONDS):
                 pass
         except BaseException:
-            self._loop.call_soon_threadsafe(started.result().cancel)
+            self._loop.call_soon_threadsafe(cancel)
             ended.wait()
             raise
         return started.result().result()
@@ -76,7 +83,7 @@ class LoopThread:
         async def work() -> ResultT:
             return function()
 
-        return self.run(work())
+        return self.run(work)
 
     def stop(self) -> None:
         """End the loop, and wait for its thread."""
@@ -105,7 +112,7 @@ class BlockingRound(Generic[TreeT]):
         self._round.state = tree
 
     def average(self, weight: float = 1) -> None:
-        self._thread.run(self._round.average(weight))
+        self._thread.run(self._round.average, weight)
 
     def __repr__(self) -> str:
         return repr(self._round)
@@ -127,7 +134,7 @@ class BlockingRounds(Generic[TreeT]):
 
     def __iter__(self) -> Iterator[BlockingRound[TreeT]]:
         try:
-            while (round := self._thread.run(self._rounds.advance())) is not None:
+            while (round := self._thread.run(self._rounds.advance)) is not None:
                 yield BlockingRound(round, self._thread)
         finally:
             self._thread.call(self._rounds.close)

@@ -270,7 +270,7 @@ class Group:
             raise UserError("a node of your own runs in your event loop; enter its group with `async with`")
         thread = LoopThread()
         try:
-            thread.run(self.__aenter__())
+            thread.run(self.__aenter__)
         except BaseException:
             thread.stop()
             raise
@@ -284,7 +284,7 @@ class Group:
             abandon(self)
             return
         try:
-            self._thread.run(self.__aexit__(kind, error, trace))
+            self._thread.run(self.__aexit__, kind, error, trace)
         finally:
             self._thread.stop()
 
@@ -326,10 +326,10 @@ class BlockingGroup:
         return BlockingRounds(rounds, self._thread)
 
     def ready(self) -> None:
-        self._thread.run(self._group.ready())
+        self._thread.run(self._group.ready)
 
     def finish(self) -> None:
-        self._thread.run(self._group.finish())
+        self._thread.run(self._group.finish)
 
     def start_from(self, tree: TreeT, *, name: str = "") -> TreeT:
         return self._call(TreeCall("start_from", tree, 1, name, calling_line()))
@@ -341,7 +341,7 @@ class BlockingGroup:
         return self._call(TreeCall("sum", tree, 1, name, calling_line()))
 
     def _call(self, asked: TreeCall[TreeT]) -> TreeT:
-        return self._thread.run(self._group._call(asked))
+        return self._thread.run(self._group._call, asked)
 
     @property
     def node(self) -> Node:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import signal
 import threading
@@ -10,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from p2pfl import BlockingGroup, Group, InvalidTree, Node, UserError
+from p2pfl.group.blocking import LoopThread
 from tests.end_to_end.process import free_port
 
 pytestmark = pytest.mark.sockets
@@ -68,6 +70,27 @@ def ctrl_c():
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("is_handed_over", [False, True])
+def test_ctrl_c_at_the_start_of_a_call_leaves_nothing_running(is_handed_over, monkeypatch):
+    thread = LoopThread()
+    hand_over = thread._loop.call_soon_threadsafe
+
+    def interrupted(callback):
+        monkeypatch.undo()
+        if is_handed_over:
+            hand_over(callback)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(thread._loop, "call_soon_threadsafe", interrupted)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            thread.run(asyncio.sleep, 3600)
+        assert len(thread.call(asyncio.all_tasks)) == 2, "the thread's own task, and this call"
+    finally:
+        thread.stop()
 
 
 @pytest.mark.timeout(60)

@@ -61,8 +61,9 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     shutil.copytree(Path(p2pfl.__file__).parent, home / "p2pfl")
     for file, name in CLASSES.values():
         path = home / "p2pfl" / file
-        before, head, body = path.read_text("utf-8").partition(f"class {name}:")
+        before, head, body = path.read_text("utf-8").partition(f"class {name}")
         docstring, end, rest = body.partition('"""\n\n')
+        assert rest, f"{file} has no class {name} with a docstring"
         path.write_text(before + head + docstring + end + FIELD + rest, "utf-8")
     (home / "course.toml").write_text('[course]\nname = "fedavg"\n')
     with forking():

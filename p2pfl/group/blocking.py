@@ -7,7 +7,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.group.rounds import GroupRound, GroupRounds
@@ -42,8 +42,8 @@ class LoopThread:
 
         asyncio.run(serve())
 
-    def run(self, work: Callable[..., Awaitable[ResultT]], *arguments: Any) -> ResultT:
-        """Await `work(*arguments)` in the loop. Ctrl-C at any moment cancels it, and is raised once it has ended."""
+    def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
+        """Await `work()` in the loop. Ctrl-C at any moment cancels it, and is raised once it has ended."""
         if not self._thread.is_alive():
             raise UserError("the group has been left; call it within `with Group(...) as group:`")
         if threading.current_thread() is self._thread:
@@ -52,7 +52,7 @@ class LoopThread:
         ended = threading.Event()
 
         async def working() -> ResultT:
-            return await work(*arguments)
+            return await work()
 
         def start() -> None:
             task = self._loop.create_task(working())
@@ -112,7 +112,7 @@ class BlockingRound(Generic[TreeT]):
         self._round.state = tree
 
     def average(self, weight: float = 1) -> None:
-        self._thread.run(self._round.average, weight)
+        self._thread.run(lambda: self._round.average(weight))
 
     def __repr__(self) -> str:
         return repr(self._round)

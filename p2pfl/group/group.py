@@ -284,7 +284,7 @@ class Group:
             abandon(self)
             return
         try:
-            self._thread.run(self.__aexit__, kind, error, trace)
+            self._thread.run(lambda: self.__aexit__(kind, error, trace))
         finally:
             self._thread.stop()
 
@@ -341,7 +341,7 @@ class BlockingGroup:
         return self._call(TreeCall("sum", tree, 1, name, calling_line()))
 
     def _call(self, asked: TreeCall[TreeT]) -> TreeT:
-        return self._thread.run(self._group._call, asked)
+        return self._thread.run(lambda: self._group._call(asked))
 
     @property
     def node(self) -> Node:

@@ -87,7 +87,7 @@ def test_ctrl_c_at_the_start_of_a_call_leaves_nothing_running(is_handed_over, mo
     monkeypatch.setattr(thread._loop, "call_soon_threadsafe", interrupted)
     try:
         with pytest.raises(KeyboardInterrupt):
-            thread.run(asyncio.sleep, 3600)
+            thread.run(asyncio.Event().wait)
         assert len(thread.call(asyncio.all_tasks)) == 2, "the thread's own task, and this call"
     finally:
         thread.stop()

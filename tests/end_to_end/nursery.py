@@ -6,7 +6,6 @@ stderr, and one that is told its process id and, later, its exit code.
 
 from __future__ import annotations
 
-import ctypes
 import encodings.idna  # noqa: F401 - a node looks its peers' addresses up
 import gc
 import importlib
@@ -34,6 +33,7 @@ import p2pfl.app.host.model_run  # noqa: F401 - this is what takes seconds
 from p2pfl.app.commands.main import run
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.host.options import host_command
+from tests.template import skip_destructors
 
 COURSE = Path(__file__).parents[2] / "examples" / "digits.toml"
 MAX_BYTES = 1 << 16  # of a command line
@@ -101,12 +101,6 @@ class Nursery:
         with suppress(BrokenPipeError):  # nobody wants to know any more
             os.write(told, b"%d\n" % os.waitstatus_to_exitcode(status))
         os.close(told)
-
-
-def skip_destructors() -> None:
-    """End a node as soon as Python has cleaned up. Torch's C++ destructors would take another fifth of a second."""
-    libc = ctypes.CDLL(None)
-    libc.on_exit(libc._exit, None)  # gets the exit code, and runs before the handlers that are there already
 
 
 def shorten_noted_stacks() -> None:

@@ -11,8 +11,10 @@ from typing import Any, NamedTuple, Protocol
 import orjson
 
 from p2pfl.errors import (
+    LinkClosed,
     LinkError,
     LinkSilent,
+    LinkTruncated,
     MessageError,
     MessageMismatch,
     P2pflError,
@@ -96,8 +98,8 @@ class Connection:
     """
 
     __slots__ = (
-        "_asks", "_condemned", "_dispatch", "_due", "_heavy", "_heavy_most", "_home", "_linger", "_paused",
-        "_peer_retires", "_pulse", "_queue", "_received", "_running", "ask_turns", "link", "loop", "peer",
+        "_asks", "_condemned", "_dispatch", "_due", "_heavy", "_heavy_most", "_home", "_linger", "_may_close_until",
+        "_paused", "_peer_retires", "_pulse", "_queue", "_received", "_running", "ask_turns", "link", "loop", "peer",
         "rtt_seconds", "session", "tell_turns",
     )  # fmt: skip
 
@@ -123,6 +125,7 @@ class Connection:
         self._received = 0  # bytes that the link had received when the last packet arrived
         self._linger: asyncio.TimerHandle | None = None  # while retired
         self._peer_retires = False  # whether the peer has also said that it uses another link
+        self._may_close_until = -math.inf  # see `stand_in`
         self._condemned = False
 
     def start(self) -> None:
@@ -270,6 +273,8 @@ class Connection:
 
     def link_closed(self, error: LinkError) -> None:
         """Clean up after the link has ended; see Receiver."""
+        if isinstance(error, LinkClosed) and self.loop.time() < self._may_close_until:
+            error = LinkTruncated("the connection broke while its duplicate was being closed")
         for timer in (self._pulse, self._linger):
             if timer is not None:
                 timer.cancel()
@@ -288,6 +293,7 @@ class Connection:
             self._peer_retires = True
             self.peer.retires(self)
         else:
+            self._may_close_until = -math.inf
             self.peer.leaves(self, reason)
             self._send_away()
 
@@ -536,6 +542,13 @@ class Connection:
         if self._linger is not None:
             self._linger.cancel()
             self._linger = None
+
+    def stand_in(self) -> None:
+        """Note that the better link has broken.
+
+        Either end may have begun to close this one as a duplicate. Such a goodbye does not mean that the peer leaves.
+        """
+        self._may_close_until = self.loop.time() + _LINGER_SECONDS
 
     def _look_again(self) -> None:
         self._linger = self.loop.call_later(_LINGER_SECONDS, self._close_if_quiet, self._moved())

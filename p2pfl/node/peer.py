@@ -307,6 +307,8 @@ class Peer:
             elif connection.link.statistics.packets_received or not refused:
                 self.lost_at = asyncio.get_running_loop().time()
             self._fall_back(str(error), error.fault)
+            if self.active is not None and not isinstance(error, LinkClosed):
+                self.active.stand_in()
         if not isinstance(error, LinkClosed) or not self.connections:
             self.dispatch.streams.lost(self, error)
         self.node.notify_change()  # wakes those that wait for a message of the peer

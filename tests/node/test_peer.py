@@ -14,6 +14,7 @@ from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerLost, PeerMisbehaved, PeerRefused
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, tell_all
+from p2pfl.node.relinking import ask_across_links
 from p2pfl.sim.loop import run_virtual
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request
@@ -466,6 +467,48 @@ async def test_a_duplicate_takes_the_place_of_a_link_that_is_cut() -> None:
         await asyncio.sleep(SETTLED)
         assert open_links(network) == 1
         assert not any(log.of(PeerLost) for log in logs)
+
+
+@pytest.mark.parametrize("closer", ["a", "b"])
+async def test_a_cut_while_the_duplicate_closes_is_no_goodbye(closer: str) -> None:
+    network = MemoryNetwork()
+    far = Gated()
+    async with make(network, "a", far, peers=["b"]) as a, make(network, "b", peers=["a"]) as b:
+        logs, peers = (Log(a), Log(b)), {"a": a.peer("b"), "b": b.peer("a")}
+        await until(lambda: all(len(peer.connections) == 2 for peer in peers.values()))
+        asking = asyncio.create_task(ask_across_links(peers["b"], Ping(1)))
+        await until(lambda: far.running == 1)
+        (duplicate,) = (each for each in peers[closer].connections if each is not peers[closer].active)
+        peers[closer].connection().link.cut()
+        await duplicate.link.close()
+        await steps()
+        assert [[event.fault for event in log.of(PeerLost)] for log in logs] == [["truncated"]] * 2
+        assert not any(peer.has_left for peer in peers.values())
+        far.gate.set()
+        assert (await asking).n == 2
+
+
+@pytest.mark.parametrize("way", ["stop", "dismissal", "dismissal without a cut"])
+async def test_a_goodbye_on_a_former_duplicate_is_one(way: str) -> None:
+    network = MemoryNetwork()
+    far = Gated()
+    async with make(network, "a", settings=QUIET) as a:
+        log = Log(a)
+        async with make(network, "b", far, settings=QUIET) as b:
+            b.accept(await _dialled(network, b, a))
+            a.accept(await _dialled(network, a, b))
+            await steps()
+            if way != "dismissal without a cut":
+                a.peer("b").connection().link.cut()
+                await asyncio.sleep(SETTLED if way == "dismissal" else 1)
+            asking = asyncio.create_task(a.peer("b").ask(Ping(1)))
+            await until(lambda: far.running == 1)
+            if way != "stop":
+                await b.dismiss([b.peer("a")])
+        with pytest.raises((LinkClosed, RemoteError)):
+            await asking
+        assert a.peer("b").has_left
+        assert [event.fault for event in log.of(PeerLost)] == ["goodbye"]
 
 
 async def test_a_peer_cannot_have_links_without_end() -> None:

@@ -94,8 +94,9 @@ class ExpectedSchema:
             yield from self._other_codes(dataset, whose)
             yield from self._other_labels(dataset, whose)
         elif kind.shape and not kind.fields and (len(kind.shape) == 1 or kind.scaling is not None or awaits_sum):
-            images = len(kind.shape) == len(dataset.input_shape) == 3  # may have any size that the model accepts
-            if dataset.input_shape[: 1 if images else None] != kind.shape[: 1 if images else None]:
+            are_images = len(kind.shape) == len(dataset.input_shape) == 3
+            axes = 1 if are_images and kind.image_scale != "pixel" else None  # the model may accept any size
+            if dataset.input_shape[:axes] != kind.shape[:axes]:
                 shapes = f"{whose} has examples of shape {dataset.input_shape}, but {self.whose} has {kind.shape}"
                 yield f"{shapes}; give all hosts the same features"
         if self.outline and not kind.features:

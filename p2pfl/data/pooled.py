@@ -80,7 +80,8 @@ def summand(dataset: Dataset, outline: DataSchema, min_rows: int) -> Sums:
     If the data name persons, the cells of each count once.
     """
     rows, names = dataset.train_indices.numpy(), _names(outline)
-    found = _sums(_blocks(dataset, rows), len(dataset.features) or len(names))
+    blocks = _blocks(dataset, rows, by_pixel=outline.image_scale == "pixel")
+    found = _sums(blocks, len(dataset.features) or len(names))
     least = min_rows if dataset.train.units >= min_rows else 1
     for place, missing in dataset.gaps.items():
         if Shard(dataset, dataset.train_indices[~missing[rows]]).units < least:
@@ -114,16 +115,17 @@ def _label_sums(dataset: Dataset) -> Sequence[Fraction]:
     return _sums(iter([dataset.y[dataset.train_indices].double().numpy().reshape(-1, 1)]), 1)[0]
 
 
-def _blocks(dataset: Dataset, rows: npt.NDArray[np.int64]) -> Iterator[_Floats]:
-    """Some rows at a time, with a column for each feature, or for each channel of images. Missing cells are NaN."""
+def _blocks(dataset: Dataset, rows: npt.NDArray[np.int64], *, by_pixel: bool) -> Iterator[_Floats]:
+    """Some rows at a time, with a column for each feature, channel or pixel. Missing cells are NaN."""
     x, gaps = dataset.x.numpy(), dataset.gaps
+    by_channel = x.ndim == 4 and not by_pixel
     size = max(1, _NUMBERS // math.prod(x.shape[1:]))
     for start in range(0, len(rows), size):
         some = rows[start : start + size]
         block = x[some].astype(np.float64)
         for place, missing in gaps.items():
             block[missing[some], place] = np.nan
-        yield np.moveaxis(block, 1, -1).reshape(-1, x.shape[1]) if x.ndim == 4 else block.reshape(len(some), -1)
+        yield np.moveaxis(block, 1, -1).reshape(-1, x.shape[1]) if by_channel else block.reshape(len(some), -1)
 
 
 def _sums(blocks: Iterator[_Floats], width: int) -> list[Sequence[Fraction]]:
@@ -169,10 +171,17 @@ def prepared(
     columns = [ColumnMoments.of(total.get(name, _NOTHING)) for name in _names(kind)]
     scales = [(0.0, 1.0) if place in raw else column.scale for place, column in enumerate(columns)]
     large = len(kind.shape) == 1 and any(column.is_large for column in columns)
-    scaled = standardise is True or (standardise == "auto" and large)
+    scaling = None
+    if standardise is True or (standardise == "auto" and large):
+        scaling = Scaling(*zip(*scales, strict=True))
+    elif standardise == "auto" and kind.image_scale:
+        means, deviations = np.array([(column.mean, column.deviation) for column in columns]).T
+        by_pixel = kind.image_scale == "pixel"
+        scaling = Scaling.of_image_moments(means, means**2 + deviations**2, kind.shape[0], by_pixel=by_pixel)
     return replace(
         kind,
-        scaling=Scaling(*zip(*scales, strict=True)) if scaled else None,
+        scaling=scaling,
+        image_scale="",
         fills=tuple(_single(column.mean) for column in columns) if kind.features else (),
         label_scale=label_scale(ColumnMoments.of(total[_LABEL]), standardise) if label else None,
         rows=int(total[_ROWS][0]),

@@ -64,7 +64,13 @@ class Scaling:
     def of_images(cls, x: Tensor, rows: Tensor, *, by_pixel: bool) -> Scaling:
         """The scaling of these rows of images: for each channel, or for each pixel. It is rounded as in `needed`."""
         means, squares, _ = _moments(x.flatten(1).numpy(), rows.numpy())
-        channels = x.shape[1]
+        return cls.of_image_moments(means, squares, x.shape[1], by_pixel=by_pixel)
+
+    @classmethod
+    def of_image_moments(
+        cls, means: npt.NDArray[np.float64], squares: npt.NDArray[np.float64], channels: int, *, by_pixel: bool
+    ) -> Scaling:
+        """As `of_images`, from the mean and the mean square of each pixel. Those of each channel do for its scale."""
         centres, spreads = (each.reshape(channels, -1).mean(1) for each in (means, squares))
         spreads = np.sqrt(np.maximum(spreads - centres**2, 0))
         spreads[spreads <= _CONSTANT * np.abs(centres)] = 1

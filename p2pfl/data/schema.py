@@ -15,13 +15,16 @@ from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.scaling import Scaling
 from p2pfl.errors import require
 
-__all__ = ["EDGES", "PAIRS", "DataSchema", "FieldKind", "is_withheld", "level_of", "placeholder"]
+__all__ = ["EDGES", "PAIRS", "DataSchema", "FieldKind", "ImageScale", "is_withheld", "level_of", "placeholder"]
 
 _MAX_WEIGHTS = 1 << 28  # of a single layer from the inputs to the classes: 1 GiB
 _MAX_TOKENS = 1 << 22
 _MAX_FIELDS = 256
 _PLACEHOLDER = re.compile(r"(?:^|=)\(withheld \d+\)\Z")
 _MAX_RATED = 1 << 26  # users and items together
+
+ImageScale = Literal["", "channel", "pixel"]
+"""The part of an image that has a mean and a divisor of its own, if images are scaled for their depth."""
 
 
 def placeholder(number: int) -> str:
@@ -96,6 +99,8 @@ class DataSchema:
     """A hash of the label's value labels, if the model learns their codes as a quantity."""
     class_values: bool = field(default=False, repr=False, kw_only=True)
     """Only in an outline: whether the classes are numbers in an array, and not names that may look like numbers."""
+    image_scale: ImageScale = field(default="", repr=False, kw_only=True)
+    """Only in an outline: the scale that the sum of all sites gives to images of more than 8 bits."""
 
     @property
     def is_one_tensor(self) -> bool:
@@ -104,8 +109,8 @@ class DataSchema:
 
     @property
     def width(self) -> int:
-        """The number of values that have a scale of their own: features, or the channels of images."""
-        return self.shape[0] if len(self.shape) == 3 else math.prod(self.shape)
+        """The number of values that have a scale of their own: features, or the channels or pixels of images."""
+        return self.shape[0] if len(self.shape) == 3 and self.image_scale != "pixel" else math.prod(self.shape)
 
     def check(self) -> None:
         """Raise ConfigError if the description is invalid, or would need a model above the size limits."""

@@ -162,7 +162,7 @@ class Founder:
         async def adopt(first: DescribeData) -> CourseText:
             if (first.pools or first.only_classes) and may_pool(config, len(holders)):
                 return replace(draft.describing(first.kind), only_classes=first.only_classes).signed(signer)
-            return await finish(replace(first.kind, class_values=False), "the first client")
+            return await finish(replace(first.kind, class_values=False, image_scale=""), "the first client")
 
         await Agreement(DataSchema(), config.data.standardise, config.data.prepare).keep(kept.journal)
         drafts = DraftServer(told.signed(signer), holders, (await self._receive(config, draft, kept)).seat_of, adopt)

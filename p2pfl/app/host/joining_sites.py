@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.building.seats import hides_statistics
+from p2pfl.app.course.building.seats import hides_statistics, image_scale
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, every_setting, from_mapping, seat_tables, to_mapping
 from p2pfl.app.course.identity import differences
@@ -119,7 +119,7 @@ class _DataHost(_Host):
                 config, seat, expected_by(draft), self.offered.before, describes=True
             )
             can_answer = self.site.is_raw(raw) if draft.only_classes else self.site.lacks_statistics(raw)
-            if not can_answer:
+            if not can_answer or draft.kind.image_scale != image_scale(raw.config, raw.dataset):
                 raise CourseError("the hub asks to prepare the data together, but its course does not pool such data")
             pooling = JointPreparation(self.node, draft, self.options.rows, hides_statistics(config))
             await pooling.contribute(raw.dataset, kept.journal, self.policy.floors(self.terms, draft.run))

@@ -18,6 +18,7 @@ from p2pfl.app.course.building.seats import (
     AlreadyRead,
     build_topology,
     hides_statistics,
+    image_scale,
     is_as_read,
     pools,
     pools_only_classes,
@@ -214,7 +215,10 @@ class SiteData:
                 f"get placeholders; if they may leave, list all values in data.{setting}"
             )
         kind = replace(withhold(told_kind(setup.config, setup.dataset), withheld), inputs=self._inputs(setup))
-        return replace(kind, class_values=self.is_raw(setup) and setup.dataset.conversions.class_values)
+        if not self.is_raw(setup):
+            return kind
+        scale = image_scale(setup.config, setup.dataset)
+        return replace(kind, class_values=setup.dataset.conversions.class_values, image_scale=scale)
 
     def _inputs(self, setup: Setup) -> tuple[InputColumn, ...]:
         """The columns that expressions read, as far as the policy lets them leave. Noise would not cover them."""

@@ -88,7 +88,7 @@ def _means(terms: Terms) -> str:
     if own:
         shared = data.standardise == "auto" or (data.standardise is True and bool(data.smiles))
         alone = shared and not data.ranges and terms.noise.plain and not terms.sums
-        return _of_rows(terms) and ("only for ratings, graphs and deep images" if terms.pools else "rounded") * alone
+        return _of_rows(terms) and ("only for ratings and graphs" if terms.pools else "rounded") * alone
     told = terms.prepare == "together" and data.standardise is not False
     return "yes" if told and terms.noise.plain and _of_rows(terms) else ""
 
@@ -243,7 +243,7 @@ DISCLOSURES = (
     Disclosure("Values of categories and classes", "first", "every node", (), _values),
     Disclosure("The mean and the deviation of each column, or the mean rating", "first", "every node", (), _means),
     Disclosure(
-        "For each column, the number of cells and the sums of values and squares",
+        "For each column or pixel, the number of cells and the sums of values and squares",
         "first",
         "the hub, which gives all nodes the pooled means, deviations and number of rows",
         (),

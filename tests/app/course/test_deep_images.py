@@ -3,13 +3,14 @@
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
 import p2pfl
 from p2pfl.app.commands.init import init_command
 from p2pfl.app.course.build import prepare
-from tests.data.arrays.image_kit import scans
+from tests.data.arrays.image_kit import save, scans
 
 
 def course(source: str, **tables: Any) -> Any:
@@ -47,6 +48,24 @@ def test_sites_and_public_images_have_one_scale(tmp_path: Path) -> None:
     assert torch.equal(setup.public.shard.dataset.x, setup.dataset.x)
 
 
-def test_init_names_black_and_white(tmp_path: Path) -> None:
-    assert init_command([str(tmp_path), "--peers", "--data", scans(tmp_path / "scans", 15)]) == 0
-    assert p2pfl.load_config(tmp_path / "course.toml").data.image_range == (0, 4095)
+@pytest.mark.parametrize(("model", "axes"), [("mlp", 0), ("cnn", (0, 2, 3))])
+def test_the_scale_is_that_of_all_sites_together(tmp_path: Path, model: str, axes: Any) -> None:
+    for seat, level in enumerate((500, 1000, 3000)):
+        random = np.random.default_rng(seat)
+        for number in range(12 + 10 * seat):
+            scan = random.normal(level + 20 * np.arange(64).reshape(8, 8), 40)
+            save(tmp_path / str(seat) / "ab"[number % 2] / f"{number}.png", scan.astype(np.uint16))
+    tables = {"partition": {"scheme": "own"}, "topology": {"n": 3}, "model": {"name": model}}
+    tables["course"] = {"name": "fedavg", "privacy": "secagg", "server_trains": True}
+    setup = prepare(course(f"{tmp_path}/{{seat}}", **tables))
+    x = torch.cat([shard.dataset.x[shard.indices] for shard in setup.shards.values()]).numpy()
+    assert x.mean(axes) == pytest.approx(0, abs=0.05)
+    assert x.std(axes) == pytest.approx(1, abs=0.05)
+
+
+def test_masked_peers_learn_small_contrasts_with_what_init_writes(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert init_command([str(tmp_path), "--peers", "--data", scans(tmp_path / "scans")]) == 0
+    config = p2pfl.load_config(tmp_path / "course.toml")
+    assert config.data.image_range == (0, 4095)
+    assert "accuracy 1.0000" in repr(p2pfl.simulate(config))

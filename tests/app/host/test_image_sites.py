@@ -2,30 +2,75 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import AsyncExitStack
 
 import pytest
 import torch
 
 from p2pfl.app.course.build import prepare
-from p2pfl.errors import PolicyError
+from p2pfl.errors import CourseError, PolicyError
+from p2pfl.wire.reveals import Reveals
 from tests.app.host.joining.test_pooled_statistics import enrol
 from tests.app.host.kit import Sites, course
 from tests.data.arrays.image_kit import scans, write
 
+PLAIN = {"course": {"evaluate": "clients"}, "topology": {"n": 3}}
+MASKED = {"course": {"privacy": "secagg", "evaluate": "none"}}
+NAMES = ["clear", "lesion"]
+
+
+def scans_course(folder, tables, **data):
+    return course(f"{folder}/{{seat}}", data={"label": "label", "image_size": [8, 8], **data}, **tables)
+
+
+async def enrolled(folder, config, seats):
+    """The hosts, and what the site in seat 2 has revealed of its statistics."""
+    sources = {f"site{seat}": (str(folder / str(seat)), {"seat": seat}) for seat in seats if seat}
+    async with AsyncExitStack() as stack:
+        hosts = await enrol(stack, sites := Sites(folder, config), hub="", **sources)
+    return hosts, sites.told["site2"] & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS}
+
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seats", [(0, 1, 2), (1, 2)])
-async def test_hosts_scale_scans_alike(tmp_path, seats):
-    files = {seat: scans(tmp_path / str(seat), 15, seed=seat) for seat in seats}
-    tables = {"course": {"evaluate": "clients"}, "topology": {"n": 3}}
-    config = course(f"{tmp_path}/{{seat}}", data={"label": "label", "image_size": [8, 8]}, **tables)
-    sources = {f"site{seat}": (files[seat], {"seat": seat}) for seat in (1, 2)}
-    async with AsyncExitStack() as stack:
-        hosts = await enrol(stack, Sites(tmp_path, config), hub="", **sources)
+@pytest.mark.parametrize(
+    ("tables", "seats", "sums"),
+    [
+        (PLAIN, (0, 1, 2), Reveals.PLAIN_SUMS),
+        (PLAIN, (1, 2), Reveals.PLAIN_SUMS),
+        (MASKED, (1, 2, 3), Reveals.MASKED_SUMS),
+    ],
+)
+async def test_hosts_scale_scans_alike(tmp_path, tables, seats, sums):
+    for seat in seats:
+        scans(tmp_path / str(seat), 15, seed=seat)
+    shutil.rmtree(tmp_path / "1" / "clear")
+    hosts, told = await enrolled(tmp_path, config := scans_course(tmp_path, tables), seats)
     (scaling,) = {host.setup.dataset.scaling for host in hosts.values()}
-    assert len(scaling.means) == 64
+    assert (len(scaling.means), told) == (64, {sums})
+    assert hosts["site1"].setup.dataset.classes == tuple(NAMES)
     assert torch.equal(hosts["site2"].setup.dataset.x, prepare(config).shards[2].dataset.x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("labels", [[], NAMES])
+@pytest.mark.parametrize(("shallow", "sums"), [(1, set()), (2, {Reveals.MASKED_SUMS})])
+async def test_the_depth_of_the_first_site_decides_whether_all_add(tmp_path, labels, shallow, sums):
+    for seat in {1, 2, 3} - {shallow}:
+        scans(tmp_path / str(seat), 15, seed=seat)
+    write(tmp_path / str(shallow), [f"{name}/{number}.png" for name in NAMES for number in range(15)])
+    hosts, told = await enrolled(tmp_path, config := scans_course(tmp_path, MASKED, labels=labels), (1, 2, 3))
+    assert {host.setup.dataset.scaling for host in hosts.values()} == {prepare(config).dataset.scaling}
+    assert told == sums
+
+
+async def test_a_hub_gets_no_sums_of_pixels_unless_its_course_needs_them(tmp_path, monkeypatch):
+    for seat in (1, 2):
+        scans(tmp_path / str(seat), 15, seed=seat)
+    monkeypatch.setattr("p2pfl.app.host.site_data.image_scale", lambda config, dataset: "pixel")
+    with pytest.raises(ExceptionGroup) as raised:
+        await enrolled(tmp_path, scans_course(tmp_path, PLAIN | {"model": {"name": "cnn"}}), (1, 2))
+    assert raised.group_contains(CourseError, match="does not pool such data")
 
 
 @pytest.mark.parametrize(

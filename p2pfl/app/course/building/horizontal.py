@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pfl.app.course.building.public_data import public_examples
 from p2pfl.app.course.building.seat_data import SeatData, read_seats
-from p2pfl.app.course.building.seats import pools_only_classes, training_seats
+from p2pfl.app.course.building.seats import pools, training_seats
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.building.variants import read_variants
 from p2pfl.app.course.catalogue import ALGORITHMS
@@ -37,7 +37,8 @@ def by_examples(
 
     def awaits_classes(dataset: Dataset) -> bool:
         is_outline = like is not None and like.outline and dataset.scaling is None
-        return is_outline and pools_only_classes(config, len(seats), dataset)
+        has_own_classes = bool(dataset.classes) and not (config.data.labels or dataset.columns)
+        return is_outline and has_own_classes and pools(config, len(seats), dataset)
 
     def build(own: Config[Any], dataset: Dataset) -> Model:
         return _provisional_model(own, dataset) if awaits_classes(dataset) else _model(own, dataset)

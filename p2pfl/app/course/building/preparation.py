@@ -8,7 +8,7 @@ from fractions import Fraction
 from typing import Any
 
 from p2pfl.app.course.building.as_given import keeps_scale
-from p2pfl.app.course.building.seats import hides_statistics
+from p2pfl.app.course.building.seats import hides_statistics, image_scale
 from p2pfl.app.course.config import Config
 from p2pfl.data.classes import united_classes
 from p2pfl.data.dataset import Dataset
@@ -26,9 +26,6 @@ from p2pfl.learn.models.embedded import embedded_features
 from p2pfl.privacy.policy import MIN_ROWS
 
 __all__ = ["agreed", "agreed_classes", "scaled_alone", "simulated", "standardised_alone"]
-
-_FLAT_MODELS = ("logistic", "mlp")
-_MOST_PIXELS = 64 * 64  # with a scale of their own; the description that all hosts get has two numbers for each
 
 
 def agreed(
@@ -60,7 +57,7 @@ def simulated(config: Config[Any], first: Dataset, sites: Sequence[Dataset]) -> 
         rare = unlisted_values(dataset, config.data, lambda column, value, rows: rows >= MIN_ROWS)
         return withhold(outline_of(dataset), {name: values for name, values in rare.items() if name is not None})
 
-    outline = described(first)
+    outline = replace(described(first), image_scale=image_scale(config, first))
     parts = [summand(site, outline, MIN_ROWS) for site in sites]
     total = {
         name: [sum(each, Fraction()) for each in zip(*(part[name] for part in parts), strict=True)] for name in parts[0]
@@ -98,22 +95,11 @@ def scaled_alone(config: Config[Any], dataset: Dataset) -> Dataset:
     if config.data.standardise == "auto":
         needed = Scaling.needed(dataset.x, dataset.features, dataset.train_indices)
         dataset = dataset.scaled(needed and needed.without(_ids(config, dataset)))
-        dataset = dataset.scaled(_of_deep_images(config, dataset))
+    if scale := image_scale(config, dataset):
+        dataset = dataset.scaled(Scaling.of_images(dataset.x, dataset.train_indices, by_pixel=scale == "pixel"))
     if config.data.prepare == "together" and _scales_label(config):
         dataset = dataset.with_label_scale(label_scale(label_moments(dataset), config.data.standardise))
     return dataset
-
-
-def _of_deep_images(config: Config[Any], dataset: Dataset) -> Scaling | None:
-    """The scaling of images with more than 8 bits, whose contrasts may be a thousandth of their range.
-
-    A model that takes pixels as the columns of a table gets each scaled by itself, unless pixels are moved later.
-    """
-    if not dataset.has_deep_images or config.model.name not in (*_FLAT_MODELS, "cnn", "resnet8", "resnet18"):
-        return None
-    are_moved = bool(config.data.augment) or config.partition.shift != "none" or config.data.task == "contrastive"
-    by_pixel = config.model.name in _FLAT_MODELS and not are_moved and dataset.x[0].numel() <= _MOST_PIXELS
-    return Scaling.of_images(dataset.x, dataset.train_indices, by_pixel=by_pixel)
 
 
 def _by_ranges(config: Config[Any], dataset: Dataset) -> Dataset:

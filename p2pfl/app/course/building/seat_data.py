@@ -20,6 +20,7 @@ from p2pfl.app.course.building.public_data import set_aside
 from p2pfl.app.course.building.seats import (
     AlreadyRead,
     has_source,
+    image_scale,
     pools_only_classes,
     pools_statistics,
     source_of_seat,
@@ -112,6 +113,9 @@ def read_seats(
         return _divided(config, holders)
     datasets = _read(config, holders, seat, like, data)
     datasets = _compared(config, datasets, is_host=seat is not None)
+    if like is not None and like.kind.shape:  # the describing site's depth counts for all, so that all add or none
+        is_deep = bool(like.kind.image_scale)
+        datasets = {at: replace(each, has_deep_images=is_deep and each.x.dim() == 4) for at, each in datasets.items()}
     if like is not None and like.outline:
         _outline(config, holders, datasets, like)
     else:
@@ -150,7 +154,8 @@ def _prepared_together(
     if not (only_classes or pools_statistics(config, len(holders), first)):
         return None
     classes = [each.classes for each in datasets.values()]
-    outline = ExpectedSchema(outline_of(first), f"seat {seat}", outline=True, only_classes=only_classes)
+    kind = replace(outline_of(first), image_scale=image_scale(config, first))
+    outline = ExpectedSchema(kind, f"seat {seat}", outline=True, only_classes=only_classes)
     outline = replace(outline, further_classes=united_classes(outline.kind, classes))
     for at, dataset in datasets.items():
         outline.check(dataset, f"seat {at}")

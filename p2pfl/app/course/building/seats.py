@@ -11,7 +11,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, TopologySpec, seat_tables
 from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.data.expected_schema import kind_of
-from p2pfl.data.schema import DataSchema, level_of
+from p2pfl.data.schema import DataSchema, ImageScale, level_of
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.rounds.open_seats import OpenSeats
@@ -25,10 +25,14 @@ if TYPE_CHECKING:
     from p2pfl.data.dataset import Dataset
 
 __all__ = [
-    "AlreadyRead", "build_topology", "has_source", "hides_statistics", "is_as_read", "may_pool", "pools",
-    "pools_only_classes", "pools_statistics", "settled", "source_of_seat", "told_kind", "training_seats",
+    "AlreadyRead", "build_topology", "has_source", "hides_statistics", "image_scale", "is_as_read", "may_pool",
+    "pools", "pools_only_classes", "pools_statistics", "settled", "source_of_seat", "told_kind", "training_seats",
     "trains_in_part", "why_without_data",
 ]  # fmt: skip
+
+_FLAT_MODELS = ("logistic", "mlp")
+_IMAGE_MODELS = (*_FLAT_MODELS, "cnn", "resnet8", "resnet18")
+_MOST_PIXELS = 64 * 64  # with a scale of their own; the description that all hosts get has two numbers for each
 
 
 def build_topology(config: Config[Any]) -> Schedule:
@@ -161,8 +165,20 @@ def is_as_read(dataset: Dataset) -> bool:
 
 
 def pools_statistics(config: Config[Any], sites: int, dataset: Dataset) -> bool:
-    """Whether so many sites prepare such data by a sum: tables, and numbers that may need a scale."""
+    """Whether so many sites prepare such data by a sum: tables, and numbers or images that may need a scale."""
     if not may_pool(config, sites) or not dataset.x.is_floating_point() or dataset.edges is not None:
         return False
     needs = config.data.standardise == "auto" and (dataset.x.dim() == 2 or dataset.y.is_floating_point())
-    return bool(dataset.columns) or config.data.standardise is True or needs
+    return bool(dataset.columns) or config.data.standardise is True or needs or bool(image_scale(config, dataset))
+
+
+def image_scale(config: Config[Any], dataset: Dataset) -> ImageScale:
+    """The scale for images with more than 8 bits, whose contrasts may be a thousandth of their range.
+
+    A model that takes pixels as the columns of a table gets each scaled by itself, unless pixels are moved later.
+    """
+    if not dataset.has_deep_images or config.data.standardise != "auto" or config.model.name not in _IMAGE_MODELS:
+        return ""
+    are_moved = bool(config.data.augment) or config.partition.shift != "none" or config.data.task == "contrastive"
+    by_pixel = config.model.name in _FLAT_MODELS and not are_moved and dataset.x[0].numel() <= _MOST_PIXELS
+    return "pixel" if by_pixel else "channel"

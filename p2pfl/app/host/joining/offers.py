@@ -123,9 +123,10 @@ class CourseText(Message, reveals=Reveals.COURSE):
 
     def for_peer(self, *, placeholders: bool, classes: bool = False) -> CourseText:
         """This course. Raises CourseError if the peer is too old for it; see FetchCourse."""
-        if self.only_classes and not classes:
+        if (self.only_classes or self.kind.image_scale) and not classes:
             mend = "upgrade the asking host, or start the hub with --data.prepare alone"
-            raise CourseError(f"the sites agree on their classes, which needs a newer p2pfl; {mend}")
+            agreed = "their classes" if self.only_classes else "the scale of their images"
+            raise CourseError(f"the sites agree on {agreed}, which needs a newer p2pfl; {mend}")
         if not placeholders and self.data is not None and (self.draft or self.data.rows or self.data.label_scale):
             mend = "upgrade the asking host, or start the hub with --data.prepare alone"
             raise CourseError(f"the sites prepare their data together, which needs a newer p2pfl; {mend}")
@@ -169,7 +170,7 @@ class FetchCourse(Request[CourseText], reveals=Reveals.NOTHING, task="send the c
 
     placeholders: bool = False
     classes: bool = False
-    """I can agree on classes without a sum."""
+    """I can agree on the classes of data that are no table, and on the scale of images."""
 
 
 class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):

@@ -16,7 +16,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner, verify_signed
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
-from p2pfl.errors import RunReplaced
+from p2pfl.errors import CourseError, RunReplaced
 from p2pfl.learn.state_entries import StateEntry
 from p2pfl.node.peer import Peer
 from tests.app.host.kit import Sites, course, patients
@@ -52,6 +52,13 @@ def test_the_signature_covers_every_field() -> None:
     for name, value in changes.items():
         assert not replace(text, **{name: value}).is_genuine(verify_signed), name
     assert not replace(text, signature="").signed(other).signature
+
+
+def test_an_older_host_gets_no_draft_whose_sum_it_would_misread() -> None:
+    draft = CourseText("{}", "hash", "hub", "run", data=DataSchema(shape=(1, 8, 8), image_scale="pixel"), draft=True)
+    assert draft.for_peer(placeholders=True, classes=True) is draft
+    with pytest.raises(CourseError, match="the scale of their images, which needs a newer p2pfl"):
+        draft.for_peer(placeholders=True)
 
 
 @pytest.mark.parametrize("stored", [True, False])

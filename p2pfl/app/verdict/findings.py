@@ -136,6 +136,8 @@ class Verdict:
         quality = self.quality
         if self.divergence:
             yield f"{WARNING}{self.divergence}"
+        elif quality is not None and self.cause and quality.has_one_label:
+            yield f"{WARNING}these rows cannot show whether the model is better than guessing: {self.cause}"
         elif quality is not None and self.cause:
             how = "not clearly" if quality.lead > -quality.chance * (quality.interval is not None) else "no"
             yield f"{WARNING}the model is {how} better than guessing: {self.cause}"

@@ -356,7 +356,7 @@ class Judge:
         few = quality.rows < FEW_ROWS or (0 < units < FEW_ROWS and bool(split_of(config.data)))
         by_rows = quality.chance * math.sqrt(units / len(self.person_keys) if units else 1)  # if rows were independent
         causes = (
-            (quality.guessing[quality.by] == (quality.by == "accuracy"), "all held-out rows have the same label"),
+            (quality.has_one_label, "all held-out rows have the same label"),
             (config.attack.name, "the course has attackers; try a rule of course.robust"),
             (not config.privacy.plain, "the noise may be too strong; raise privacy.epsilon, or add sites"),
             (not quality.metrics or diverged, "training has diverged; lower train.lr"),

@@ -105,7 +105,7 @@ class _TableJudge:
             return ""
         if not self.setup.config.privacy.plain:
             return f"the noise may hide what it has learned; {_LESS_NOISE}{self._more_held_out}"
-        if quality.guessing[quality.by] == (quality.by == "accuracy"):
+        if quality.has_one_label:
             return "all measured rows have the same label"
         if quality.lead > 0 and quality.rows < FEW_ROWS:
             return f"there are too few rows to tell; bring more rows{self._more_held_out}"

@@ -63,6 +63,11 @@ class Quality:
         difference = self.metrics[self.by] - self.guessing[self.by]
         return -difference if definitions.direction_of(self.by) == "lowest" else difference
 
+    @property
+    def has_one_label(self) -> bool:
+        """Whether guessing is perfect on these rows, so that no model can be better."""
+        return self.guessing[self.by] == (1 if self.by == "accuracy" else 0)
+
     def with_interval(self, trials: float, sample: SampleDesign) -> Quality:
         """The same with the interval and the `chance` that these units give. `trials`: see `trials_of`."""
         value, guess = self.metrics[self.by], self.guessing[self.by]

@@ -63,9 +63,10 @@ def test_the_scale_is_that_of_all_sites_together(tmp_path: Path, model: str, axe
     assert x.std(axes) == pytest.approx(1, abs=0.05)
 
 
-def test_masked_peers_learn_small_contrasts_with_what_init_writes(tmp_path, monkeypatch) -> None:
+def test_masked_peers_learn_small_contrasts_with_what_init_writes(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     assert init_command([str(tmp_path), "--peers", "--data", scans(tmp_path / "scans")]) == 0
+    assert "pixels are standardised by the mean and deviation of all sites' images" in capsys.readouterr().out
     config = p2pfl.load_config(tmp_path / "course.toml")
     assert config.data.image_range == (0, 4095)
     assert "accuracy 1.0000" in repr(p2pfl.simulate(config))

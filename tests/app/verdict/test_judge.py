@@ -24,8 +24,9 @@ from p2pfl.app.status.stored import stored_status
 from p2pfl.app.verdict import findings
 from p2pfl.app.verdict.judge import Judge
 from p2pfl.compute.inline import Inline
+from p2pfl.learn.evaluation.outputs import predictions_of
 from p2pfl.learn.evaluation.predictions import Predictions
-from p2pfl.learn.evaluation.totals import Quality
+from p2pfl.learn.evaluation.totals import Quality, quality_of
 from p2pfl.learn.training.pulse import PULSE
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.loop import run_virtual
@@ -114,6 +115,15 @@ def test_a_model_that_is_no_better_than_guessing_gets_a_warning_with_its_cause(l
     verdict, _, _ = judged(examples, "never", train=train, data={"task": task})
     assert cause in verdict["cause"] and [verdict["cause"] in line for line in warnings(verdict)] == [True]
     assert ("diverged" in verdict["cause"]) == (train.get("lr") == 1.5)
+
+
+def test_a_site_with_one_class_does_not_call_the_model_bad():
+    examples = sites(lambda x, seat, rng: np.full(len(x), 2) if seat == 2 else noisy(x, seat, rng))
+    setup = prepare(config(), data=examples)
+    rows = setup.shards[2].dataset.test
+    quality = quality_of(predictions_of(setup.model.initial, setup.model, rows))
+    verdict = findings.Verdict(quality=quality, cause="one label").entries(setup.dataset.classes, 2)
+    assert warnings(verdict) == ["WARNING: these rows cannot show whether the model is better than guessing: one label"]
 
 
 def test_divergence_in_the_rounds_is_the_cause_of_a_bad_model():

@@ -40,9 +40,10 @@ def example_notes(setup: Setup, record: DataRecord) -> list[str]:
     if setup.public is not None and isinstance(config.data.public, str):
         read += [f"data.public: {note}" for note in setup.public.shard.dataset.notes]
     read += record.lines()
-    scales = " and ".join(what for what, by in (("features", dataset.scaling), ("labels", dataset.label_scale)) if by)
+    inputs, examples = ("pixels", "images") if dataset.x.dim() == 4 else ("features", "rows")
+    scales = " and ".join(what for what, by in ((inputs, dataset.scaling), ("labels", dataset.label_scale)) if by)
     if scales:
-        pooled = "the mean and deviation of all sites' rows" if dataset.pooled_rows else "one mean and deviation"
+        pooled = f"the mean and deviation of all sites' {examples}" if dataset.pooled_rows else "one mean and deviation"
         apart = setup.variants is not None and dataset is not setup.variants.general.dataset
         by = "data.ranges" if config.data.ranges else f"{pooled}, alike for {'these data' if apart else 'all hosts'}"
         read.append(f"{scales} are standardised by {by}; data.standardise = false leaves them as they are")

@@ -113,9 +113,8 @@ def read_seats(
         return _divided(config, holders)
     datasets = _read(config, holders, seat, like, data)
     datasets = _compared(config, datasets, is_host=seat is not None)
-    if like is not None and like.kind.shape:  # the describing site's depth counts for all, so that all add or none
-        is_deep = bool(like.kind.image_scale)
-        datasets = {at: replace(each, has_deep_images=is_deep and each.x.dim() == 4) for at, each in datasets.items()}
+    if like is not None and like.kind.shape:
+        datasets = {at: _with_depth_of(like.kind, dataset) for at, dataset in datasets.items()}
     if like is not None and like.outline:
         _outline(config, holders, datasets, like)
     else:
@@ -130,6 +129,11 @@ def read_seats(
     if seat is None and len(datasets) == len(found.shards):  # no server has brought test rows of its own
         return replace(found, course_tests=joined_tests(datasets.values()))
     return found
+
+
+def _with_depth_of(kind: DataSchema, dataset: Dataset) -> Dataset:
+    """Images count as deep if the course's description awaits their scale. So all sites add to that sum, or none."""
+    return replace(dataset, has_deep_images=bool(kind.image_scale) and dataset.x.dim() == 4)
 
 
 def _outline(config: Config[Any], holders: Sequence[int], datasets: dict[int, Dataset], like: ExpectedSchema) -> None:

@@ -610,6 +610,11 @@ class Node:
 
     # -- for peers, connections and the membership -----------------------------------------------------------------
 
+    @property
+    def leaving_peers(self) -> list[Peer]:
+        """The peers whose links are open only for their end. After a goodbye, open requests are still answered."""
+        return [peer for peer in self._peers if peer.audible and not peer.connected]
+
     def linked_to(self, peer: Peer, *, again: bool) -> None:
         """Report a new link to a peer, and send it the membership table.
 

@@ -59,6 +59,13 @@ async def test_twenty_rounds_are_recent_but_the_first_only_for_five(rounds, limi
         assert after_rounds(peer, *rounds).time_for(peer, 1, is_needed=False) == limit
 
 
+async def test_a_node_that_knows_no_rounds_gives_an_hour_in_any_round():
+    async with linked() as (peer, _):
+        pace = Pace()
+        pace.note(7, 1)
+        assert pace.time_for(peer, 1, is_needed=False) == 3600
+
+
 async def test_credit_is_used_up_and_grows_back():
     async with linked() as (peer, _):
         pace = Pace()

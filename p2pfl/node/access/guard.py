@@ -258,10 +258,10 @@ class AccessGuard:
         for peer_id in sorted(barred.keys() - self._reported):
             node.emit(SiteRemoved(peer_id, barred[peer_id]))
         self._reported = set(barred)
-        for peer in node.peers:
-            if why := self.bars(peer.id) or self._why_refused(peer.connection().link, None):
+        for peer in (*node.peers, *node.leaving_peers):
+            if why := self.bars(peer.id) or self._why_refused((peer.active or peer.connections[-1]).link, None):
                 peer.shut_out(self._notice(peer.id, why), why)
-            else:
+            elif peer.connected:
                 self._report_held(peer)
         node.notify_change()
 

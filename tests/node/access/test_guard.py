@@ -16,7 +16,7 @@ from p2pfl.node.access.guard import SHOWN, AccessGuard, AccessNews, RemovalUncon
 from p2pfl.node.node import Node
 from p2pfl.node.statements import Admission, Removal, Voucher
 from p2pfl.sim.signer import SimulatedSigner
-from tests.node.kit import QUIET, Echo, Note, Ping, until
+from tests.node.kit import QUIET, Echo, Gated, Note, Ping, until
 
 NOW = 1000
 SHARED = 900  # the number of the shared invitation's key
@@ -55,10 +55,11 @@ class Guarded:
         self.stack, self.network, self.packets = stack, MemoryNetwork(), []
         self.network.watch = lambda link, packet: self.packets.append((link.remote, bytes(packet.head)))
 
-    async def start(self, number, *peers, shows=None, knows=True, presumes=False, managers=()):
+    async def start(self, number, *peers, shows=None, knows=True, presumes=False, managers=(), role=None):
         transport = self.network.transport(who(number), signer=signer(number))
         transport.caps = {} if shows is None else {SHOWN: use(shows, number).text}
-        node = Node(Echo(), transport=transport, listen=who(number), peers=list(map(who, peers)), settings=QUIET)
+        role = role or Echo()
+        node = Node(role, transport=transport, listen=who(number), peers=list(map(who, peers)), settings=QUIET)
         guard = AccessGuard(node, access_list(*managers) if knows else None, now=lambda: NOW)
         if knows and not presumes:
             guard.appoint(who(0), map(who, managers))
@@ -110,6 +111,21 @@ async def test_a_removed_site_is_not_heard_and_not_dialled():
         assert next(role for role in author.roles if isinstance(role, Echo)).notes == []
         author.guard.remove(who(1), undone=True)
         await until(lambda: linked(author) == [1])
+
+
+async def test_a_site_that_says_goodbye_before_its_removal_gets_no_more_answers():
+    async with guarded() as net:
+        author = await net.start(0, role=(gated := Gated()))
+        removed = await net.start(1, 0)
+        asking = asyncio.create_task(removed.peer(who(0)).ask(Ping(1)))
+        await until(lambda: gated.running == 1)
+        removed.peer(who(0)).connection().say_goodbye("the node stops")
+        await until(lambda: not author.peers)
+        author.guard.remove(who(1))
+        gated.gate.set()
+        with pytest.raises(LinkError):
+            await asking
+        assert gated.cancelled == [1]
 
 
 async def test_a_late_node_gets_all_removals_even_before_it_knows_the_author():

@@ -148,13 +148,18 @@ async def test_a_plain_loop_resumes_after_an_error(tmp_path: Path, caplog: pytes
 
 async def test_forked_processes_do_not_hold_the_locks_of_the_client(tmp_path: Path) -> None:
     """The workers of a DataLoader may outlive a killed program, which then must find its key and its run free."""
-    files = [tmp_path / "client.key", tmp_path / "runs"]
 
     def held(process: int) -> set[Path]:
-        paths = [file.readlink() for file in Path(f"/proc/{process}/fd").iterdir() if file.is_symlink()]
-        return {place for place in files for path in paths if path.is_relative_to(place)}
+        return {Path(os.path.realpath(file)) for file in Path(f"/proc/{process}/fd").iterdir()}
+
+    def locked(process: int) -> list[Path]:
+        files = [file for file in Path(f"/proc/{process}/fd").iterdir() if file.resolve().is_relative_to(tmp_path)]
+        return [file.resolve() for file in files if "lock:" in Path(f"/proc/{process}/fdinfo/{file.name}").read_text()]
 
     async with hub(tmp_path) as (address, _), p2pfl.join(address, arrays(), **mine(tmp_path)):
+        (run,) = (tmp_path / "runs").glob("fedavg-*")
+        # The client's thread may be reading another file at the fork, but it keeps only these open.
+        kept = {tmp_path / "client.key", run / "log.txt", run / "metrics.jsonl", run / "sent.jsonl"}
         ready, waiting = os.pipe(), os.pipe()
         if (child := os.fork()) == 0:
             os.write(ready[1], b"1")
@@ -162,8 +167,9 @@ async def test_forked_processes_do_not_hold_the_locks_of_the_client(tmp_path: Pa
             os._exit(0)
         os.read(ready[0], 1)
         try:
-            assert held(os.getpid()) == set(files)
-            assert held(child) == set()
+            assert kept <= held(os.getpid())
+            assert kept.isdisjoint(held(child))
+            assert locked(child) == []
         finally:
             os.write(waiting[1], b"1")
             os.waitpid(child, 0)  # noqa: ASYNC222 - it ends at once

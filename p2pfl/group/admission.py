@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
+from p2pfl.consensus.driver import ConsensusDriver, Deposed
+from p2pfl.consensus.founding import SETTLE_SECONDS, Founding
+from p2pfl.consensus.host_list import HostList
+from p2pfl.consensus.voter_chain import chained_name
 from p2pfl.errors import ConfigError, LinkError, RemoteError
-from p2pfl.group.agreement.driver import ConsensusDriver, Deposed
-from p2pfl.group.agreement.founding import SETTLE_SECONDS, Founding
-from p2pfl.group.agreement.host_list import HostList
-from p2pfl.group.agreement.voter_chain import chained_name
 from p2pfl.group.calls.commits import FOUNDER
 from p2pfl.group.notices import OlderRelease
 from p2pfl.group.runs import GroupSeat, KeptRun

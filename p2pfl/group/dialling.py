@@ -10,8 +10,8 @@ from functools import partial
 
 import msgspec
 
+from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.errors import JournalError, LinkClosed
-from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.host.known_addresses import addresses_to_keep, dial_remembered, keep_addresses
 from p2pfl.host.own_port import announce_as_listed
 from p2pfl.journal.disk import Disk

@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Any
 
+from p2pfl.consensus.ending import tell_end
+from p2pfl.consensus.founding import SETTLE_SECONDS
+from p2pfl.consensus.host_list import HostList
+from p2pfl.consensus.spread_sums import SpreadSumMember
 from p2pfl.errors import ConfigError, JournalError, UserError
 from p2pfl.group.admission import Admitter
-from p2pfl.group.agreement.ending import tell_end
-from p2pfl.group.agreement.founding import SETTLE_SECONDS
-from p2pfl.group.agreement.host_list import HostList
-from p2pfl.group.agreement.spread_sums import SpreadSumMember
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.commits import FOUNDER, Commits
 from p2pfl.group.calls.results import GroupState, LoopEnd

@@ -12,8 +12,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 
+from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.errors import InvalidTree, JournalError, P2pflError, PolicyError, UserError, require
-from p2pfl.group.agreement.founding import SETTLE_SECONDS
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.departures import Grace
 from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position

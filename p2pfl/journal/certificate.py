@@ -45,7 +45,7 @@ class Certificate:
     state: str = ""  # with an elected leader: the hash of the server's whole state after the round
     voters: dict[str, int] = field(default_factory=dict)  # in an open course: the ids and seats that vote next
     seats: dict[str, int] = field(default_factory=dict)  # the seats that leaders have given so far, by id
-    witnesses: dict[str, str] = field(default_factory=dict)  # after a masked sum; see group/agreement/witnesses.py
+    witnesses: dict[str, str] = field(default_factory=dict)  # after a masked sum; see consensus/witnesses.py
 
     @property
     def statement(self) -> bytes:

@@ -20,7 +20,7 @@ from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Compute
-from p2pfl.group.agreement.driver import ConsensusDriver
+from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.journal.journal import Journal
 from p2pfl.link.memory import MemoryLink
 from p2pfl.node.events import Event, PeerMisbehaved, RoundEnded

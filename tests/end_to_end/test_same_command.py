@@ -15,8 +15,8 @@ from torch import nn
 
 import p2pfl
 from p2pfl.app.runs.run_folder import read_mark
+from p2pfl.consensus import founding
 from p2pfl.crypto.identity import Identity, NetworkKey
-from p2pfl.group.agreement import founding
 from tests.app.host.kit import patients
 from tests.end_to_end.process import Running, free_port, launch, node
 

@@ -21,7 +21,7 @@ from unittest.mock import patch
 import numpy as np
 
 import p2pfl
-from p2pfl.group.agreement.objections import LeaderRefused, StateDiffers
+from p2pfl.consensus.objections import LeaderRefused, StateDiffers
 from p2pfl.group.notices import RunFinished
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.events import SliceWrong

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from p2pfl import Identity, SumLost
+from p2pfl.consensus import replica
+from p2pfl.consensus.held_sums import FinishableSum
+from p2pfl.consensus.objections import LeaderRefused, StateDiffers
+from p2pfl.consensus.replica import Replica
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.group.agreement import replica
-from p2pfl.group.agreement.held_sums import FinishableSum
-from p2pfl.group.agreement.objections import LeaderRefused, StateDiffers
-from p2pfl.group.agreement.replica import Replica
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import GroupState, Loop, LoopEnd, LoopTerms, StepResult

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, InvalidTree, Policy, RemoteError, SumLost
+from p2pfl.consensus.held_sums import FinishableSum
+from p2pfl.consensus.replica import Replica
 from p2pfl.errors import AggregationAborted, JournalError
-from p2pfl.group.agreement.held_sums import FinishableSum
-from p2pfl.group.agreement.replica import Replica
 from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.notices import RunJoined, StepsMissed

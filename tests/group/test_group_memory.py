@@ -10,9 +10,9 @@ import weakref
 import numpy as np
 import pytest
 
+from p2pfl.consensus import replica
 from p2pfl.crypto import drg
 from p2pfl.group import program as program_module
-from p2pfl.group.agreement import replica
 from p2pfl.sums.sliced import parts, slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.trees.encoding import TreeEncoding

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.sockets
 
 @pytest.fixture(autouse=True)
 def quick_founding(monkeypatch):
-    monkeypatch.setattr("p2pfl.group.agreement.founding.SETTLE_SECONDS", 0.1)
+    monkeypatch.setattr("p2pfl.consensus.founding.SETTLE_SECONDS", 0.1)
     monkeypatch.setattr("p2pfl.group.admission.SETTLE_SECONDS", 0.1)
 
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from p2pfl import InvalidTree, MemoryNetwork, run_virtual
+from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted
-from p2pfl.group.agreement.held_sums import FinishableSum
 from p2pfl.group.notices import FragmentsDropped, MeanLost
 from tests.group.members import Hosts, once, until
 

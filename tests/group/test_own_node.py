@@ -13,9 +13,9 @@ import pytest
 
 from p2pfl import ConfigError, Group, Identity, NetworkKey
 from p2pfl.app.host.relay_command import RelayNode, RelayOptions
+from p2pfl.consensus import founding
 from p2pfl.errors import ListenFailed
 from p2pfl.group import quiet_log
-from p2pfl.group.agreement import founding
 from p2pfl.group.own_node import GroupNetwork
 from p2pfl.node.access import contacts
 from p2pfl.node.invitation import RELAY_KEY, Invitation, Personal, relay_key

@@ -10,10 +10,10 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from p2pfl.consensus import replica
+from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.crypto.masks import CHUNK_ENTRIES
 from p2pfl.errors import ImpossibleValue
-from p2pfl.group.agreement import replica
-from p2pfl.group.agreement.held_sums import FinishableSum
 from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.sums.masked import member

@@ -15,8 +15,8 @@ import pytest
 import torch
 
 from p2pfl import ConfigError, InvalidTree, TooFewMembers, UserError
-from p2pfl.group.agreement.held_sums import FinishableSum
-from p2pfl.group.agreement.objections import LeaderRefused
+from p2pfl.consensus.held_sums import FinishableSum
+from p2pfl.consensus.objections import LeaderRefused
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.step_maker import StepMaker

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from p2pfl import SumLost
-from p2pfl.group.agreement.held_sums import FinishableSum
+from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.group.calls.call import CallVector
 from p2pfl.sums.masked.leader import WrongShares
 from p2pfl.sums.masked.member import MaskingMember

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from p2pfl.consensus.messages import Consult, VoterState
 from p2pfl.errors import ComputeError, RemoteError, RequestOutdated
-from p2pfl.group.agreement.messages import Consult, VoterState
 from p2pfl.node.events import Trouble
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Request

@@ -39,8 +39,8 @@ from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import command_line, measured, measured_by_group
 from p2pfl.bounds import bounded, check_bounds
+from p2pfl.consensus.events import LeaderElected
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.host.status.words import counted
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arithmetic import make_reproducible

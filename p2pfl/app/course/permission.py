@@ -13,9 +13,9 @@ import msgspec
 from p2pfl.app.course.config import Config, config_of, course_hash, seat_tables, to_mapping
 from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.course.references import GUARDED, HARMLESS, Reach, references, refuse, refuse_references_of
+from p2pfl.consensus.settings import disagreement
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.agreement.settings import disagreement
 
 __all__ = [
     "GUARDED", "HARMLESS", "NEEDS_DATA", "NO_FILE", "Reach", "bare_part", "code_notes", "host_part", "reaches",

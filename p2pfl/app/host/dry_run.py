@@ -17,10 +17,10 @@ from p2pfl.app.host.run_opening import load_training
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
+from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import ConfigError
-from p2pfl.group.agreement.founding import SETTLE_SECONDS
 from p2pfl.rounds.secure_settings import absence_notes, server_notes, stranger_notes
 
 __all__ = ["Review", "review_course"]

@@ -18,8 +18,8 @@ from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.host.joining.steps import Offered
 from p2pfl.app.host.voters.stored_runs import has_rounds
 from p2pfl.app.runs.run_folder import reported_runs
+from p2pfl.consensus.founding import SETTLE_SECONDS, Founding
 from p2pfl.errors import ConfigError, RunReplaced, require
-from p2pfl.group.agreement.founding import SETTLE_SECONDS, Founding
 from p2pfl.host.own_port import listen_as_listed
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.owned import make_owned_folder

@@ -24,8 +24,8 @@ from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.app.terminal.words import command_line
+from p2pfl.consensus.events import LeaderElected
 from p2pfl.errors import CourseError
-from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.node.events import CourseEnded, Event, Observer, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics

@@ -20,13 +20,13 @@ from p2pfl.app.course.config import Config, TopologySpec
 from p2pfl.app.course.privacy_budgets import Budgets, budgets_of, sampling_of
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Compute
+from p2pfl.consensus.messages import Promised, Stand
+from p2pfl.consensus.replica import Snapshot
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.partition import partition
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.agreement.messages import Promised, Stand
-from p2pfl.group.agreement.replica import Snapshot
 from p2pfl.journal.disk import Disk
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.compression.settings import CompressSpec

@@ -12,7 +12,7 @@ from p2pfl.app.status.census import PeerWatch, seat_name
 from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews, TurnoverLog
-from p2pfl.group.agreement.events import LeaderElected
+from p2pfl.consensus.events import LeaderElected
 from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.status.elements import DrawnResult
 from p2pfl.host.status.seat_history import SeatHistory

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from p2pfl.consensus.events import LeaderElected
 from p2pfl.errors import P2pflError
-from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.node.events import Event, PeerLost, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.pace import PeerPaceChanged

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from p2pfl.consensus.replica import HeldState
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.group.agreement.replica import HeldState
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 

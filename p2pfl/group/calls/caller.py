@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from p2pfl.consensus.held_sums import HoldAndReveal, HoldingMember
 from p2pfl.errors import (
     AggregationAborted,
     InvalidTree,
@@ -20,7 +21,6 @@ from p2pfl.errors import (
     SessionsExceeded,
     SumLost,
 )
-from p2pfl.group.agreement.held_sums import HoldAndReveal, HoldingMember
 from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures

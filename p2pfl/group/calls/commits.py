@@ -9,10 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from p2pfl.errors import AggregationAborted, JournalError, P2pflError
-from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.held_sums import HeldTotal, SumResult
-from p2pfl.group.agreement.replica import (
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.consensus.held_sums import HeldTotal, SumResult
+from p2pfl.consensus.replica import (
     Derivation,
     HeldState,
     ProposedState,
@@ -22,7 +21,8 @@ from p2pfl.group.agreement.replica import (
     Snapshot,
     saved_snapshot,
 )
-from p2pfl.group.agreement.voter import VOTE, Voter
+from p2pfl.consensus.voter import VOTE, Voter
+from p2pfl.errors import AggregationAborted, JournalError, P2pflError
 from p2pfl.group.calls.byte_arrays import ByteArrays
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import GroupState, StepResult, velocity_name

@@ -6,9 +6,9 @@ import asyncio
 import math
 from collections.abc import Collection
 
-from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.ending import Conclude, Concluded
-from p2pfl.group.agreement.quorums import majority
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.consensus.ending import Conclude, Concluded
+from p2pfl.consensus.quorums import majority
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, fields, replace
 import msgspec
 import numpy as np
 
+from p2pfl.consensus.replica import HeldState
 from p2pfl.errors import ImpossibleValue, RemoteProtocolError
-from p2pfl.group.agreement.replica import HeldState
 from p2pfl.group.calls.identity import CallId, loop_key
 from p2pfl.group.calls.momentum import OuterMomentum
 from p2pfl.sums.trees.fragments import FRAGMENTS

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+from p2pfl.consensus.held_sums import FinishableSum
+from p2pfl.consensus.spread_sums import spread_stage
+from p2pfl.consensus.witnesses import TooFewWitnesses
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteError, RemoteProtocolError, SumOverflow
-from p2pfl.group.agreement.held_sums import FinishableSum
-from p2pfl.group.agreement.spread_sums import spread_stage
-from p2pfl.group.agreement.witnesses import TooFewWitnesses
 from p2pfl.group.calls.commits import Commits, TreeSum, outer_step
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import GroupState, Loop, LoopTerms, StepResult

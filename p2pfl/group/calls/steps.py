@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Literal
 
+from p2pfl.consensus.progress import ProgressWatch
 from p2pfl.errors import JournalError, RemoteProtocolError
-from p2pfl.group.agreement.progress import ProgressWatch
 from p2pfl.group.calls.call_wait import CallWait
 from p2pfl.group.calls.choice import CallChoice, LoopEntry, overtaken
 from p2pfl.group.calls.commits import Commits

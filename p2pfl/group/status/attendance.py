@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from p2pfl.group.agreement.host_list import HostList
+from p2pfl.consensus.host_list import HostList
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.status.absences import Excuse, HostLeftOut

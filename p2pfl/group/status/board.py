@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import LinkFault
-from p2pfl.group.agreement.host_list import HostList
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.status.absences import ABSENCE_WORDS
 from p2pfl.group.status.attendance import GroupAttendance, own_name

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from p2pfl.group.agreement.quorums import majority
+from p2pfl.consensus.quorums import majority
 from p2pfl.host.status.status import PeerSummary
 from p2pfl.host.status.words import listed, short
 

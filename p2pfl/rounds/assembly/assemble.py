@@ -207,7 +207,7 @@ def other_roles(settings: FedAvgSettings, server: type[Server] = Server) -> tupl
 
         rest = secure_roles(settings)
         if settings.coordinator == "elect" and settings.privacy in (SECAGG, CONSISTENT):
-            from p2pfl.group.agreement.spread_sums import SpreadSumMember  # noqa: PLC0415 - as above
+            from p2pfl.consensus.spread_sums import SpreadSumMember  # noqa: PLC0415 - as above
 
             rest = (*rest, SpreadSumMember)
     if may_keep_best(settings):

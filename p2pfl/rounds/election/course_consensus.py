@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import cached_property
 
-from p2pfl.group.agreement.driver import ConsensusDriver
+from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.node.node import Node
 
 __all__ = ["CourseConsensus"]

@@ -13,8 +13,8 @@ from contextlib import suppress
 from torch import Tensor
 
 from p2pfl.aggregators.mean import WeightedMean
+from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.errors import P2pflError, RequestOutdated
-from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.relinking import ask_across_links

@@ -1,7 +1,7 @@
 """Masked sums among peers. A new leader first finishes the sum that the last one had begun to reveal.
 
 To repeat that round instead would give two sums from nearly the same updates, one of them without the lost leader's.
-Whoever had seen both could subtract them. group/agreement/held_sums.py has the protocol.
+Whoever had seen both could subtract them. consensus/held_sums.py has the protocol.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from functools import partial
 
 import torch
 
-from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.held_sums import FinishableSum, HoldingMember
-from p2pfl.group.agreement.replica import RoundStep
-from p2pfl.group.agreement.spread_sums import spread_stage
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.consensus.held_sums import FinishableSum, HoldingMember
+from p2pfl.consensus.replica import RoundStep
+from p2pfl.consensus.spread_sums import spread_stage
 from p2pfl.node.events import Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

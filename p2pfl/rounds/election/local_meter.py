@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from p2pfl.compute.job import EvaluateJob, FitJob, Job
+from p2pfl.consensus.events import LeaderElected
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import P2pflError
-from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.node.events import Event, Observer, RoundEnded
 from p2pfl.node.node import Node

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from enum import Enum
 
-from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.objections import StateRefused
-from p2pfl.group.agreement.replica import ProposedState, RoundStep
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.consensus.objections import StateRefused
+from p2pfl.consensus.replica import ProposedState, RoundStep
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.peer import Peer
 from p2pfl.sums.sliced.checksums import addends_hash

@@ -7,9 +7,9 @@ from collections.abc import Container, Sequence
 import torch
 from torch import Tensor
 
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.consensus.replica import RoundStep
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.replica import RoundStep
 from p2pfl.learn.params import from_buffer
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import weighted_mean

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import numpy as np
 from torch import Tensor
 
-from p2pfl.group.agreement.replica import RoundStep, TensorHash
+from p2pfl.consensus.replica import RoundStep, TensorHash
 from p2pfl.learn.known_hashes import remember_hash
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
+from p2pfl.consensus.replica import HeldState
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.group.agreement.replica import HeldState
 from p2pfl.learn.params import is_finite
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType

@@ -1,7 +1,7 @@
 """A seat of a course among peers. It holds the server's state, follows the leader, and leads while it is elected.
 
 Before a round is committed, a quorum has saved its state to disk. So any later leader can continue from it.
-group/agreement/consensus.py has the rules by which two leaders cannot both commit a round.
+consensus/consensus.py has the rules by which two leaders cannot both commit a round.
 """
 
 from __future__ import annotations
@@ -15,20 +15,12 @@ from functools import partial
 
 from torch import Tensor
 
-from p2pfl.errors import (
-    ConfigError,
-    JournalError,
-    P2pflError,
-    PeersLost,
-    RemoteProtocolError,
-    RequestOutdated,
-)
-from p2pfl.group.agreement.driver import Deposed
-from p2pfl.group.agreement.ending import Conclude, Concluded, tell_end
-from p2pfl.group.agreement.held_sums import HoldingMember
-from p2pfl.group.agreement.objections import StateDiffers, StateRefused
-from p2pfl.group.agreement.progress import ProgressWatch
-from p2pfl.group.agreement.replica import (
+from p2pfl.consensus.driver import Deposed
+from p2pfl.consensus.ending import Conclude, Concluded, tell_end
+from p2pfl.consensus.held_sums import HoldingMember
+from p2pfl.consensus.objections import StateDiffers, StateRefused
+from p2pfl.consensus.progress import ProgressWatch
+from p2pfl.consensus.replica import (
     Derivation,
     Fetched,
     Manifest,
@@ -39,8 +31,16 @@ from p2pfl.group.agreement.replica import (
     Snapshot,
     TensorHash,
 )
-from p2pfl.group.agreement.spread_sums import SpreadSumMember
-from p2pfl.group.agreement.witnesses import TooFewWitnesses
+from p2pfl.consensus.spread_sums import SpreadSumMember
+from p2pfl.consensus.witnesses import TooFewWitnesses
+from p2pfl.errors import (
+    ConfigError,
+    JournalError,
+    P2pflError,
+    PeersLost,
+    RemoteProtocolError,
+    RequestOutdated,
+)
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import AggregationFailed, RoundEnded

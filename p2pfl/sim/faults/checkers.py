@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pfl.consensus.events import LeaderElected
+from p2pfl.consensus.quorums import majority, same_round
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.agreement.events import LeaderElected
-from p2pfl.group.agreement.quorums import majority, same_round
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.learn.params import model_hash
 from p2pfl.node.access.guard import AccessNews, SiteRemoved

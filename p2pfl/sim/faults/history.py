@@ -13,10 +13,10 @@ import numpy as np
 from torch import Tensor
 
 from p2pfl.compute.job import FitJob
+from p2pfl.consensus.messages import Endorse, Endorsed
+from p2pfl.consensus.spread_sums import SpreadShare
+from p2pfl.consensus.spread_votes import SpreadEndorse
 from p2pfl.errors import JournalError
-from p2pfl.group.agreement.messages import Endorse, Endorsed
-from p2pfl.group.agreement.spread_sums import SpreadShare
-from p2pfl.group.agreement.spread_votes import SpreadEndorse
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Disk
 from p2pfl.learn.params import from_buffer, model_hash

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from p2pfl.group.agreement.events import LeaderElected
-from p2pfl.group.agreement.quorums import majority, same_round
+from p2pfl.consensus.events import LeaderElected
+from p2pfl.consensus.quorums import majority, same_round
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.events import CourseEnded, RoundEnded, UpdateMissing
 from p2pfl.node.pace import FIRST_SECONDS

@@ -226,7 +226,7 @@ def loaded_by(command: str) -> list[str]:
         ("predict", ("aiohttp", "p2pfl.tables.vertical.parties")),
         ("simulate", ("aiohttp", "p2pfl.tables.sums.engine", "p2pfl.rounds.streaming.streamer")),
         ("node", ("p2pfl.app.commands.simulate", "p2pfl.tables.vertical.tree_active", "p2pfl.rounds.gossip.node")),
-        ("node", ("p2pfl.sums.exact.messages", "p2pfl.group.agreement.messages", "p2pfl.node.overlay.messages")),
+        ("node", ("p2pfl.sums.exact.messages", "p2pfl.consensus.messages", "p2pfl.node.overlay.messages")),
         ("init", ("polars", "p2pfl.node.node")),
         ("data", ("p2pfl.node.node",)),
         ("fuzz", ("p2pfl.node.overlay.overlay", "p2pfl.rounds.finish.agreeing")),

@@ -19,8 +19,8 @@ from p2pfl.app.host.running import run_roles
 from p2pfl.app.host.voters.archive import AskRun, FetchLastRound, RunStanding
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.compute.inline import Inline
+from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.errors import ConfigError, RemoteError, RunReplaced
-from p2pfl.group.agreement.voter import VOTE, Voter
 from p2pfl.learn.params import model_hash
 from tests.app.host.kit import Sites, course
 from tests.app.host.test_open_entry import SlowCompute

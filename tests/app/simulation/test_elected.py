@@ -14,7 +14,7 @@ from p2pfl.app.commands.simulate import simulate_command
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import Outcome, simulate
-from p2pfl.group.agreement.events import LeaderElected
+from p2pfl.consensus.events import LeaderElected
 from p2pfl.learn.params import model_hash
 from p2pfl.node.events import Event, RoundStarted
 from p2pfl.sim.report import Departed

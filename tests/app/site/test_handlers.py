@@ -41,11 +41,11 @@ from p2pfl.app.status.disks import DiskReports
 from p2pfl.app.status.slow_peers import SlowPeers
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
+from p2pfl.consensus.founding import Founding
+from p2pfl.consensus.readmission import Readmission
+from p2pfl.consensus.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
 from p2pfl.group.admission import Admitter
-from p2pfl.group.agreement.founding import Founding
-from p2pfl.group.agreement.readmission import Readmission
-from p2pfl.group.agreement.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.steps import StepLeader

@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
+from p2pfl.consensus import replica
+from p2pfl.consensus.events import LeaderElected
+from p2pfl.consensus.objections import LeaderRefused, StateDiffers
+from p2pfl.consensus.replica import Replica
 from p2pfl.crypto.masks import agree, mask_key
 from p2pfl.errors import AggregationAborted
-from p2pfl.group.agreement import replica
-from p2pfl.group.agreement.events import LeaderElected
-from p2pfl.group.agreement.objections import LeaderRefused, StateDiffers
-from p2pfl.group.agreement.replica import Replica
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.rounds.election.term_leader import TermLeader

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from p2pfl.consensus import replica
+from p2pfl.consensus.replica import Fetch, Replica
 from p2pfl.errors import RequestOutdated
-from p2pfl.group.agreement import replica
-from p2pfl.group.agreement.replica import Fetch, Replica
 from p2pfl.journal import held
 from p2pfl.journal.held import HeldFiles
 from p2pfl.journal.journal import Journal

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from p2pfl.group.agreement.events import LeaderElected
-from p2pfl.group.agreement.objections import LeaderRefused, StateDiffers, StateRepaired, StateTaken
+from p2pfl.consensus.events import LeaderElected
+from p2pfl.consensus.objections import LeaderRefused, StateDiffers, StateRepaired, StateTaken
 from p2pfl.node.events import RoundEnded
 from p2pfl.rounds.election import torch_states
 from p2pfl.rounds.election.term_leader import TermLeader

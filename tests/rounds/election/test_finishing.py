@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from p2pfl.group.agreement.held_sums import FinishableSum
+from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.rounds.election.finishing import SumTakenOver
 from p2pfl.rounds.secure.masked_server import ModelShifted

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.consensus.events import VotersChanged
+from p2pfl.consensus.quorums import majority, overlap
+from p2pfl.consensus.seating import changed_voters
 from p2pfl.errors import ConfigError, PeersLost
-from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.events import VotersChanged
-from p2pfl.group.agreement.quorums import majority, overlap
-from p2pfl.group.agreement.seating import changed_voters
 from p2pfl.node.events import RoundEnded
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.sim.open_world import OpenWorld

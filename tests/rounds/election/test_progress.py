@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from p2pfl.group.agreement.events import LeaderElected, LeaderStalled
+from p2pfl.consensus.events import LeaderElected, LeaderStalled
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.pace import PeerPaceChanged

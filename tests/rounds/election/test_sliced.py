@@ -6,8 +6,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.replica import Replica, StateDiffers
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.consensus.replica import Replica, StateDiffers
 from p2pfl.node.events import AggregationFailed, PeerMisbehaved, RoundEnded, UpdateMissing
 from p2pfl.rounds.election import sliced
 from p2pfl.sums.sliced import parts, slicer, slicing

@@ -6,12 +6,12 @@ from functools import cache, partial
 
 import pytest
 
-from p2pfl.group.agreement import spread_sums
-from p2pfl.group.agreement.consensus import Consensus
-from p2pfl.group.agreement.messages import Consult, Endorse, Follow
-from p2pfl.group.agreement.replica import DescribeState, Fetch
-from p2pfl.group.agreement.spread_sums import SealedShare, ShortConfirm, SpreadMask, SpreadReveal, SpreadShare
-from p2pfl.group.agreement.spread_votes import SpreadEndorse, SpreadFollow
+from p2pfl.consensus import spread_sums
+from p2pfl.consensus.consensus import Consensus
+from p2pfl.consensus.messages import Consult, Endorse, Follow
+from p2pfl.consensus.replica import DescribeState, Fetch
+from p2pfl.consensus.spread_sums import SealedShare, ShortConfirm, SpreadMask, SpreadReveal, SpreadShare
+from p2pfl.consensus.spread_votes import SpreadEndorse, SpreadFollow
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.spread import spreader

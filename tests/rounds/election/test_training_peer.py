@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
+from p2pfl.consensus.events import LeaderElected
 from p2pfl.errors import ConfigError
-from p2pfl.group.agreement.events import LeaderElected
 from p2pfl.node.events import CourseEnded, RoundEnded, UpdateMissing
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.devices import DeviceSpec

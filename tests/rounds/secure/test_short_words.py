@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.consensus.replica import Replica
 from p2pfl.crypto import masks
-from p2pfl.group.agreement.replica import Replica
 from p2pfl.sums.protocols import enlisting
 from p2pfl.sums.secagg import AdvertisedKeys
 from p2pfl.sums.sliced import slicing

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from p2pfl.group.agreement.replica import StateDiffers
+from p2pfl.consensus.replica import StateDiffers
 from p2pfl.rounds.server.summed_state import ClientsForgotten, Contributors
 from p2pfl.sums.sliced import slicing
 from tests.rounds.planes import ELECTED, Planes

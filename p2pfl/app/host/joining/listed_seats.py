@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.service.process_options import ProcessOptions
-from p2pfl.group.agreement.founding import SETTLE_SECONDS, Founding
-from p2pfl.group.agreement.host_list import HostList
+from p2pfl.consensus.founding import SETTLE_SECONDS, Founding
+from p2pfl.consensus.host_list import HostList
 from p2pfl.node.node import Node
 
 __all__ = ["ListedSeats", "host_list"]

@@ -182,7 +182,7 @@ def begin(options: ProcessOptions, mark: RunMark, course: Mapping[str, Any]) -> 
 async def forget_votes(kept: OpenRun) -> None:
     """Make the voter of a new folder abstain, if its seat may have voted before. Raises JournalError."""
     if kept.mark.lost_votes:
-        from p2pfl.group.agreement.voter import VOTE, Voter  # noqa: PLC0415 - only nodes that vote need it
+        from p2pfl.consensus.voter import VOTE, Voter  # noqa: PLC0415 - only nodes that vote need it
 
         if VOTE not in kept.journal.names():
             await kept.journal.keep(VOTE, Voter.forgetful(kept.mark.run).state())

@@ -14,8 +14,8 @@ from p2pfl.app.status.turnover import NeighbourNews
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import measured
+from p2pfl.consensus.events import LeaderElected, VotersChanged
 from p2pfl.errors import LinkClosed, NotAdmitted
-from p2pfl.group.agreement.events import LeaderElected, VotersChanged
 from p2pfl.host.status.words import round_of, span
 from p2pfl.node import events
 from p2pfl.node.introductions import PeerRouted

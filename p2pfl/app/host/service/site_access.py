@@ -14,10 +14,10 @@ from functools import partial
 import msgspec
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.consensus.voter_chain import chained_name
 from p2pfl.crypto.identity import peer_id_of
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, CourseError, NotAdmitted, UntrustedPeer
-from p2pfl.group.agreement.voter_chain import chained_name
 from p2pfl.host.access_files import ACCESS, AccessFiles, NodeCard
 from p2pfl.host.link_options import IdentityOptions
 from p2pfl.link.base import Link

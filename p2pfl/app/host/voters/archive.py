@@ -9,11 +9,11 @@ from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.voters.stored_runs import GrantedSeat, elected_runs, has_rounds, stored_seats
+from p2pfl.consensus.chain_transfer import ShowVoters, VotersShown, page_of
+from p2pfl.consensus.replica import Fetched, Manifest, Snapshot, TensorHash, saved_snapshot
+from p2pfl.consensus.voter import VOTE, Voter
+from p2pfl.consensus.voter_chain import VoterChain
 from p2pfl.errors import CourseError, JournalError
-from p2pfl.group.agreement.chain_transfer import ShowVoters, VotersShown, page_of
-from p2pfl.group.agreement.replica import Fetched, Manifest, Snapshot, TensorHash, saved_snapshot
-from p2pfl.group.agreement.voter import VOTE, Voter
-from p2pfl.group.agreement.voter_chain import VoterChain
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

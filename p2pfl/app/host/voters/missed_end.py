@@ -9,11 +9,11 @@ from typing import Any
 
 from p2pfl.app.host.voters.archive import AskRun, FetchLastRound, FetchLastTensor, FetchLastVoters, LastRound
 from p2pfl.app.host.voters.stored_runs import GrantedSeat, genuine_seats, stored_seats
+from p2pfl.consensus.actions import Claim
+from p2pfl.consensus.chain_transfer import ShowVoters
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.consensus.replica import DescribeState, Fetch, StateDescribed
 from p2pfl.errors import LinkError, P2pflError, RemoteProtocolError, RemoteUnready, UnknownRequest
-from p2pfl.group.agreement.actions import Claim
-from p2pfl.group.agreement.chain_transfer import ShowVoters
-from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.replica import DescribeState, Fetch, StateDescribed
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

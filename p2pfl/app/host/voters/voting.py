@@ -10,10 +10,10 @@ from functools import partial
 
 from p2pfl.app.host.voters.missed_end import MissedEnd
 from p2pfl.app.host.voters.stored_runs import GrantedSeat, store_absent, store_seats, stored_seats
+from p2pfl.consensus.actions import Claim
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.consensus.readmission import Readmission
 from p2pfl.errors import JournalError
-from p2pfl.group.agreement.actions import Claim
-from p2pfl.group.agreement.driver import ConsensusDriver
-from p2pfl.group.agreement.readmission import Readmission
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node

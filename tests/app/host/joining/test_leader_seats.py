@@ -12,8 +12,8 @@ import pytest
 from p2pfl.app.course.config import Config
 from p2pfl.app.host.joining.leader_seats import GiveSeat
 from p2pfl.app.host.joining.seats import SeatAnswer
+from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.errors import ConfigError
-from p2pfl.group.agreement.driver import ConsensusDriver
 from p2pfl.node.node import Node
 from tests.app.host.kit import Sites, course
 from tests.app.host.test_open_entry import running

@@ -10,9 +10,9 @@ from typing import Any
 from p2pfl.app.host.joining.leader_seats import GiveSeat, LeaderSeats
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, FetchCourse
 from p2pfl.app.host.joining.seats import Join, SeatAllocator
+from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.group.agreement.voter import VOTE, Voter
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal

@@ -1,0 +1,24 @@
+"""A group that is large enough for its members to pass the leader's requests on."""
+
+from collections import Counter
+
+from p2pfl.consensus.spread_sums import SpreadMask, SpreadReveal, SpreadShare
+from p2pfl.consensus.spread_votes import SpreadFollow
+from p2pfl.node.dispatch import Dispatch
+from p2pfl.node.spread import spreader
+from p2pfl.node.spread.pieces import FetchPieces
+from tests.group.members import Hosts
+
+
+async def test_a_group_spreads_its_requests_and_gets_its_sums(monkeypatch):
+    monkeypatch.setattr(spreader, "SPREAD_FROM_RECEIVERS", 4)
+    tags = Counter()
+    monkeypatch.setattr(Dispatch, "release", lambda dispatch, peer, body: tags.update([body.tag]))
+
+    async def program(group, number):
+        return [await group.sum(number + step) for step in range(2)]
+
+    hosts = Hosts(6, latency=0.01)
+    assert await hosts.run(program) == [[15, 21]] * 6
+    assert all(tags[kind.tag] for kind in (SpreadShare, SpreadMask, SpreadReveal, SpreadFollow))
+    assert not tags[FetchPieces.tag] and not hosts.troubles

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from typing import Generic, TypeVar
 
 from p2pfl.errors import UserError
-from p2pfl.group.rounds import GroupRound, GroupRounds
+from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 
 __all__ = ["BlockingRound", "BlockingRounds", "LoopThread", "calling_line"]
 

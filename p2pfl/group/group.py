@@ -10,12 +10,12 @@ from typing import Any, Self, TypeVar
 from p2pfl.errors import UserError
 from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread, calling_line
-from p2pfl.group.entry import GroupEntry, GroupStay
-from p2pfl.group.loop_settings import LoopSettings, checked_bits
-from p2pfl.group.program import TreeCall, checked_name, checked_weight
-from p2pfl.group.rank_entry import RankEntry, ranks_of
-from p2pfl.group.rounds import GroupRounds
-from p2pfl.group.site import GroupOptions
+from p2pfl.group.loop.entry import GroupEntry, GroupStay
+from p2pfl.group.loop.program import TreeCall, checked_name, checked_weight
+from p2pfl.group.loop.rounds import GroupRounds
+from p2pfl.group.loop.settings import LoopSettings, checked_bits
+from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.ranks.entry import RankEntry, ranks_of
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node, address_tuple

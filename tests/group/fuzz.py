@@ -22,7 +22,7 @@ import numpy as np
 
 import p2pfl
 from p2pfl.consensus.objections import LeaderRefused, StateDiffers
-from p2pfl.group.notices import RunFinished
+from p2pfl.group.status.notices import RunFinished
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.events import SliceWrong
 from tests.group.members import Hosts

@@ -28,7 +28,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 from p2pfl import Group, InvalidTree, RankLost, SumLost, UserError
-from p2pfl.group.program import Program
+from p2pfl.group.loop.program import Program
 from p2pfl.modules import meeting
 from tests.group.members import once, until
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from p2pfl import SumLost
-from p2pfl.group.dialling import ABSENCE_SECONDS
+from p2pfl.group.member.dialling import ABSENCE_SECONDS
 from tests.group.members import Hosts, until
 from tests.group.test_guests import counted_dials
 

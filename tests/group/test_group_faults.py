@@ -16,8 +16,8 @@ from p2pfl.consensus.replica import Replica
 from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
-from p2pfl.group.notices import RunJoined, StepsMissed
 from p2pfl.group.status.absences import HostLeftOut
+from p2pfl.group.status.notices import RunJoined, StepsMissed
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.group.notices import ZeroUpdate
+from p2pfl.group.status.notices import ZeroUpdate
 from tests.group.members import Hosts
 from tests.group.test_rounds import by_hand, network, train
 from tests.learn.pretend_device import DEVICE, peak_memory

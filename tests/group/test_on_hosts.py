@@ -28,7 +28,7 @@ pytestmark = pytest.mark.sockets
 @pytest.fixture(autouse=True)
 def quick_founding(monkeypatch):
     monkeypatch.setattr("p2pfl.consensus.founding.SETTLE_SECONDS", 0.1)
-    monkeypatch.setattr("p2pfl.group.admission.SETTLE_SECONDS", 0.1)
+    monkeypatch.setattr("p2pfl.group.member.admission.SETTLE_SECONDS", 0.1)
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 from p2pfl import InvalidTree, MemoryNetwork, run_virtual
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted
-from p2pfl.group.notices import FragmentsDropped, MeanLost
+from p2pfl.group.status.notices import FragmentsDropped, MeanLost
 from tests.group.members import Hosts, once, until
 
 pytestmark = pytest.mark.usefixtures("one_thread")

@@ -15,8 +15,8 @@ from p2pfl import ConfigError, Group, Identity, NetworkKey
 from p2pfl.app.host.relay_command import RelayNode, RelayOptions
 from p2pfl.consensus import founding
 from p2pfl.errors import ListenFailed
-from p2pfl.group import quiet_log
-from p2pfl.group.own_node import GroupNetwork
+from p2pfl.group.member import quiet_log
+from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.node.access import contacts
 from p2pfl.node.invitation import RELAY_KEY, Invitation, Personal, relay_key
 from p2pfl.node.settings import NodeSettings
@@ -39,7 +39,7 @@ def hurried(monkeypatch):
     monkeypatch.setattr("p2pfl.host.host.NodeSettings", partial(NodeSettings, report_seconds=0.1))
     monkeypatch.setattr(quiet_log, "_JOINING_SECONDS", 0.3)
     monkeypatch.setattr(founding, "SETTLE_SECONDS", 0.1)
-    monkeypatch.setattr("p2pfl.group.admission.SETTLE_SECONDS", 0.1)
+    monkeypatch.setattr("p2pfl.group.member.admission.SETTLE_SECONDS", 0.1)
 
 
 def addresses(count):

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl import Group, MemoryNetwork, Node, PeerLost, PeerRefused, PeerUnreached, Waiting
-from p2pfl.group import quiet_log
-from p2pfl.group.quiet_log import QuietLog
+from p2pfl.group.member import quiet_log
+from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.node.events import UpdateMissing
 from tests.group.members import Hosts, all_of, until
 

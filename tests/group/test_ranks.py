@@ -11,7 +11,7 @@ from tests.end_to_end.process import free_port
 from tests.modules.jobs import run_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
-GROUP = ("p2pfl.group.group", "p2pfl.group.own_node", "p2pfl.group.status.pages")
+GROUP = ("p2pfl.group.group", "p2pfl.group.member.own_node", "p2pfl.group.status.pages")
 
 
 @pytest.mark.preloaded("pytest", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", *GROUP)

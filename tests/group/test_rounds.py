@@ -20,7 +20,7 @@ from p2pfl.consensus.objections import LeaderRefused
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.step_maker import StepMaker
-from p2pfl.group.notices import MeanLost, OldResult, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
+from p2pfl.group.status.notices import MeanLost, OldResult, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, once, until

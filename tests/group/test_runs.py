@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, Group, InvalidTree, Node, TooFewMembers, UserError
-from p2pfl.group.admission import Admit, Admitter
 from p2pfl.group.calls import results
-from p2pfl.group.notices import OlderRelease, ResultsForgotten, RunJoined, StartReplaced
+from p2pfl.group.member.admission import Admit, Admitter
+from p2pfl.group.status.notices import OlderRelease, ResultsForgotten, RunJoined, StartReplaced
 from tests.group.members import Hosts, all_of, until
 from tests.sweeps import slow
 

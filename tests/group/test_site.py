@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, Group, MemoryNetwork, Node, Policy, PolicyError, Reveals, UserError
-from p2pfl.group.site_rules import RowsUncounted
+from p2pfl.group.member.site_rules import RowsUncounted
 from tests.group.members import Hosts
 
 REFUSED = [

@@ -27,8 +27,8 @@ TOPICS = {
 """The names of `p2pfl` that have a section of their own. Errors and events have a table each."""
 
 RETURNED = {
-    "GroupRounds": "p2pfl.group.rounds:GroupRounds",
-    "GroupRound": "p2pfl.group.rounds:GroupRound",
+    "GroupRounds": "p2pfl.group.loop.rounds:GroupRounds",
+    "GroupRound": "p2pfl.group.loop.rounds:GroupRound",
     "Rounds": "p2pfl.app.client.training_loop:Rounds",
     "Round": "p2pfl.app.client.training_loop:Round",
     "SimulatedRound": "p2pfl.sim.report:Round",

@@ -45,10 +45,10 @@ from p2pfl.consensus.founding import Founding
 from p2pfl.consensus.readmission import Readmission
 from p2pfl.consensus.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
-from p2pfl.group.admission import Admitter
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.steps import StepLeader
+from p2pfl.group.member.admission import Admitter
 from p2pfl.group.status.attendance import GroupAttendance
 from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.host.duplicate_identity import TwinGuard

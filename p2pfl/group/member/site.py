@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, P2pflError, UserError, require
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
-from p2pfl.group.dialling import MemberDialling, stored_addresses
-from p2pfl.group.own_node import GroupNetwork
-from p2pfl.group.quiet_log import QuietLog
-from p2pfl.group.runs import KeptRun
-from p2pfl.group.site_rules import RowsUncounted, checked_policy
+from p2pfl.group.member.dialling import MemberDialling, stored_addresses
+from p2pfl.group.member.own_node import GroupNetwork
+from p2pfl.group.member.quiet_log import QuietLog
+from p2pfl.group.member.runs import KeptRun
+from p2pfl.group.member.site_rules import RowsUncounted, checked_policy
 from p2pfl.host.own_port import listen_as_listed
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.owned import create_owned, make_owned_folder

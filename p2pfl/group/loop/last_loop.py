@@ -7,7 +7,7 @@ import logging
 from typing import Any
 
 from p2pfl.errors import UserError
-from p2pfl.group.rounds import GroupRounds
+from p2pfl.group.loop.rounds import GroupRounds
 
 __all__ = ["LastLoop"]
 

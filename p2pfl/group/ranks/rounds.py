@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from p2pfl.errors import UserError
-from p2pfl.group.entry import GroupEntry
-from p2pfl.group.last_loop import LastLoop
-from p2pfl.group.loop_settings import LoopSettings
-from p2pfl.group.models import frozen_digest
-from p2pfl.group.notices import RanksDiffer
-from p2pfl.group.program import Program
-from p2pfl.group.rank_trees import SplitTree
-from p2pfl.group.rank_voice import SiteVoice
-from p2pfl.group.rounds import GroupRound, GroupRounds
+from p2pfl.group.loop.entry import GroupEntry
+from p2pfl.group.loop.last_loop import LastLoop
+from p2pfl.group.loop.models import frozen_digest
+from p2pfl.group.loop.program import Program
+from p2pfl.group.loop.rounds import GroupRound, GroupRounds
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.ranks.trees import SplitTree
+from p2pfl.group.ranks.voice import SiteVoice
+from p2pfl.group.status.notices import RanksDiffer
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector

@@ -18,9 +18,9 @@ from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.departures import Grace
 from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position
 from p2pfl.group.calls.results import LoopEnd, StepResult
-from p2pfl.group.member import GroupMember
-from p2pfl.group.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
+from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.absences import Excuse
+from p2pfl.group.status.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
 from p2pfl.offload import offload
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree

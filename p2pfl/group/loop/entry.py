@@ -9,12 +9,12 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from p2pfl.errors import UserError
-from p2pfl.group.last_loop import LastLoop
-from p2pfl.group.loop_settings import LoopSettings
-from p2pfl.group.member import GroupMember, become_member
-from p2pfl.group.program import LastResult, Program, TreeCall
-from p2pfl.group.rounds import GroupRounds
-from p2pfl.group.site import GroupOptions, GroupSite, open_site
+from p2pfl.group.loop.last_loop import LastLoop
+from p2pfl.group.loop.program import LastResult, Program, TreeCall
+from p2pfl.group.loop.rounds import GroupRounds
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.member.member import GroupMember, become_member
+from p2pfl.group.member.site import GroupOptions, GroupSite, open_site
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.flat import FlatTree

@@ -16,9 +16,11 @@ from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
-from p2pfl.group.loop_settings import LoopSettings
-from p2pfl.group.models import frozen_digest, shared_model
-from p2pfl.group.notices import (
+from p2pfl.group.loop.models import frozen_digest, shared_model
+from p2pfl.group.loop.overlap import TravellingMean
+from p2pfl.group.loop.program import Program, checked_weight
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.status.notices import (
     FragmentsDropped,
     MeanLost,
     RoundsAbandoned,
@@ -27,8 +29,6 @@ from p2pfl.group.notices import (
     WeightsDiscarded,
     ZeroUpdate,
 )
-from p2pfl.group.overlap import TravellingMean
-from p2pfl.group.program import Program, checked_weight
 from p2pfl.offload import offload
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.fragments import has_fragments

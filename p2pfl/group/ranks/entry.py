@@ -9,15 +9,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from p2pfl.errors import RankLost, UserError
-from p2pfl.group.entry import GroupEntry
-from p2pfl.group.last_loop import LastLoop
-from p2pfl.group.loop_settings import LoopSettings
-from p2pfl.group.program import TreeCall
-from p2pfl.group.rank_rounds import RankRounds
-from p2pfl.group.rank_trees import SplitTree
-from p2pfl.group.rank_voice import SiteVoice, seen_through
-from p2pfl.group.rounds import GroupRounds
-from p2pfl.group.site import GroupOptions
+from p2pfl.group.loop.entry import GroupEntry
+from p2pfl.group.loop.last_loop import LastLoop
+from p2pfl.group.loop.program import TreeCall
+from p2pfl.group.loop.rounds import GroupRounds
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.ranks.rounds import RankRounds
+from p2pfl.group.ranks.trees import SplitTree
+from p2pfl.group.ranks.voice import SiteVoice, seen_through
 from p2pfl.node.node import Node
 from p2pfl.sums.vectors import Vector
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.results import StepResult
-from p2pfl.group.program import Program
+from p2pfl.group.loop.program import Program
 from p2pfl.sums.trees.fragments import FRAGMENTS, TreeFragment
 
 __all__ = ["TravellingMean"]

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import msgspec
 
 from p2pfl.errors import UserError
-from p2pfl.group.entry import GroupEntry
-from p2pfl.group.notices import UnequalWeights
+from p2pfl.group.loop.entry import GroupEntry
+from p2pfl.group.status.notices import UnequalWeights
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector
 

@@ -14,13 +14,13 @@ from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.consensus.host_list import HostList
 from p2pfl.consensus.spread_sums import SpreadSumMember
 from p2pfl.errors import ConfigError, JournalError, UserError
-from p2pfl.group.admission import Admitter
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.commits import FOUNDER, Commits
 from p2pfl.group.calls.results import GroupState, LoopEnd
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
-from p2pfl.group.runs import GroupSeat, ProgramEnd
-from p2pfl.group.site import GroupSite
+from p2pfl.group.member.admission import Admitter
+from p2pfl.group.member.runs import GroupSeat, ProgramEnd
+from p2pfl.group.member.site import GroupSite
 from p2pfl.group.status.attendance import GroupAttendance, SeatedMember
 from p2pfl.group.status.board import GroupBoard, ProgramState
 from p2pfl.group.status.roll_call import GroupRollCall

@@ -12,8 +12,8 @@ from p2pfl.consensus.host_list import HostList
 from p2pfl.consensus.voter_chain import chained_name
 from p2pfl.errors import ConfigError, LinkError, RemoteError
 from p2pfl.group.calls.commits import FOUNDER
-from p2pfl.group.notices import OlderRelease
-from p2pfl.group.runs import GroupSeat, KeptRun
+from p2pfl.group.member.runs import GroupSeat, KeptRun
+from p2pfl.group.status.notices import OlderRelease
 from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request

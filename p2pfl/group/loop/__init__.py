@@ -1,0 +1,1 @@
+"""A member's program: its calls, and its loops of rounds."""

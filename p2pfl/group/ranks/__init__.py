@@ -1,0 +1,1 @@
+"""A site whose program runs on several ranks, as one member."""

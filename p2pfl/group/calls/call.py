@@ -115,6 +115,7 @@ class CallVector:
     warns: bool
     """Whether to report a weight that dominates."""
     _measured: Measurement | None = None
+    _rounding: bytes = b""  # drawn once: the masks cancel between two roundings, and their difference shows the value
 
     async def measurement(self, members: Sequence[int]) -> Measurement:
         self._check_bits(len(members))
@@ -134,7 +135,8 @@ class CallVector:
         with self._ending_call():
             await on_thread_if(self.sum.is_long, encoding.check, addend, own, unpacked)
         self._check_share(_most_share(own, float(unpacked[0])))
-        again = partial(self._pass, unpacked, self._secret())
+        self._rounding = self._rounding or self._secret()
+        again = partial(self._pass, unpacked, self._rounding)
         words, steps, _ = again()
         return EncodingPass(words, self._checked(steps), again)
 

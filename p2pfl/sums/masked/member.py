@@ -178,7 +178,7 @@ class MaskingMember(SumMember[Client]):
     slicer: Slicer | None = None
     """Set while this member's sums are added by slices."""
     _confirmed: Confirm | None = None  # the last request that this member has signed
-    # Replies that a broken link may lose. They cannot be made twice, since each time would draw another rounding.
+    # Replies that a broken link may lose. They are kept, since making them takes a pass over the whole vector.
     _shared: tuple[Share, MeasuredShares] | None = None
     _withheld: tuple[Mask, Masked] | None = None
 

@@ -55,6 +55,7 @@ class Client(ListedClient):
         self._held: dict[str, bytearray] = {}  # shares of both seeds of our neighbours and ourselves, by owner
         self._sharers: frozenset[str] = frozenset()
         self._survivors: frozenset[str] = frozenset()
+        self._masked_digest: bytes | None = None
         self._answers: dict[SessionStage, tuple[bytes, object]] = {}
         keys = public_of(self._share_key) + public_of(self._mask_key) + signer.draw(KEY_BYTES)
         self._advertise(keys)
@@ -124,8 +125,15 @@ class Client(ListedClient):
         return (SeededMask(bytes(self._own_seed), True), *agreed)
 
     def sign_masked(self, digest: bytes) -> str:
-        """Our signature on the hash of our masked vector."""
+        """Our signature on the hash of our masked vector.
+
+        Raises AggregationAborted for a second vector, since the masks would cancel in the difference of the two.
+        """
         self._expect(SessionStage.MASKED)
+        if self._masked_digest not in (None, digest):
+            self.wipe()
+            raise AggregationAborted("our value has changed since we first masked it")
+        self._masked_digest = digest
         return self._sign("mask", self.roster.sid, digest)
 
     def confirm(self, survivors: Sequence[int]) -> str:

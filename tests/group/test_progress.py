@@ -151,3 +151,14 @@ async def test_a_member_that_freezes_again_and_again_leaves_the_others_four_fift
         await hosts.kill(number)
     assert (max(program.sums) - 10) * program.gaps[5] / 120 >= 0.8
     assert 5 in program.totals[20:]
+
+
+async def test_joining_a_loop_does_not_start_the_deadline_of_the_first_round():
+    async def program(group, number):
+        async for each in group.rounds({"w": 0.0}, 1):
+            await asyncio.sleep(70 + number)
+            each.state["w"] += 1 + number
+            await each.average()
+        return each.state["w"]
+
+    assert await Hosts(5, latency=0.05).run(program) == [pytest.approx(3)] * 5

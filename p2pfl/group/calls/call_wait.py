@@ -42,6 +42,10 @@ class CallWait:
         idle = [peer for peer in members if peer not in reports or reports[peer].status.phase == "working"]
         working = [peer for peer in idle if peer not in self._left_out]
         calls = {peer: report for peer, report in reports.items() if report.status.ticket}
+        if all(peer in reports for peer in members):  # those that join get their round now, and have yet to train
+            calls = {peer: report for peer, report in calls.items() if not report.status.is_joining}
+        if not calls and self._called:
+            self.restart()
         watch = self._watch_of(version)
         for peer in calls:
             if peer not in self._called:

@@ -138,6 +138,8 @@ class Pace:
 
         `is_patient`: whether a peer with a clean record has time for a restart, so that the result does not change.
         """
+        self.patience = 0.0
+        """The least time for a linked peer's answer, as a group's user has set it. It may be infinite."""
         self._rejoin_seconds = rejoin_seconds
         self._deadline_seconds = deadline_seconds
         self._full_credit = REJOIN_SECONDS if is_patient else _CREDIT_SECONDS
@@ -218,10 +220,10 @@ class Pace:
         record = self._records.get(peer.id) or _Record()
         if record.probation_until > _now() and not is_needed:
             usual = max(self._rounds.usual, record.answers.usual, others_seconds)
-            return max(_PROBATION_LEAST_SECONDS, _PROBATION_MARGIN * usual)
+            return max(self.patience, _PROBATION_LEAST_SECONDS, _PROBATION_MARGIN * usual)
         longest = max(record.answers.longest, others_seconds)
         limit = self.limit(is_known=len(record.answers) >= _ROUNDS_TO_KNOW)
-        return record.leniency * max(limit, _MARGIN * longest)
+        return max(self.patience, record.leniency * max(limit, _MARGIN * longest))
 
     def awaited_until(self, peer: Peer) -> float:
         """The time until which a peer that is cut off is waited for. That is charged to its credit; see `returned`."""

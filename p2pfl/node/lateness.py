@@ -1,0 +1,75 @@
+"""The rule that tells a slow member from a hung one, for groups and courses alike. There is no I/O here.
+
+A *call* is a kind of work that the others wait for: in a group, all that a script does up to one of its calls; in a
+course, one kind of request. docs/explanation/waiting.md states the rule for users.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+__all__ = ["FIRST_SECONDS", "LEAST_SECONDS", "PATIENT_SECONDS", "CallPace", "MemberPace", "allowed_seconds"]
+
+FIRST_SECONDS = 3600.0
+"""The least time for a call that a member has never made, which may include downloads and compiling."""
+PATIENT_SECONDS = 300.0
+"""The least time for its second such call, since one timing says little."""
+LEAST_SECONDS = 60.0
+"""The least time for any call. A checkpoint or a busy disk may take that long, however short the rounds are."""
+
+_MARGIN = 10  # a shared device can slow a member down several times
+_RARE_MARGIN = 2  # work that is rare, such as a long evaluation, need only fit again
+_RECENT = 20  # timings
+_WITH_THE_FIRST = 5  # timings; after so many, the first one with its downloads and compiling is dropped
+_MAX_CALLS = 64  # a name with a counter in it would make new calls for ever
+
+
+@dataclass(frozen=True, slots=True)
+class CallPace:
+    """The times that one member has taken for one call."""
+
+    count: int = 0
+    recent: tuple[float, ...] = ()
+    longest: float = 0.0
+    """Of all times but the first."""
+
+    def after(self, seconds: float) -> CallPace:
+        """The pace with one more timing."""
+        recent = (*self.recent, seconds)[-_RECENT:]
+        if self.count == _WITH_THE_FIRST:
+            recent = recent[1:]
+        return CallPace(self.count + 1, recent, max(self.longest, seconds) if self.count else 0.0)
+
+
+@dataclass(frozen=True, slots=True)
+class MemberPace:
+    """The times that one member has taken, by call. msgspec can encode it."""
+
+    calls: dict[str, CallPace] = field(default_factory=dict)
+
+    def after(self, call: str, seconds: float) -> MemberPace:
+        """The pace with one more timing. A late answer counts like any other: it shows that the member is only slow."""
+        calls = dict(self.calls)
+        calls[call] = calls.pop(call, CallPace()).after(seconds)
+        return MemberPace(dict(list(calls.items())[-_MAX_CALLS:]))
+
+    @property
+    def longest(self) -> float:
+        """The longest time for any call."""
+        return max((max((each.longest, *each.recent)) for each in self.calls.values()), default=0.0)
+
+
+def allowed_seconds(pace: MemberPace, call: str, others_seconds: float, least_seconds: float = LEAST_SECONDS) -> float:
+    """The time that a member has left for a call, once enough others have made it within `others_seconds`.
+
+    >>> allowed_seconds(MemberPace(), "train", others_seconds=70)
+    3600.0
+    >>> allowed_seconds(MemberPace().after("train", 100).after("train", 90), "train", others_seconds=10)
+    1000
+    """
+    known = pace.calls.get(call, CallPace())
+    if known.count == 0:
+        least_seconds = max(least_seconds, FIRST_SECONDS)
+    elif known.count == 1:
+        least_seconds = max(least_seconds, PATIENT_SECONDS)
+    return max(least_seconds, _MARGIN * max((others_seconds, *known.recent)), _RARE_MARGIN * pace.longest)

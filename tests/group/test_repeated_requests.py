@@ -27,7 +27,7 @@ async def signatures_of_repeats(monkeypatch, *, is_concurrent):
             found.append(None)
 
     async def repeating(maker, requests, take):
-        peer, request = next(each for each in requests.items() if each[0] is not maker.own)
+        peer, request = list(requests.items())[-1]
         if found or not isinstance(request, Mask):
             return await ask_stage(maker, requests, take)
         if is_concurrent:

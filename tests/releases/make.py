@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import runpy
 import shutil
 import signal
 import subprocess
@@ -557,6 +558,15 @@ def groups(release: Release) -> None:
                 row(member, step=int(last) or 12)
 
 
+def loops(release: Release) -> None:
+    """The folders of three members with finished and killed runs of `group.rounds`, and their program."""
+    program = runpy.run_path(shutil.copy(HERE / "loop_program.py", release.home))
+    for name in (*program["FINISHED"], *program["KILLED"]):
+        with release.python(str(HERE.resolve() / "make_loops.py"), name) as process:
+            if process.wait():
+                raise SystemExit(f"the run {name} has failed")
+
+
 def examples(release: Release) -> None:
     """The programs and course files in the release's own folder `examples/`."""
     others = shutil.ignore_patterns("*.md", "*.png", "*.jsonl", "deploy")
@@ -571,7 +581,7 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 ARCHIVES = (
     server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
-    predictions, adapter, simulations, readings, groups, examples,
+    predictions, adapter, simulations, readings, groups, loops, examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

@@ -18,12 +18,13 @@ from tests.examples.forks import GROUP, forking_group_leaders
 from tests.examples.test_examples import ALONE, EXAMPLES, HERE
 from tests.preloaded import NODE
 from tests.releases.editions import Edition, code_of, editions, meaning_of
-from tests.releases.kit import FIFTH, SECOND, in_folder, old_names, run_script, unpacked
+from tests.releases.kit import FIFTH, SECOND, SIXTH, in_folder, old_names, run_script, unpacked
 
 pytestmark = old_names
 
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
 TESTED_APART = ("training_loop/", "group.py", "compare/normalised.py")  # the last is the model of compare/fedbn.toml
+NOT_RUN = ("several_gpus/",)  # needs torchrun and a download; tests/benchmarks/several_ranks.py runs the present one
 
 
 def is_current(edition: Edition) -> bool:
@@ -37,7 +38,7 @@ def examples(ending: str) -> list[Any]:
     """The editions that no other test runs. Later editions of the slow programs are marked `full`."""
     found = []
     for each in editions(ending):
-        if not each.name.startswith(TESTED_APART) and not is_current(each):
+        if not each.name.startswith(TESTED_APART + NOT_RUN) and not is_current(each):
             marks = pytest.mark.full if each.name in SLOW and not each.is_first else ()
             found.append(pytest.param(each.release, each.name, id=each.id, marks=marks))
     return found
@@ -91,8 +92,13 @@ async def test_a_notebook_runs_unchanged(
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*GROUP)
-async def test_the_program_of_a_group_runs_unchanged(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    unpacked("examples", tmp_path, FIFTH)
+@pytest.mark.parametrize(
+    "release", [FIFTH, pytest.param(SIXTH, marks=pytest.mark.full)], ids=lambda release: release.name
+)
+async def test_the_program_of_a_group_runs_unchanged(
+    release: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    unpacked("examples", tmp_path, release)
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     async with asyncio.TaskGroup() as group:
         for number in range(3):

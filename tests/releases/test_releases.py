@@ -34,13 +34,14 @@ from tests.releases.kit import (
     FOURTH,
     RELEASES,
     SECOND,
+    SIXTH,
     THIRD,
-    each_release,
     in_folder,
     one_release_each_time,
     p2pfl,
     run_script,
     since_second,
+    sixth_in_full,
     unpacked,
 )
 
@@ -103,7 +104,7 @@ class TestARunOfHostsThatWereKilled:
     """All of them are started again, and find the run, their seats and keys, and the others."""
 
     @pytest.mark.slow
-    @each_release
+    @sixth_in_full(RELEASES)
     async def test_with_a_server(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("server", tmp_path, release)
         async with continued(home, "--network-key", str(home / "network.key")) as nodes:
@@ -111,7 +112,7 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
     @pytest.mark.slow
-    @each_release
+    @sixth_in_full(RELEASES)
     async def test_in_gossip(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("gossip", tmp_path, release)
         async with continued(home, listen=True) as nodes:
@@ -124,7 +125,12 @@ class TestARunOfHostsThatWereKilled:
     @pytest.mark.slow
     @pytest.mark.parametrize(
         ("release", "sample"),
-        [*product(RELEASES, ["elected"]), *product([FOURTH, FIFTH], ["masked_peers", "open_peers"])],
+        [
+            *product(RELEASES[:5], ["elected"]),
+            *product([FOURTH, FIFTH], ["masked_peers", "open_peers"]),
+            (SIXTH, "masked_peers"),
+            pytest.param(SIXTH, "elected", marks=pytest.mark.full),
+        ],
         ids=lambda value: Path(value).name,
     )
     async def test_with_an_elected_server(self, release: Path, sample: str, tmp_path: Path) -> None:
@@ -167,7 +173,7 @@ class TestARunOfHostsThatWereKilled:
         assert before and read_inputs(home / "first/runs/run") == before
 
     @pytest.mark.slow
-    @pytest.mark.parametrize("release", RELEASES[2:], ids=lambda release: release.name)
+    @sixth_in_full(RELEASES[2:])
     async def test_that_grows_trees_with_the_former_defaults(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("trees", tmp_path, release)
         async with continued(home, source="site-{seat}.csv", ann="--seat 1", bob="--seat 2") as nodes:
@@ -271,7 +277,8 @@ def simulated() -> list[Any]:
     for release in RELEASES:
         with tarfile.open(release / "simulations.tar.gz") as archive:
             names = sorted(Path(name).parent.name for name in archive.getnames() if name.endswith("course.json"))
-        found += [pytest.param(release, name, id=f"{release.name}-{name}") for name in names]
+        marks = pytest.mark.full if release == SIXTH else ()
+        found += [pytest.param(release, name, id=f"{release.name}-{name}", marks=marks) for name in names]
     return found
 
 
@@ -321,7 +328,7 @@ def assert_evaluates_as_before(capsys: pytest.CaptureFixture[str], *options: str
 class TestAFinishedRunOnATable:
     """Its table is gone, so categories, scaling and the values for empty cells come from `data.json`."""
 
-    @pytest.fixture(autouse=True, params=RELEASES[1:], ids=lambda release: release.name)
+    @pytest.fixture(autouse=True, params=[SECOND, THIRD, FOURTH, FIFTH], ids=lambda release: release.name)
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("predictions", tmp_path, request.param))
 
@@ -361,7 +368,7 @@ class TestARunWithAdapters:
         assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))
 
 
-@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH], ids=lambda release: release.name)
+@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH, SIXTH], ids=lambda release: release.name)
 def test_each_algorithm_with_the_defaults_of_a_release_keeps_its_hash(release: Path) -> None:
     defaults, hashes = (json.loads((release / name).read_bytes()) for name in ("defaults.json", "hashes.json"))
     usual = from_mapping({**defaults["tables"], "course": defaults["courses"]["fedavg"]})

@@ -1,0 +1,161 @@
+"""The folders in which release 0.6.0 has run `group.rounds` open, and its program goes on in them."""
+
+from __future__ import annotations
+
+import json
+import runpy
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pfl import Identity, InvalidTree, UserError
+from p2pfl.consensus.snapshots import saved_snapshot
+from p2pfl.consensus.voter import VOTE, Voter
+from p2pfl.group.calls.byte_arrays import ByteArrays
+from p2pfl.group.calls.results import GroupState
+from p2pfl.group.member.runs import KeptRun
+from tests.group.members import Hosts
+from tests.releases.kit import SIXTH, unpacked
+
+SIZE = 1024
+SHIFT = 5  # of the optima after the restart
+
+
+class StoredRun:
+    """A copy of one run of the sample, with its three hosts and its program."""
+
+    def __init__(self, name, home):
+        program = runpy.run_path(str(unpacked("loops", home, SIXTH) / "loop_program.py"))
+        kind = "finished" if name in program["FINISHED"] else "killed"
+        self.training = replace(program[kind.upper()][name], shift=SHIFT)
+        self.hosts = Hosts(3, home / kind, latency=0.01, run=self.training.run)
+        for number in range(3):
+            self.hosts.identities[number] = Identity.load_or_create(home / kind / f"{number}/identity.key")
+
+    async def restart(self, members=(0, 1, 2), **changes):
+        for number in members:
+            self.hosts.start(number, replace(self.training, **changes))
+        return await self.hosts.outcomes()
+
+    def journal(self, number):
+        kept = KeptRun(self.hosts.folder / str(number), self.training.run, gone=())
+        return kept.journal(kept.seat(self.hosts.identities[number].peer_id, is_masked=True).run)
+
+    def voter(self, number):
+        journal = self.journal(number)
+        return Voter.restored(journal.run, journal.intact(VOTE))
+
+
+def expected(stored, count, momentum=0.0, *, overlap=False):
+    """The global model after `count` rounds, of which the release has made `stored`.
+
+    Training is linear, so one model stands for the mean of the members. Their optima 0, 1 and 2 weigh 1, 2 and 3.
+    """
+    model, velocity, local = np.zeros((3, SIZE))
+    optimum = 8 / 6 + np.linspace(0, 1, SIZE)
+    part = slice(0)
+    for number in range(count):
+        if number == stored:
+            optimum += SHIFT
+        if number == stored or not overlap:
+            local = model.copy()
+            part = slice(0)
+        local += (optimum - local) / 4
+        local[part] = model[part]  # the fragment of the round before arrives
+        part = np.split(np.arange(SIZE), 4)[number % 4] if overlap and number < count - 1 else slice(None)
+        change = local[part] - model[part]
+        velocity[part] = momentum * velocity[part] + change
+        model[part] += change + momentum * velocity[part]
+    return model
+
+
+def assert_models(outcomes, weights, tolerance=1e-4):
+    assert not [each for each in outcomes if isinstance(each, Exception)]
+    for model, _, _ in outcomes:
+        np.testing.assert_array_equal(model["w"], outcomes[0][0]["w"])
+        np.testing.assert_allclose(model["w"].ravel(), weights, atol=tolerance)
+
+
+each_finished = pytest.mark.parametrize(
+    ("name", "rounds", "momentum"), [("complete", 6, 0.5), ("break", 3, 0), ("finish", 3, 0)]
+)
+
+
+@each_finished
+async def test_one_host_reads_the_results_of_a_finished_run(name, rounds, momentum, tmp_path):
+    outcomes = await StoredRun(name, tmp_path).restart(members=[1])
+    assert_models(outcomes, expected(rounds, rounds, momentum))
+    dropped = 2 if name == "finish" else 0  # the others had begun the next round when one member finished the loop
+    assert outcomes[0][1:] == ([], 3 * rounds + dropped)
+
+
+@each_finished
+async def test_a_finished_run_is_not_trained_again(name, rounds, momentum, tmp_path):
+    outcomes = await StoredRun(name, tmp_path).restart()
+    assert_models(outcomes, expected(rounds, rounds, momentum))
+    assert [trained for _, trained, _ in outcomes] == [[]] * 3
+
+
+@pytest.mark.slow
+@each_finished
+async def test_a_finished_run_goes_on_with_a_larger_count(name, rounds, momentum, tmp_path):
+    assert_models(await StoredRun(name, tmp_path).restart(count=7), expected(rounds, 7, momentum))
+
+
+@pytest.mark.parametrize(
+    ("name", "momentum", "tolerance"),
+    [("plain", 0, 1e-4), ("momentum", 0.5, 1e-4), ("8-bits", 0, 0.3), ("overlap", 0.5, 1e-4)],
+)
+async def test_a_killed_run_goes_on(name, momentum, tolerance, tmp_path):
+    outcomes = await StoredRun(name, tmp_path).restart()
+    assert_models(outcomes, expected(3, 6, momentum, overlap=name == "overlap"), tolerance)
+    assert [outcome[1:] for outcome in outcomes] == [([3, 4, 5], 9)] * 3
+
+
+async def test_a_mean_that_was_only_endorsed_is_committed(tmp_path):
+    run = StoredRun("endorsed", tmp_path)
+    voters = [run.voter(number) for number in range(3)]
+    assert len({voter.rounds for voter in voters}) == 1
+    assert sum(voter.accepted is not None for voter in voters) >= 2
+    assert_models(await run.restart(), expected(4, 6, 0.5))
+
+
+async def test_a_module_goes_on_with_its_frozen_parameter_and_its_buffer(tmp_path):
+    for model, _, _ in await StoredRun("frozen", tmp_path).restart():
+        np.testing.assert_allclose(model.w.detach().ravel(), expected(3, 6, 0.5), atol=1e-4)
+        assert model.base.tolist() == [1, 1]
+        assert model.seen.item() == pytest.approx(6, abs=1e-4)  # a buffer gets no momentum
+
+
+async def test_other_frozen_parameters_are_refused(tmp_path):
+    run = StoredRun("frozen", tmp_path)
+    other = run.training.model()
+    other.base += 1
+    for error in await run.restart(model=lambda: other):
+        assert isinstance(error, InvalidTree) and "frozen" in str(error)
+
+
+async def test_another_momentum_is_refused(tmp_path):
+    for error in await StoredRun("momentum", tmp_path).restart(options={"momentum": 0.9}):
+        assert isinstance(error, UserError) and "momentum is" in str(error)
+
+
+def leaves(value, path=""):
+    if not isinstance(value, dict):
+        return {(path, repr(value))}
+    return {leaf for name, child in value.items() for leaf in leaves(child, f"{path}.{name}")}
+
+
+@pytest.mark.parametrize("name", ["finish", "8-bits", "overlap", "frozen"])
+def test_no_stored_field_is_lost_in_reading(name, tmp_path):
+    """A renamed field with a default raises no error, and few programs show the loss. New fields may be added."""
+    run = StoredRun(name, tmp_path)
+    then = saved_snapshot(run.journal(0), ByteArrays(), run.voter(0).committed.state).state
+    now = GroupState.of(then).held()
+    assert "facts/rounds-1" in then
+    for key in then.keys() - {"format"}:
+        if key.startswith("facts/"):
+            assert leaves(json.loads(then[key])) <= leaves(json.loads(now[key]))
+        else:
+            np.testing.assert_array_equal(now[key], then[key])

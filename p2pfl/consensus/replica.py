@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
@@ -201,6 +201,10 @@ class Replica:
         self, journal: Journal | None, arrays: StateArrays, keeper: Keeper, models: Collection[str] | None = None
     ) -> None:
         """`models`: see `HeldFiles.states`."""
+        self.offered = ""
+        """The hash of the last state that this node has made as the leader."""
+        self.before_download: Callable[[Peer, str], Awaitable[None]] | None = None
+        """Is awaited when a peer asks for the state with a hash. It may raise RequestOutdated."""
         self._journal = journal
         self._arrays = arrays
         self._keeper = keeper
@@ -211,7 +215,6 @@ class Replica:
         self._fetching: dict[str, set[str]] = {}  # the hashes of the states that a peer is fetching, by its id
         self._derivations: dict[str, Derivation] = {}  # of the held states that peers have given, by hash
         self._refused: set[str] = set()  # the hashes of held states that this node has warned of
-        self._offered = ""  # the hash of the last state that this node has made as the leader
         self._saving = asyncio.Lock()
         self._last_offer = ExitStack()  # keeps its pieces for members that lack one
         for file, state in () if journal is None else journal.held.states(models).items():
@@ -286,8 +289,8 @@ class Replica:
     def offer(self, node: Node, snapshot: Snapshot) -> None:
         """Keep a state that this node is about to propose, and tell the members the step that leads to it."""
         self.add(snapshot)
-        self._offered = snapshot.manifest.hash
-        self._derivations.pop(self._offered, None)
+        self.offered = snapshot.manifest.hash
+        self._derivations.pop(self.offered, None)
         if snapshot.step is None:
             return
         consensus = self._keeper.consensus
@@ -342,7 +345,7 @@ class Replica:
     def _is_checked(self, certificate: Certificate) -> bool:
         """Whether this node proposes a state of its own, or has endorsed the same round before."""
         consensus = self._keeper.consensus
-        if consensus.leads and self._keeper.hash_in(certificate) == self._offered:
+        if consensus.leads and self._keeper.hash_in(certificate) == self.offered:
             return True
         return consensus.endorsed is not None and same_round(consensus.endorsed, certificate)
 
@@ -518,6 +521,8 @@ class Replica:
     @DescribeState.handler
     async def describe(self, request: DescribeState, peer: Peer) -> StateDescribed:
         await self._keeper.consensus.asker(peer)
+        if self.before_download is not None:
+            await self.before_download(peer, request.hash)
         snapshot = self[request.hash]
         return StateDescribed(snapshot.manifest, snapshot.step)
 

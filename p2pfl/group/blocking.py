@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
@@ -12,17 +11,11 @@ from typing import Generic, TypeVar
 from p2pfl.errors import UserError
 from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 
-__all__ = ["BlockingRound", "BlockingRounds", "LoopThread", "calling_line"]
+__all__ = ["BlockingRound", "BlockingRounds", "LoopThread"]
 
 ResultT = TypeVar("ResultT")
 TreeT = TypeVar("TreeT")
 _LOOK_SECONDS = 0.5  # on Windows, only a wait with a time-out lets Ctrl-C through
-
-
-def calling_line() -> tuple[str, int, int]:
-    """Stands for the place in the source that has called the caller of this function."""
-    frame = sys._getframe(2)
-    return frame.f_code.co_filename, frame.f_code.co_firstlineno, frame.f_lasti
 
 
 class LoopThread:

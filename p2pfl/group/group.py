@@ -9,11 +9,12 @@ from typing import Any, Self, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.forks import abandon
-from p2pfl.group.blocking import BlockingRounds, LoopThread, calling_line
+from p2pfl.group.blocking import BlockingRounds, LoopThread
+from p2pfl.group.calls.round_calls import calling_line
 from p2pfl.group.loop.entry import GroupEntry, GroupStay
 from p2pfl.group.loop.program import TreeCall, checked_name, checked_weight
 from p2pfl.group.loop.rounds import GroupRounds
-from p2pfl.group.loop.settings import LoopSettings, checked_bits
+from p2pfl.group.loop.settings import LoopSettings, checked_bits, checked_patience
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.ranks.entry import RankEntry, ranks_of
 from p2pfl.host.token_file import MonitorOptions
@@ -61,6 +62,7 @@ class Group:
         policy: Policy | str | Path | None = None,
         run: str = "",
         gone: str | Sequence[str] = (),
+        patience: float = 0,
         wait: bool = True,
         advertise: str | Sequence[str] = (),
         dial_only: bool = False,
@@ -93,6 +95,9 @@ class Group:
         `run`: the name of the run. Members meet only within one run, and a folder keeps several. `gone`: hosts of
         `peers` that are lost for good, so that the run has no majority. All others then go on with its latest state.
 
+        `patience`: the least time in seconds to wait for a member that is slow, is dead or has left before the end;
+        `math.inf` waits for all. It only lengthens the default limits. If members differ, the largest counts.
+
         `metrics_open`, `metrics_off`, `metrics_listen` and `live_token`: who can read /healthz, /metrics and the
         live page, as with the options of `p2pfl node`.
 
@@ -119,6 +124,7 @@ class Group:
             policy=policy,
             run=checked_name("run", run),
             gone=address_tuple("gone", gone),
+            patience=checked_patience(patience),
             monitor=MonitorOptions(
                 metrics_open, metrics_off, metrics_listen, None if live_token is None else Path(live_token).expanduser()
             ),
@@ -163,8 +169,8 @@ class Group:
     async def average(self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
         """The weighted mean over the members that take part in this step. Integers are rounded.
 
-        With `weight=0`, this member adds nothing. `name` tells calls with trees of the same shapes apart, outside of
-        `rounds`. If this member has missed the step, it gets the latest result of this call; see `counted`.
+        With `weight=0`, this member adds nothing. `name` tells calls with trees of the same shapes apart. If this
+        member has missed the step, it gets a result of this same call without its value; see `counted`.
 
         `bits`: 16, or 8 down to 4, sends fewer bytes if the call has a last result. The change since that result then
         gets noise without a bias. Running statistics and small tensors stay precise. All members must pass the same.

@@ -20,7 +20,7 @@ class Reveals(Enum):
 
     COURSE = "the course, with a description of the data"
     DESCRIPTION = "description of the data"
-    CALL = "the kind of a call, with the names, shapes and types of its tensors"
+    CALL = "the kind of a call and the time that it took, with the names, shapes and types of its tensors"
     SOURCES = "hashes of the course's source files"
 
     FIRST_MODEL = "the weights with which the course begins"

@@ -190,7 +190,7 @@ def test_a_lost_fragment_is_sent_again_after_further_training(monkeypatch, lost)
                 once(monkeypatch, FinishableSum, "total", fail)
 
     assert_one_model(run_virtual(hosts.run(program_with(6, after=note))))
-    assert numbers == sorted([*range(6), lost + 1])
+    assert numbers == [*range(lost + 2), *range(lost, 6)]
     assert hosts.told(MeanLost) == [MeanLost(lost)] * 3
 
 

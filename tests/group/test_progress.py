@@ -11,6 +11,7 @@ from p2pfl import Node
 from p2pfl.consensus.events import LeaderElected, LeaderStalled
 from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.node.pace import PeerPaceChanged
 from tests.group.members import Hosts
 from tests.sweeps import slow
@@ -60,7 +61,7 @@ async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_resu
     assert 60 < program.gaps[2] < 62
     assert sum(program.gaps[3:]) < 20
     assert [event.pace for event in hosts.told(PeerPaceChanged)] == ["slow", "not awaited", "in time"]
-    assert not hosts.troubles
+    assert hosts.troubles == [MeanMissed("step 4", "late")]
 
 
 @pytest.mark.parametrize("leads", [True, slow(False)])
@@ -121,8 +122,7 @@ async def test_a_healthy_group_leaves_nobody_out_and_keeps_its_leader(count, sec
 
 
 @pytest.mark.slow
-async def test_a_member_that_has_become_much_slower_contributes_again(monkeypatch):
-    monkeypatch.setattr("p2pfl.node.pace._PROBATION_LASTS", 1)
+async def test_a_member_that_has_become_much_slower_contributes_again():
     program = Counting(32, lambda group, number: 100.0 if number == 3 and group.step >= 2 else 5.0)
     await Hosts(4).run(program, 3000)
     assert 3 in program.totals

@@ -19,6 +19,7 @@ from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.consensus.objections import LeaderRefused
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import GRACE_SECONDS
+from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.status.notices import MeanLost, OldResult, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
 from p2pfl.sums.masked.leader import MaskedSum
@@ -332,7 +333,7 @@ async def test_the_others_make_the_mean_if_only_one_has_revealed_before_a_restar
     await revealed.wait()
     for number in range(4):
         await hosts.kill(number)
-    assert await hosts.run(program) == [2] * 4 and hosts.troubles == []
+    assert await hosts.run(program) == [2] * 4 and hosts.troubles == [MeanMissed("the mean of round 1", "spent")]
     assert sum(is_counted for _, round, at, _, is_counted in program.log if (round, at) == (1, "averaged")) == 3
 
 

@@ -99,7 +99,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "bounded", "fields", "including", "other_than", "one_of", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "learning_algorithm", "table_algorithm", "vertical_algorithm",
-    "AbsenceWords", "Wanted", "CourseKind",  # frozen declarations
+    "AbsenceWords", "_ShortageWords", "Wanted", "CourseKind",  # frozen declarations
     "_Catalogue",  # of names
     "default_modes",  # a decorator
     "sys.meta_path.insert",  # the one exception: the finder of moved modules

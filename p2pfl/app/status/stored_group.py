@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from pathlib import Path
 
@@ -50,10 +51,12 @@ def _rebuilt(folder: Path) -> NodeStatus:
     status.run = "" if home == folder else home.name.rpartition("-")[0]
     status.about = group_about(status.name, is_masked=bool(seat["masked"]))
     status.privacy = group_privacy(is_masked=bool(seat["masked"]), has_folder=True)
-    status.round, _ = latest_sum(state)
+    status.round, last = latest_sum(state)
     group.step = state.step
     group.unit = "round" if state.has_loops else "step"
-    if left is not None and int(left["version"]) == state.version:
+    ended_loops = {} if left is None else json.loads(str(left.get("loops", "{}")))
+    is_abandoned = last is not None and last.loop is not None and str(last.call.position.stage) not in ended_loops
+    if left is not None and int(left["version"]) == state.version and not is_abandoned:
         status.state = "finished"
         add_ending(status, group, written[newest])
     else:

@@ -13,6 +13,7 @@ from p2pfl.errors import AggregationAborted, ConfigError, InvalidTree, P2pflErro
 from p2pfl.group.calls.commits import TreeSum
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import LoopEnd, LoopTerms, StepResult
+from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
@@ -63,7 +64,12 @@ class GroupCall:
     """Whether its member has helped to reveal a sum with such a value before, so that it must not add it."""
     is_ambiguous: bool = False
     has_ended: bool = False
-    """For both, see `CallStatus`."""
+    has_abandoned: bool = False
+    """For these three, see `CallStatus`."""
+    origin: str = ""
+    """See StepResult."""
+    shortage: Shortage | None = None
+    """The reason why too few members can make it, once that is known."""
     terms: LoopTerms | None = None
     finish: LoopEnd | None = None
     made_at: int = 0

@@ -1,79 +1,209 @@
-"""The leader's wait for the members' calls. node/pace.py says how long each member has."""
+"""The leader's wait for the members' calls. It finds out what each member does, and wait_rule.py decides."""
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
-from p2pfl.group.calls.step_messages import ReportStatus
+from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.departures import Departures
+from p2pfl.group.calls.downloads import StateDownloads
+from p2pfl.group.calls.step_maker import StepMaker
+from p2pfl.group.calls.step_messages import CallStatus, ReportStatus
+from p2pfl.group.calls.wait_rule import Activity, MemberActivity, deadlines
 from p2pfl.node.node import Node
-from p2pfl.node.pace import Pace
+from p2pfl.node.pace import LOOK_SECONDS, Pace
 from p2pfl.node.peer import Peer
-from p2pfl.node.stragglers import StragglerWatch
 
 __all__ = ["CallWait"]
+
+Reports = Mapping[Peer, ReportStatus]
+_SLOW_SECONDS = 2.0  # beyond twice the others' time, before a member is called slow
+
+
+class _Heard(NamedTuple):
+    """A member's last report, and the time at which the work or the call in it began."""
+
+    report: ReportStatus
+    since: float
 
 
 class CallWait:
     """Leaves out a member that holds up the others, until it shows a sign of progress."""
 
-    def __init__(self, node: Node, pace: Pace, fewest: int) -> None:
-        """`fewest`: the calls that any step needs."""
+    def __init__(self, node: Node, commits: Commits, maker: StepMaker, departures: Departures, pace: Pace) -> None:
         self.next_look = math.inf
         """The time at which `awaited` must be called again, on the event loop's clock."""
+        self.downloads = StateDownloads(commits, maker)
         self._node = node
+        self._commits = commits
+        self._maker = maker
+        self._departures = departures
         self._pace = pace
-        self._fewest = fewest
-        self._watch: StragglerWatch | None = None
+        self._clock = asyncio.get_running_loop().time
         self._version = -1  # of the state on which the calls build
-        self._called: set[Peer] = set()
+        self._heard: dict[str, _Heard] = {}  # by id
+        self._last: dict[Peer, MemberActivity] = {}  # as of the last look
+        self._first_calls: dict[Peer, float] = {}  # in this wait; a call that is cancelled and repeated keeps its time
+        self._first_works: dict[Peer, float] = {}  # the same, so that a member gains no time by crashing
         self._left_out: dict[Peer, int] = {}  # with the version at which that happened
 
-    def is_left_out(self, member: Peer) -> bool:
-        """Whether steps are made without waiting for this member."""
-        return member in self._left_out
+    def note(self, member: Peer, report: ReportStatus) -> None:
+        """Take a report that has just come."""
+        version = self._commits.state.version
+        before = self._heard.get(member.id)
+        self._heard[member.id] = _Heard(report, self._clock() - report.seconds)
+        if report.timings and (before is None or before.report.timings != report.timings):
+            self._pace.answered(member, version, report.worked_seconds)
+        if report.status.version == version:
+            self.downloads.forget(member)
+        if report.status.ticket or report.status.version > self._left_out.get(member, version):
+            self._left_out.pop(member, None)
+        if report.status.phase == "ready":
+            self._pace.judge(member, version, "in time", report.worked_seconds)
 
-    def awaited(self, members: Sequence[Peer], reports: Mapping[Peer, ReportStatus], version: int) -> list[Peer]:
-        """The members whose calls the step waits for. `reports`: those for this version of the state."""
-        for peer, report in reports.items():
-            if report.status.ticket or self._left_out.get(peer, version) < version:
-                self._left_out.pop(peer, None)
-        self._left_out = {peer: since for peer, since in self._left_out.items() if peer in members}
-        idle = [peer for peer in members if peer not in reports or reports[peer].status.phase == "working"]
-        working = [peer for peer in idle if peer not in self._left_out]
-        calls = {peer: report for peer, report in reports.items() if report.status.ticket}
-        if all(peer in reports for peer in members):  # those that join get their round now, and have yet to train
-            calls = {peer: report for peer, report in calls.items() if not report.status.is_joining}
-        if not calls and self._called:
-            self.restart()
-        watch = self._watch_of(version)
-        for peer in calls:
-            if peer not in self._called:
-                self._called.add(peer)
-                watch.answered(peer)
-        self.next_look = math.inf
-        if working and len(calls) >= self._needed(calls):  # with fewer, no step could be made without the others
-            watch.look(len(calls), working)
-            self.next_look = watch.next_look
-        if watch.is_over:
-            self._left_out |= dict.fromkeys(working, version)
-            self.next_look = math.inf
-            working = []
-        if not working:
-            self.restart()
-        return working
+    def is_left_out(self, member: Peer) -> bool:
+        """Whether this member has been given up."""
+        return member in self._left_out
 
     def restart(self) -> None:
         """Begin another wait."""
-        self._watch = None
+        self._first_calls = {}
+        self._first_works = {}
 
-    def _needed(self, calls: Mapping[Peer, ReportStatus]) -> int:
-        wishes = [report.fewest for report in calls.values()] if self._fewest > 1 else []
-        return max(self._fewest, min(wishes, default=0))
+    def awaited(self, members: Sequence[Peer], reports: Reports, beyond: Collection[Peer]) -> dict[Peer, Activity]:
+        """The members that the step waits for.
 
-    def _watch_of(self, version: int) -> StragglerWatch:
-        if self._watch is None or version != self._version:
-            self._watch = StragglerWatch(self._node, self._pace, version)
-            self._version = version
-            self._called = set()
-        return self._watch
+        `members`: the linked ones. `reports`: those for the present state. `beyond`: those in a later stage.
+        """
+        self._forget_outdated(members)
+        calls = {peer: each for peer, each in reports.items() if each.status.ticket and peer not in beyond}
+        linked = {peer: self._linked(peer, reports.get(peer), is_beyond=peer in beyond) for peer in members}
+        self._last = self._missing() | linked
+        needed = self._needed(calls)
+        ends = deadlines(self._last, _next_call(calls), needed, self._pace.patience)
+        now = self._clock()
+        awaited = {peer: self._last[peer].activity for peer, end in ends.items() if end > now}
+        self.next_look = min((ends[peer] for peer in awaited), default=math.inf)
+        workers = [peer for peer, each in linked.items() if each.activity in ("works", "downloads")]
+        if not awaited:
+            self._give_up(workers)
+        elif workers:
+            self._watch(workers, needed)
+        return awaited
+
+    def _forget_outdated(self, members: Sequence[Peer]) -> None:
+        if self._version != self._commits.state.version:
+            self._version = self._commits.state.version
+            self._heard = {each: heard for each, heard in self._heard.items() if each in self._commits.consensus.seats}
+            self.restart()
+        for peer in self._last.keys() - members:
+            self._first_calls.pop(peer, None)
+            self._left_out.pop(peer, None)
+            self.downloads.forget(peer)
+
+    def _needed(self, calls: Reports) -> int:
+        wishes = [report.fewest for report in calls.values()] if self._maker.fewest > 1 else []
+        return max(self._maker.fewest, min(wishes, default=0))
+
+    # -- what the members do -----------------------------------------------------------------------------------------
+
+    def _linked(self, member: Peer, report: ReportStatus | None, *, is_beyond: bool) -> MemberActivity:
+        self._pace.returned(member)
+        if member in self._left_out:
+            activity: Activity = "stays out"
+        elif report is None:
+            activity = self._activity_behind(member)
+        else:
+            activity = self._activity(member, report.status, is_beyond=is_beyond)
+        since = self._since(member, activity, report)
+        if (heard := self._heard.get(member.id)) is None:
+            return MemberActivity(activity, since)
+        return MemberActivity(activity, since, heard.report.pace, heard.report.worked_seconds)
+
+    def _activity(self, member: Peer, status: CallStatus, *, is_beyond: bool) -> Activity:
+        """The activity of a member that has the present state."""
+        if status.ticket:
+            return "stays out" if is_beyond or status.phase == "watching" else "calls"
+        if is_beyond:
+            return "stays out" if status.position.is_in_loop else "is missing"
+        if status.phase == "leaving":
+            return "is missing"
+        if status.phase == "catching up":
+            return "works" if self._is_in_step(member.id) else "enters"
+        return "works" if status.phase == "working" else "stays out"
+
+    def _activity_behind(self, member: Peer) -> Activity:
+        """The activity of a member that has not reported for the present state."""
+        if (report := self._maker.reports.get(member.id)) is None:  # its report is on the way
+            return "works"
+        status = report.status
+        if status.phase == "leaving":
+            return "is missing"
+        if status.phase == "away":
+            return "stays out"
+        keeps_up = status.phase != "catching up" and status.version + 1 >= self._version
+        if not (keeps_up or self._is_in_step(member.id) or self.downloads.is_outrun(member)):
+            return "catches up"
+        return "downloads" if self.downloads.is_downloading(member) else "works"
+
+    def _since(self, member: Peer, activity: Activity, report: ReportStatus | None) -> float:
+        heard = self._heard.get(member.id)
+        if report is None or heard is None or activity not in ("calls", "works"):
+            last = self._last.get(member)
+            return last.since if last is not None and last.activity == activity else self._clock()
+        if activity == "works":
+            return heard.since if self._pace.patience else self._first_works.setdefault(member, heard.since)
+        if report.status.is_joining:  # its training has yet to begin
+            return heard.since
+        return self._first_calls.setdefault(member, heard.since)
+
+    def _missing(self) -> dict[Peer, MemberActivity]:
+        found = {}
+        for peer_id, since in self._departures.missing(self._is_in_step).items():
+            peer = self._node.peer(peer_id)
+            grace_end = self._pace.awaited_until(peer) if self._is_in_step(peer_id) else -math.inf
+            found[peer] = MemberActivity("is missing", since, grace_end=grace_end)
+        return found
+
+    def _is_in_step(self, peer_id: str) -> bool:
+        """Whether a member is in the last sum. All are, until this run has made one since its last start."""
+        newest = self._commits.state.newest
+        if newest is None or newest.call.is_start or not newest.seats:
+            return True
+        return self._commits.consensus.seats.get(peer_id) in newest.seats
+
+    # -- those that hold up the others -------------------------------------------------------------------------------
+
+    def _watch(self, workers: Sequence[Peer], needed: int) -> None:
+        """Name the workers that are slow, and hang up on those that are frozen."""
+        callers = [each for each in self._last.values() if each.activity == "calls"]
+        if len(callers) < max(needed, len(workers)):
+            return
+        now = self._clock()
+        slow_from = max(each.since + each.worked_seconds for each in callers) + _SLOW_SECONDS
+        if now < slow_from:
+            self.next_look = min(self.next_look, slow_from)
+        else:
+            for peer in workers:
+                self._pace.judge(peer, self._version, "slow", now - self._last[peer].since)
+        if len(callers) >= 2 * len(workers):  # with more of them silent, the fault may be here
+            for peer in workers:
+                self._pace.hang_up_if_frozen(peer)
+            self.next_look = min(self.next_look, now + LOOK_SECONDS)
+
+    def _give_up(self, workers: Sequence[Peer]) -> None:
+        for peer in workers:
+            self._left_out[peer] = self._version
+            self._pace.judge(peer, self._version, "not awaited", self._clock() - self._last[peer].since)
+        self.restart()
+
+
+def _next_call(calls: Reports) -> str:
+    """The name under which paces know the call that most members make."""
+    made = (report.status.call for report in calls.values())
+    keys = Counter(call.key for call in made if call is not None and call.operation != "rounds")
+    return max(keys, key=keys.__getitem__, default="")

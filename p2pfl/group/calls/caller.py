@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Literal
 
 import numpy as np
 
@@ -25,21 +26,25 @@ from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.history import CallHistory, Outcome, ambiguous
-from p2pfl.group.calls.identity import CallId, Position
-from p2pfl.group.calls.step_maker import FEWEST_MASKED
+from p2pfl.group.calls.identity import NO_ROUND, CallId, Position
+from p2pfl.group.calls.misses import MissReason, MissWatch
+from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.step_messages import (
+    AskLoop,
     BeginSum,
     CallStatus,
     EndCall,
     FetchTree,
     FirstTree,
     GiveUpSums,
+    LoopAnswer,
     MemberKeys,
     Phase,
     PlainTree,
     RefuseTree,
     ReportStatus,
     RunRound,
+    Shortage,
     StateVersion,
 )
 from p2pfl.group.calls.steps import StepLeader
@@ -62,21 +67,32 @@ from p2pfl.text import plain
 __all__ = ["GroupCaller"]
 
 _MEETING_SECONDS = 5.0  # to learn the round that has admitted a member of a list
+_BREAK_SECONDS = 2.0  # members that leave a loop at the same line do so within this time
 _RETRY_SECONDS = 0.5
 _MAX_SESSIONS = 16  # that a call remembers
 _MAX_QUOTED = 300  # characters of the leader's
+
+_LastCall = Literal["none", "ended", "cancelled", "watched"]
 
 
 class GroupCaller(HoldingMember):
     """The role that has a member's one open call."""
 
     def __init__(
-        self, node: Node, commits: Commits, pledges: Pledges, minimums: SiteMinimums, run: str, *, is_masked: bool
+        self,
+        node: Node,
+        commits: Commits,
+        departures: Departures,
+        timer: WorkTimer,
+        pledges: Pledges,
+        minimums: SiteMinimums,
+        run: str,
     ) -> None:
         """`run`: see CallHistory."""
         super().__init__(pledges)
-        self.departures = Departures(node, commits.consensus, FEWEST_MASKED if is_masked else 1)
-        self.steps = StepLeader(node, commits, self.departures, self, is_masked=is_masked)
+        self.departures = departures
+        self.timer = timer
+        self.steps = StepLeader(node, commits, departures, self, is_masked=commits.is_masked)
         self.history = CallHistory(run)
         self.position = Position()
         """That of the open call, or else of the next one. Call `notify_change` after a change."""
@@ -87,7 +103,11 @@ class GroupCaller(HoldingMember):
         commits.holder = self
         self._consensus = commits.consensus
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
-        self._is_masked = is_masked
+        self._misses = MissWatch(node.id)
+        self._has_entered = False
+        self._last_call: _LastCall = "none"
+        self._noted = -1  # the version of the last state that `_note_state` has seen
+        self._links: dict[Peer, object] = {}  # to the members, at that time
         self._call: GroupCall | None = None
         self._seen = 0  # the version of the newest result when the last call ended
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
@@ -104,6 +124,13 @@ class GroupCaller(HoldingMember):
         """
         return self._is_noted or (self.steps.is_followed and self._commits.is_current)
 
+    def enter(self) -> None:
+        """Record that the member's program begins."""
+        self._note_state()
+        self._has_entered = True
+        self.history.entered = self._commits.state.newest_version
+        self.timer.begin_work()
+
     # -- the call ----------------------------------------------------------------------------------------------------
 
     @contextmanager
@@ -111,7 +138,9 @@ class GroupCaller(HoldingMember):
         """Keep a call open. If it is cancelled, a value that is in a sum already stays there."""
         call.ticket = call.ticket or random_name(self._node.transport, 8)
         call.basis = call.basis or call.ticket
+        self._note_state()
         self._call = call
+        self.timer.begin_call(call.id)
         call.made_at = self._commits.state.newest_version
         self.is_absent = False
         call.is_used = self._pledges.is_used(call.basis)
@@ -122,6 +151,9 @@ class GroupCaller(HoldingMember):
         finally:
             self._call = None
             call.is_closed = True
+            if call.id.operation != "finish":
+                self.timer.begin_work()
+                self._last_call = "watched" if call.is_watching else "ended" if call.outcome else "cancelled"
             self.is_absent = isinstance(call.outcome, InvalidTree | PolicyError | JournalError)
             self._has_dominated |= call.dominates
             self._node.notify_change()
@@ -129,6 +161,7 @@ class GroupCaller(HoldingMember):
     def settle(self) -> None:
         """End the open call, if the state has its outcome."""
         state = self._commits.state
+        self._note_state()
         pledge = self._pledge
         if pledge is not None and pledge.client.session.nonce == self._answered and pledge.round < state.step:
             self._leave()  # frees the masked sum, which no leader needs any more
@@ -136,10 +169,46 @@ class GroupCaller(HoldingMember):
         if call is not None and (outcome := self.history.outcome(call, state)) is not None:
             self._end(call, outcome)
 
-    def give_up_call(self) -> None:
+    def _note_state(self) -> None:
+        """Keep what a late call needs of a new state, and tell the user if it was made without this member."""
+        state = self._commits.state
+        if state.version == self._noted or self._consensus.committed is None or not self._commits.is_current:
+            return
+        self.history.keep_own_round(state, self.position)
+        if (missed := self._misses.look(state, self._miss_reason())) is not None:
+            self._node.emit(missed)
+        self._noted = state.version
+        self._links = {peer: peer.active for peer in self._consensus.members()}
+
+    def _miss_reason(self) -> MissReason | None:
+        """The reason if the newest sum lacks this member; None if its script knows."""
+        call = self._open_call
+        state = self._commits.state
+        is_watching = self._last_call == "watched" if call is None else call.is_watching
+        has_left = self.steps.is_leaving or (state.tally is not None and self.position.stage > state.tally.stage)
+        if is_watching or has_left or self.is_absent:
+            return None
+        if not self._has_entered:
+            return "not running"
+        lead = self._consensus.leadership
+        leader = None if lead is None else self._peer_at(lead.seat)
+        if leader is None or self._links.get(leader, leader.active) is not leader.active:
+            return "cut off"
+        if (self._last_call == "none" and call is None) or (state.has_loops and self.position.round == NO_ROUND):
+            return "catching up"
+        if call is None:
+            return "cancelled" if self._last_call == "cancelled" else "late"
+        if call.is_used:
+            return "spent"
+        if self._commits.is_masked and state.newest is not None and self._fewest > len(state.newest.seats) + 1:
+            return "policy"
+        return "late" if call.given_at is None else "failed"
+
+    def give_up_call(self, shortage: Shortage = "left") -> None:
         """End the open call, because too few members are there for it."""
         if (call := self._open_call) is None:
             return
+        call.shortage = shortage
         common = self._commits.state.common(call.id.position.stage)
         if call.has_ended and common is not None:
             self._end(call, common)
@@ -158,6 +227,8 @@ class GroupCaller(HoldingMember):
 
     def _end(self, call: GroupCall, outcome: Outcome) -> None:
         call.outcome = outcome
+        if call.id.operation != "finish":
+            self.timer.begin_work()
         self._seen = self._commits.state.newest_version
         self._node.notify_change()
 
@@ -168,6 +239,11 @@ class GroupCaller(HoldingMember):
             return self.history.phase(call, state)
         if self.steps.is_leaving:
             return "leaving"
+        if self._last_call == "none" and self._call is None and not self.is_absent:
+            if not self._has_entered:
+                return "catching up"
+            if self.history.entered == state.newest_version:
+                return "working" if self.position.is_in_loop else "catching up"
         is_waited_for = self._call is not None or (self._seen == state.newest_version and not self.is_absent)
         return "working" if is_waited_for else "away"
 
@@ -188,6 +264,7 @@ class GroupCaller(HoldingMember):
             is_ambiguous=call.is_ambiguous,
             has_jumped=history.has_jumped(call.id),
             has_ended=call.has_ended,
+            has_abandoned=call.has_abandoned,
         )
 
     # -- reports -----------------------------------------------------------------------------------------------------
@@ -212,21 +289,36 @@ class GroupCaller(HoldingMember):
             self._reported = None
             return
         status = self._status
-        if self._reported != (news := (lead, leader.active, status)):
+        if self._reported != (news := (lead, leader.active, status, self.timer.timings)):
             self._reported = news
             await self._tell(leader, self._report_of(status, lead.term))
 
     def _peer_at(self, seat: int) -> Peer | None:
         return self.steps.maker.own if seat == self._node.seat else self._node.at(seat)
 
+    @property
+    def _fewest(self) -> int:
+        return self._minimums.min_cohort + (not self._minimums.counts_server)
+
     def _report_of(self, status: CallStatus, term: int) -> ReportStatus:
-        fewest = self._minimums.min_cohort + (not self._minimums.counts_server)
-        report = ReportStatus(term, status, np.empty(0, np.uint8), fewest, [], self._pledges.revealed_session)
+        report = ReportStatus(
+            term,
+            status,
+            layout=np.empty(0, np.uint8),
+            fewest=self._fewest,
+            sessions=[],
+            revealed=self._pledges.revealed_session,
+            seconds=self.timer.seconds(is_calling=self._open_call is not None),
+            timings=self.timer.timings,
+            worked_seconds=self.timer.worked_seconds,
+            pace=self.timer.summary,
+            patience=self.steps.sent_patience,
+        )
         if (call := self._open_call) is None:
             return report
         if call.id.key not in self._commits.state.results:
             report = replace(report, layout=call.layout.encoded)
-        return replace(report, sessions=call.sessions, terms=call.terms, finish=call.finish)
+        return replace(report, sessions=call.sessions, terms=call.terms, finish=call.finish, origin=call.origin)
 
     async def _tell(self, leader: Peer, report: ReportStatus) -> None:
         try:
@@ -235,6 +327,7 @@ class GroupCaller(HoldingMember):
             await asyncio.sleep(_RETRY_SECONDS)
             self._report_again()
             return
+        self.steps.hear_patience(noted.patience)
         if not self._is_noted and leader is not self.steps.maker.own and noted.version <= report.status.version:
             self._is_noted = True
             self._node.notify_change()
@@ -242,6 +335,12 @@ class GroupCaller(HoldingMember):
     def _report_again(self) -> None:
         self._reported = None
         self._node.notify_change()
+
+    @AskLoop.handler
+    async def tell_of_loop(self, request: AskLoop, peer: Peer) -> LoopAnswer:
+        await self._consensus.asker(peer)
+        await wait_while(self._node, lambda: self.position.stage == request.stage, _BREAK_SECONDS)
+        return LoopAnswer(self.position.stage == request.stage or self.history.shortage is not None)
 
     # -- requests of the leader --------------------------------------------------------------------------------------
 
@@ -295,7 +394,7 @@ class GroupCaller(HoldingMember):
         if call is None:
             raise RequestOutdated("that call has ended")
         call.given_at = self._commits.state.version
-        if self._is_masked and not call.id.is_start:
+        if self._commits.is_masked and not call.id.is_start:
             raise AggregationAborted("the leader asked for this member's value without a mask")
         flat = call.layout.joined(call.addend.content)
         if call.id.is_start:
@@ -311,7 +410,7 @@ class GroupCaller(HoldingMember):
                 case "passed":
                     self._end(call, self.history.stored(call, self._commits.state))
                 case "too few":
-                    self.give_up_call()
+                    self.give_up_call(request.shortage)
                 case "ambiguous":
                     self._end(call, ambiguous(call.id))
         return StateVersion(self._commits.state.version)

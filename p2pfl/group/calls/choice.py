@@ -6,7 +6,7 @@ fallen behind. They get stored results until their program reaches that call.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -16,7 +16,7 @@ from p2pfl.group.calls.step_messages import CallStatus, Phase, ReportStatus
 from p2pfl.node.peer import Peer
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 
-__all__ = ["CallChoice", "LoopEntry", "overtaken"]
+__all__ = ["CallChoice", "LoopEntry", "can_sum", "overtaken"]
 
 Reports = Mapping[Peer, ReportStatus]
 """Those for the present state, in the order of the seats."""
@@ -27,6 +27,15 @@ def overtaken(reports: Reports) -> list[Peer]:
     statuses = {peer: report.status for peer, report in reports.items()}
     front = max((status.position for status in statuses.values() if status.follows), default=None)
     return [peer for peer, each in statuses.items() if each.is_unseen and front is not None and each.position < front]
+
+
+def can_sum(wishes: Iterable[int]) -> bool:
+    """Whether some members can make a sum, if each accepts only one with so many members.
+
+    >>> can_sum([3, 3, 3, 9]), can_sum([3, 3, 4])
+    (True, False)
+    """
+    return any(wish <= count for count, wish in enumerate(sorted(wishes), 1))
 
 
 @dataclass(frozen=True)
@@ -156,10 +165,12 @@ class LoopEntry:
 
     @property
     def is_over(self) -> bool:
-        """Whether the loop has ended. After a restart of all, it has if most members had left it in order before."""
+        """Whether the loop has ended. After a restart of all, it has if most had left it, and none wanted to go on."""
         if self.is_undecided or any(each.follows for each in self._inside):
             return False
         beyond = [each for each in self.statuses if each.position.stage > self.stage]
         here = [each for each in self.statuses if each.position.stage == self.stage]
         ended = len(beyond) + sum(each.has_ended for each in here)
-        return any(each.follows for each in beyond) or 2 * ended > len(beyond) + len(here)
+        if any(each.follows for each in beyond):
+            return True
+        return 2 * ended > len(beyond) + len(here) and not any(each.has_abandoned for each in here)

@@ -99,7 +99,7 @@ class Commits:
         self.state = first
         self.holder: SumHolder | None = None
         """It needs this object, and so comes later."""
-        self._is_masked = is_masked
+        self.is_masked = is_masked
         self._journal = journal
         self._sum: TreeSum | None = None
         snapshot = Snapshot.of(ByteArrays(), first.held())
@@ -203,6 +203,15 @@ class Commits:
         await self.consensus.propose(node, manifest.tensors["params"].hash, manifest.hash, witnesses=witnesses)
         await self.catch_up(node)
 
+    def state_after(self, result: StepResult) -> GroupState:
+        """The state to propose for a new result."""
+        return self.state.after(result).counting(result.call, self._ids_in(result))
+
+    def is_superseded(self, digest: str) -> bool:
+        """Whether the state with this hash is neither the committed one nor proposed."""
+        voted = (each.state for each in (self.consensus.committed, self.consensus.endorsed) if each is not None)
+        return digest not in (*voted, self.replica.offered)
+
     def _ids_in(self, result: StepResult) -> set[str]:
         seats = set(result.seats)
         return {peer_id for peer_id, seat in self.consensus.seats.items() if seat in seats}
@@ -255,7 +264,8 @@ class Commits:
         wrong = [] if result is None else wrong_in_facts(before, result, self.run_name, manifest.tensors["params"].hash)
         if wrong:
             return wrong
-        if (await self.replica.snapshot(successor(before, state).held())).manifest != manifest:
+        honest = successor(before, state, () if result is None else self._ids_in(result))
+        if (await self.replica.snapshot(honest.held())).manifest != manifest:
             return ["the step or the stored results"]
         if result is None:
             return [] if certificate is not None else ["the result"]
@@ -273,7 +283,7 @@ class Commits:
         if result.call.is_start:
             awaited = None if self.holder is None else self.holder.revealed_call
             return ["the call"] if awaited is not None and awaited.key == result.call.key else []
-        if not self._is_masked:
+        if not self.is_masked:
             return ["the result"] if await offload(len(result.content), has_nan, result) else []
         if certificate is None:
             return []

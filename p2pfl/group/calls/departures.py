@@ -1,15 +1,15 @@
-"""Members that leave in order. They say so, and give up their votes, so that nobody waits for them."""
+"""Members that are gone. Those that leave in order say so, and give up their votes."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.consensus.ending import Conclude, Concluded
+from p2pfl.consensus.host_list import HostList
 from p2pfl.consensus.quorums import majority
-from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 
 __all__ = ["GRACE_SECONDS", "Departures", "Grace"]
@@ -24,24 +24,33 @@ class Grace:
     def __init__(self) -> None:
         self.end = math.inf
         """On the event loop's clock."""
+        self._since = math.inf
 
-    def is_over(self, holds: bool) -> bool:
-        """Note whether the condition holds now."""
+    def is_over(self, holds: bool, patience: float) -> bool:
+        """Note whether the condition holds now. `patience` lengthens the period."""
         now = asyncio.get_running_loop().time()
-        self.end = min(self.end, now + GRACE_SECONDS) if holds else math.inf
+        self._since = min(self._since, now) if holds else math.inf
+        self.end = self._since + max(GRACE_SECONDS, patience)
         return now >= self.end
 
 
 class Departures:
-    """The role that knows who has left."""
+    """The role that knows who has left, who is missing, and who has yet to come."""
 
-    def __init__(self, node: Node, consensus: ConsensusDriver, fewest: int) -> None:
-        """`fewest`: the members that any step needs."""
-        self._node = node
+    def __init__(self, hosts: HostList, consensus: ConsensusDriver, fewest: int, addresses: Mapping[str, str]) -> None:
+        """`fewest`: the members that any step needs. `addresses`: those of the members before a restart, by id."""
+        self.addresses = dict(addresses)
+        """The last known address of each member, by id."""
+        self._hosts = hosts
+        self._node = hosts.node
         self._consensus = consensus
         self._fewest = fewest
         self._leaving: set[str] = set()  # they have said so, and are still linked
         self._gone: set[str] = set()
+        self._began = asyncio.get_running_loop().time()
+        self._relations = -1  # see Node.relations
+        self._present: set[str] = set()  # as of the last look
+        self._missing_since: dict[str, float] = {}  # by id, on the event loop's clock
 
     @Conclude.handler
     async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
@@ -58,6 +67,42 @@ class Departures:
             linked = self._linked
             self._gone = self.left.intersection(self._consensus.seats) - linked
             self._leaving &= linked
+        if self._relations != self._node.relations:
+            self._relations = self._node.relations
+            self._note_links()
+
+    def _note_links(self) -> None:
+        present = self._linked | {self._node.id}
+        lost = dict.fromkeys(self._present - present, asyncio.get_running_loop().time())
+        known = present.union(self._consensus.seats)
+        since = self._missing_since | lost
+        self._missing_since = {each: time for each, time in since.items() if each in known and each not in present}
+        self._present = present
+        self.addresses = {each: address for each, address in self.addresses.items() if each in known}
+        self.addresses |= {each: address for each in present if (address := self._node.members.address_of(each))}
+
+    def missing(self, is_in_step: Callable[[str], bool]) -> dict[str, float]:
+        """The ids of the members without a link that may return, each with the time since when.
+
+        One that this process has never met counts only if it `is_in_step`. One whose address now belongs to another
+        member has restarted without its folder.
+        """
+        self.look()
+        unlinked = [each for each in self._consensus.seats if each not in self._present]
+        expected = [each for each in unlinked if each in self._missing_since or is_in_step(each)]
+        taken = {self.addresses[each] for each in self._present if each in self.addresses} if expected else set()
+        returning = (each for each in expected if self.addresses.get(each) not in taken)
+        return {each: self._missing_since.get(each, self._began) for each in returning}
+
+    @property
+    def to_come(self) -> int:
+        """The number of listed hosts that have never had a seat."""
+        return max(0, self._hosts.size - len(self._consensus.seats))
+
+    @property
+    def expects_unlisted(self) -> bool:
+        """Whether the list only names a place to meet, so that nobody knows how many members will come."""
+        return self._hosts.size <= 1
 
     def note_return(self, peer_id: str) -> None:
         """Record that a member takes part again. It may have been too quick for `look`."""
@@ -72,7 +117,7 @@ class Departures:
         """Whether no step can be made without these members. Dead voters count, since they may return."""
         voters = self._voters
         members = voters | self._linked | {self._node.id}
-        return not members.isdisjoint(absent) and len(members.difference(absent)) < self._fewest
+        return not members.isdisjoint(absent) and len(members.difference(absent)) + self.to_come < self._fewest
 
     @property
     def is_deserted(self) -> bool:

@@ -6,16 +6,35 @@ member gets it only if its value cannot be added, or if the leader says that the
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from p2pfl.errors import InvalidTree, P2pflError, SumLost, TooFewMembers, UserError
 from p2pfl.group.calls.call import GroupCall
-from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import GroupState, LoopEnd, LoopTerms, StepResult
-from p2pfl.group.calls.step_messages import Phase
+from p2pfl.group.calls.round_calls import latest_result_of, may_be_result_of
+from p2pfl.group.calls.step_messages import Phase, Shortage
 from p2pfl.sums.trees.layout import TreeLayout
 
-__all__ = ["CallHistory", "Outcome", "ambiguous"]
+__all__ = ["SHORTAGE_WORDS", "CallHistory", "Outcome", "ambiguous"]
 
 Outcome = StepResult | P2pflError
+
+
+class _ShortageWords(NamedTuple):
+    cause: str
+    cure: str
+
+
+SHORTAGE_WORDS: dict[Shortage, _ShortageWords] = {
+    "left": _ShortageWords(
+        "the others have left the group or this part of the program", "start all again with their folders"
+    ),
+    "weights": _ShortageWords("too many pass weight=0", "start all again, with more members that have a weight"),
+    "policies": _ShortageWords(
+        "the policies of the rest ask for a larger sum", "start all again with their folders, or add a member"
+    ),
+}
 
 
 class CallHistory:
@@ -24,23 +43,56 @@ class CallHistory:
     def __init__(self, run: str) -> None:
         """`run`: the words for the run in an error, with its folder."""
         self.step = 0
-        """That of the last result."""
+        """The step number of the last result."""
         self.entered = 0
         """The version of the newest result when the process entered the group."""
-        self.rounds = 0
-        """The number of rounds that have led to the common state in this member's model."""
-        self.outdated_finish: LoopEnd | None = None
-        """An earlier end of the present loop, beyond which this program goes on."""
-        self.is_loop_abandoned = False
-        """Whether too few members are left in the present loop."""
+        self.shortage: Shortage | None = None
+        """The reason why too few members are left in the present loop, if they are."""
         self.is_mean_lost = False
         """Whether the mean of the present round is lost, so that the model is the same as after the round before."""
         self._run = run
+        self._rounds = 0  # that have led to the common state in this member's model
+        self._outdated_finish: LoopEnd | None = None  # an earlier end of the loop, beyond which this program goes on
+        self._is_round_void = False
+        self._of_own_round: dict[tuple[str, int], StepResult] = {}  # by key and round; the state keeps only the latest
         self._last = 0  # the version of the last result
         self._given: dict[str, int] = {}  # the same, by key; 0 once the program has gone back before it
         self._jumped: set[str] = set()  # keys; see CallStatus.has_jumped
         self._has_had_mean = False
         self._has_state = False  # whether the program has got the group's model by a start, or has added a value
+
+    # -- the loop ----------------------------------------------------------------------------------------------------
+
+    def begin_loop(self, outdated_finish: LoopEnd | None) -> None:
+        self._outdated_finish = outdated_finish
+        self.shortage = None
+
+    def begin_round(self) -> None:
+        self.is_mean_lost = False
+        self._is_round_void = False
+
+    def note_model(self, rounds: int) -> None:
+        """Record that the member's model builds on so many rounds."""
+        self._rounds = rounds
+
+    def lose_mean(self) -> None:
+        self.is_mean_lost = True
+
+    def void_round(self) -> None:
+        """Record that the mean of the round before is lost. The group is still there, so no call of this one counts."""
+        self._is_round_void = True
+
+    def abandon_loop(self, shortage: Shortage) -> None:
+        self.shortage = shortage
+
+    def keep_own_round(self, state: GroupState, position: Position) -> None:
+        """Keep the results that the member's calls need if it is late. With overlap, it trains a round ahead."""
+        results = [*self._of_own_round.values(), *state.results.values()] if position.is_in_loop else []
+        self._of_own_round = {
+            (each.call.key, each.call.position.round): each
+            for each in results
+            if each.loop is None and each.call.position.round - position.round in (0, 1)
+        }
 
     # -- the status --------------------------------------------------------------------------------------------------
 
@@ -68,7 +120,7 @@ class CallHistory:
             return "stale"
         if call.id.is_in_round:
             common = state.common(call.id.position.stage)
-            return "ready" if common is not None and common.rounds == self.rounds else "stale"
+            return "ready" if common is not None and common.rounds == self._rounds else "stale"
         if not self.is_unseen(call.id, state) or (call.id.operation == "sum" and self.follows(state)):
             return "ready"
         return "stale" if self._may_be_outdated(call.id, state) else "unsure"
@@ -82,7 +134,7 @@ class CallHistory:
     def finish_of(self, common: StepResult) -> LoopEnd | None:
         """The end of a loop that holds for this program."""
         finish = None if common.loop is None else common.loop.finish
-        return None if finish == self.outdated_finish else finish
+        return None if finish == self._outdated_finish else finish
 
     # -- the end of a call -------------------------------------------------------------------------------------------
 
@@ -104,22 +156,24 @@ class CallHistory:
     def stored(self, call: GroupCall, state: GroupState) -> Outcome:
         """The end of a call that the others have passed."""
         result = state.results.get(call.id.key)
+        if call.id.is_in_round:
+            exact = self._of_own_round.get((call.id.key, call.id.position.round))
+            is_exact = result is not None and result.call.position.round == call.id.position.round
+            result = result if is_exact else exact or latest_result_of(call, state)
         if result is None or result.call.position.round < call.id.position.round:
-            return SumLost(f"the group has gone on without a result of this call of {call.id}; go on with new values")
+            return _no_result(call.id)
         return self._unless_ambiguous(call, result)
 
     def too_few(self, call: GroupCall, state: GroupState) -> Outcome:
         """The end of a call that too few members can still make."""
         if self.is_unseen(call.id, state):
             return self.stored(call, state)
-        return TooFewMembers(
-            f"too few members are left for {call.id}: the others have left the group or this part of the program, or "
-            "have the weight 0; start them again with their folders to go on"
-        )
+        cause, cure = SHORTAGE_WORDS[call.shortage or self.shortage or "left"]
+        return TooFewMembers(f"too few members are left for {call.id}: {cause}; to go on, {cure}")
 
     def _is_over(self, common: StepResult, round: int) -> bool:
         finish = self.finish_of(common)
-        return self.is_loop_abandoned or (finish is not None and round >= finish.rounds)
+        return self.shortage is not None or (finish is not None and round >= finish.rounds)
 
     def _in_round(self, call: GroupCall, common: StepResult, state: GroupState) -> Outcome | None:
         position = call.id.position
@@ -127,16 +181,18 @@ class CallHistory:
         is_over = self._is_over(common, position.round)
         if call.id.operation == "round.average":
             return common if is_averaged or is_over else None
-        earlier = state.results.get(call.id.key)
-        if self.is_mean_lost and earlier is not None and earlier.version > common.version:
+        if self._is_round_void:
+            return latest_result_of(call, state) or _no_result(call.id)
+        if self.is_mean_lost and (earlier := _since_last_mean(call, common, state)) is not None:
             return earlier  # a second sum of this model's metrics would show those of the members that are gone
         latest = [result for result in state.results.values() if result.call.position.stage == position.stage][-1]
         if latest.call.position >= position and (is_averaged or latest.version > self._last):
             return self.stored(call, state)
-        if self.is_loop_abandoned:
+        if self.shortage is not None:
             return self.too_few(call, state)
         if is_over:  # another member has finished the run, and the model has the weights of the last round again
-            return state.results.get(call.id.key) or self.too_few(call, state)
+            error = _no_result(call.id) if call.id.key in state.results else self.too_few(call, state)
+            return latest_result_of(call, state) or error
         return None
 
     def _outside_rounds(self, call: GroupCall, state: GroupState) -> Outcome | None:
@@ -238,6 +294,21 @@ class CallHistory:
             self._given = {key: 0 if version > result.version else version for key, version in self._given.items()}
         self._has_had_mean |= call.id.operation != "sum"
         self._last = result.version
+
+
+def _since_last_mean(call: GroupCall, common: StepResult, state: GroupState) -> Outcome | None:
+    """The result of this call for the present model; an error if it may have one that cannot be told from others."""
+    if (earlier := latest_result_of(call, state)) is not None:
+        return earlier if earlier.version > common.version else None
+    newer = (each for each in state.results.values() if each.version > common.version)
+    return _no_result(call.id) if any(may_be_result_of(call, each) for each in newer) else None
+
+
+def _no_result(call: CallId) -> SumLost:
+    cure = "go on with new values"
+    if call.is_in_round and not call.name:
+        cure += ", and if rounds make different calls, give each a name, as in name='accuracy'"
+    return SumLost(f"the group has gone on without a result of this call of {call}; {cure}")
 
 
 def ambiguous(call: CallId) -> InvalidTree:

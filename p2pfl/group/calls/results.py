@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, fields, replace
 
 import msgspec
@@ -11,6 +12,7 @@ from p2pfl.consensus.replica import HeldState
 from p2pfl.errors import ImpossibleValue, RemoteProtocolError
 from p2pfl.group.calls.identity import CallId, loop_key
 from p2pfl.group.calls.momentum import OuterMomentum
+from p2pfl.group.calls.tally import MeanTally
 from p2pfl.sums.trees.fragments import FRAGMENTS
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
@@ -20,7 +22,7 @@ __all__ = ["KEPT_RESULTS", "GroupState", "Loop", "LoopEnd", "LoopTerms", "StepRe
 KEPT_RESULTS = 64
 """Of so many different calls. A name with a counter in it would make the state grow for ever."""
 _KEPT_STARTS = 16  # besides those; each of them is a model
-_FORMAT = 6
+_FORMAT = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +76,8 @@ class _Facts:
     is_ambiguous: bool = False
     """Whether the program makes this unnamed call for several trees in turn."""
     loop: Loop | None = None
+    origin: str = ""
+    """The line that makes this call in a round, unless it makes others too; see `SourceLine.origin`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,6 +114,8 @@ class GroupState:
     """By the keys of their calls, the newest last."""
     forgotten: int = 0
     """The number of results that have made room for those of other calls."""
+    tally: MeanTally | None = field(default_factory=MeanTally)
+    """None in a state of an earlier format, until its next result."""
 
     @property
     def newest(self) -> StepResult | None:
@@ -155,7 +161,16 @@ class GroupState:
         others = [key for key, each in results.items() if each.start is None]
         oldest = [*starts[:-_KEPT_STARTS], *others[:-KEPT_RESULTS]]
         kept = {key: each for key, each in results.items() if key not in oldest}
-        return GroupState(step, result.version, kept, self.forgotten + len(oldest))
+        return GroupState(step, result.version, kept, self.forgotten + len(oldest), self.tally)
+
+    def counting(self, call: CallId, members: Iterable[str]) -> GroupState:
+        """The state whose tally has a new result of this call. `members`: the ids of those that are in it."""
+        tally = self.tally or MeanTally()
+        if call.key == loop_key(call.position.stage) and call.position.stage != tally.stage:
+            tally = MeanTally(call.position.stage)
+        if call.operation == "round.average" or not (call.is_start or self.has_loops):
+            tally = tally.after(members)
+        return replace(self, tally=tally)
 
     def finished(self, stage: int, finish: LoopEnd) -> GroupState:
         """The state in which a loop ends. It cannot end before a round that is committed."""
@@ -170,17 +185,21 @@ class GroupState:
         return replace(self, results={key: replace(each, seats=()) for key, each in self.results.items()})
 
     def held(self) -> HeldState:
-        """The state as a replica holds it. The newest result is `params`."""
+        """The state as a replica holds it. The newest result is `params`. A state of format 6 keeps its hash."""
         state: dict[str, object] = {
-            "format": _FORMAT,
+            "format": 6 if self.tally is None else _FORMAT,
             "step": self.step,
             "version": self.version,
             "forgotten": self.forgotten,
             "kinds": " ".join(self.results),
             "params": np.empty(0, np.uint8),
         }
+        if self.tally is not None:
+            state["tally"] = msgspec.json.encode(self.tally).decode()
         for key, result in self.results.items():
             facts = {each.name: getattr(result, each.name) for each in fields(_Facts)}
+            if not result.origin:
+                del facts["origin"]
             state[f"facts/{key}"] = msgspec.json.encode(facts).decode()
             state[f"layout/{key}"] = result.layout
             state["params" if result is self.newest else f"content/{key}"] = result.content
@@ -190,11 +209,13 @@ class GroupState:
 
     @classmethod
     def of(cls, state: HeldState) -> GroupState:
-        """The inverse of `held`, also for format 5. Raises RemoteProtocolError for any other state."""
+        """The inverse of `held`, also for formats 5 and 6. Raises RemoteProtocolError for any other state."""
         try:
             results = {key: _result(state, key) for key in state["kinds"].split()}
             version = max((result.version for result in results.values()), default=0)
-            return cls(int(state["step"]), int(state.get("version", version)), results, int(state.get("forgotten", 0)))
+            tally = msgspec.json.decode(state["tally"], type=MeanTally) if "tally" in state else None
+            forgotten = int(state.get("forgotten", 0))
+            return cls(int(state["step"]), int(state.get("version", version)), results, forgotten, tally)
         except (AttributeError, KeyError, TypeError, ValueError, msgspec.DecodeError) as error:
             raise RemoteProtocolError("received a state that no group can have") from error
 

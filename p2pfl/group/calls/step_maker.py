@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
 from p2pfl.consensus.held_sums import FinishableSum
+from p2pfl.consensus.quorums import majority
 from p2pfl.consensus.spread_sums import spread_stage
 from p2pfl.consensus.witnesses import TooFewWitnesses
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteError, RemoteProtocolError, SumOverflow
@@ -64,6 +65,7 @@ __all__ = ["FEWEST_MASKED", "GroupStep", "StepFailed", "StepMaker", "StepRetried
 ReplyT = TypeVar("ReplyT", bound=Message)
 FEWEST_MASKED = 3
 _MAX_PAUSE_SECONDS = 8.0
+_PATIENT_ATTEMPTS = 3  # so a member that crashes in every sum cannot stretch a limited patience for ever
 _MAX_LOST = 64  # sessions that are remembered, for members that have been cut off since
 
 
@@ -98,6 +100,7 @@ class GroupStep:
     calls: dict[Peer, str]  # their tickets, in the order of the seats
     terms: LoopTerms | None = None  # of the loop that they begin
     is_ambiguous: bool = False
+    origin: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +132,7 @@ class StepMaker:
         self._is_masked = is_masked
         self._slicing = slicing.Slicing(commits.slicer)
         self._has_long_transfers = False  # whether this attempt waits for a member whose link breaks
+        self._links: dict[Peer, object] = {}  # the members of this attempt, each with its link at the start
         self._failures: dict[str, str] = {}  # of members in this attempt, by id
         self._warned: set[str] = set()  # the ids of those that have sent wrong shares in the last finished sum
         self.retries: Retries[str] = Retries(_MAX_PAUSE_SECONDS)
@@ -137,6 +141,14 @@ class StepMaker:
     def seat_of(self, member: Peer) -> int:
         """The committed seat. A member that restarts claims none for a moment."""
         return self._commits.consensus.seats[member.id]
+
+    def is_busy_without(self, member: Peer) -> bool:
+        """Whether a step is under way that needs neither the value nor the vote of a member."""
+        if not self.is_busy or member in self._links:
+            return False
+        voters = self._commits.consensus.voters
+        linked = {self.own, *(peer for peer in self._links if peer.connected)}
+        return sum(self.seat_of(peer) in voters for peer in linked) >= majority(len(voters))
 
     async def make(self, step: GroupStep) -> None:
         """Commit a step. If it fails, return after a pause that grows. Raises Deposed and JournalError."""
@@ -162,9 +174,10 @@ class StepMaker:
         state = self._commits.state
         self.is_busy = True
         self._failures = {}
+        self._links = {peer: peer.active for peer in step.calls}
         try:
             outcome = await adding
-            after = state.after(await self._result(step, outcome))
+            after = self._commits.state_after(await self._result(step, outcome))
             await self._propose(step, after, outcome.recipe)
         except SumOverflow:  # its callers have been told
             pass
@@ -175,6 +188,7 @@ class StepMaker:
         finally:
             self.is_busy = False
             self._has_long_transfers = False
+            self._links = {}
             self._node.notify_change()
 
     async def _propose(self, step: GroupStep, state: GroupState, recipe: Recipe | None) -> None:
@@ -199,14 +213,27 @@ class StepMaker:
             seats=outcome.seats,
             is_ambiguous=step.is_ambiguous,
             loop=loop,
+            origin=step.origin,
             layout=step.layout.encoded,
             content=outcome.content,
             velocity=outcome.velocity,
         )
 
+    def _worth_waiting_for(self) -> set[str]:
+        """The ids of the members that have lost their links in this attempt, if the group has patience for them."""
+        patience = self._pace.patience
+        if not patience or (math.isfinite(patience) and self.retries.count >= _PATIENT_ATTEMPTS):
+            return set()
+        return {peer.id for peer, link in self._links.items() if peer.active is not link}
+
+    def _check_attendance(self, senders: Collection[str]) -> None:
+        """Raise AggregationAborted before anything is revealed, so that the step waits for a member that was lost."""
+        if self._worth_waiting_for().difference(senders):
+            raise AggregationAborted("a member was lost, and the group has patience for it")
+
     async def _retry(self, step: GroupStep, number: int, error: P2pflError) -> None:
         available = self.retries.left_out.union(peer.id for peer in step.calls)
-        self.retries.note(self._failures.keys(), available, FEWEST_MASKED)
+        self.retries.note(self._failures.keys() - self._worth_waiting_for(), available, FEWEST_MASKED)
         reason = f"{error} ({some([*self._failures.values()])})" if self._failures else str(error)
         self._node.emit((StepFailed if self.retries.is_lasting else StepRetried)(number, reason))
         await asyncio.sleep(self.retries.pause)
@@ -214,6 +241,8 @@ class StepMaker:
     async def _masked(self, step: GroupStep) -> _Outcome:
         nonce = session_nonce(signer_of(self._node))
         tree_sum, session = self._session(step, nonce, step.calls)
+        aggregator = session.aggregator
+        session.check_size = lambda _: self._check_attendance(aggregator.survivors)
         nbytes = schema_bytes(words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))
         is_sliced = slicing.is_worth_slicing(len(step.calls), nbytes)
         self._has_long_transfers = is_sliced
@@ -223,7 +252,7 @@ class StepMaker:
         async def take(peer: Peer, keys: MemberKeys) -> None:
             if not keys.keys:
                 raise AggregationAborted("its call has ended")
-            session.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
+            aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 
         version = self._commits.state.version
         requests = {peer: BeginSum(nonce, ticket, version, is_sliced) for peer, ticket in step.calls.items()}
@@ -293,6 +322,7 @@ class StepMaker:
         self._has_long_transfers = layout.nbytes >= LARGE_PACKET
         await self._ask({peer: FetchTree(ticket) for peer, ticket in step.calls.items()}, take)
         if not step.call.is_start:
+            self._check_attendance([peer.id for peer in addends])
             await self._drop_infinite(step, layout, addends)
         members = sorted(addends, key=self.seat_of)
         if not members:

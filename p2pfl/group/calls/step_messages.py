@@ -2,32 +2,37 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import numpy as np
 
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopEnd, LoopTerms
+from p2pfl.node.lateness import MemberPace
 from p2pfl.wire.arrays import UNNAMED
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = [
-    "BeginSum", "CallStatus", "EndCall", "FetchTree", "FirstTree", "GiveUpSums", "MemberKeys", "Phase", "PlainTree",
-    "RefuseTree", "ReportStatus", "RunRound", "StateVersion", "bytes_spec",
+    "AskLoop", "BeginSum", "CallStatus", "EndCall", "FetchTree", "FirstTree", "GiveUpSums", "LoopAnswer", "MemberKeys",
+    "Phase", "PlainTree", "RefuseTree", "ReportStatus", "RunRound", "Shortage", "StateVersion", "bytes_spec",
 ]  # fmt: skip
 
 FlatBytes = np.ndarray[tuple[int], np.dtype[np.uint8]]  # the wire refuses other dtypes and dimensions
 
-Phase = Literal["working", "away", "leaving", "ready", "unsure", "stale", "watching"]
+Phase = Literal["catching up", "working", "away", "leaving", "ready", "unsure", "stale", "watching"]
 """The state of a member's call.
 
-Without a call, the member is `working` and is waited for, or it is `away` or `leaving`. A `ready` value can be added.
+Without a call, the member is `working` and is waited for, or it is `away` or `leaving`. A process that starts within a
+run is `catching up` until its first call. A `ready` value can be added.
 An `unsure` one is added only if the ready ones are too few, since its member has never had a result of this call. A
 `stale` value builds on an outdated result or was in a sum before, and a member that is `watching` has none to add.
 """
+
+Shortage = Literal["left", "weights", "policies"]
+"""The reason why too few members can make a call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +56,8 @@ class CallStatus:
     """Whether the member has once got a result of this call that was not the next one for it."""
     has_ended: bool = False
     """Whether the member has left this loop in order before its restart, in the present round."""
+    has_abandoned: bool = False
+    """Whether it had to end the loop there instead, because too few members were left."""
 
     @property
     def is_joining(self) -> bool:
@@ -61,6 +68,8 @@ class StateVersion(Message, tag="group/noted", reveals=Reveals.NOTHING):
     """The answer to requests that need no other. `version`: that of the sender's state."""
 
     version: int
+    patience: float | None = 0.0
+    """From the leader; see ReportStatus."""
 
 
 class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.CALL):
@@ -81,6 +90,28 @@ class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.CA
     """For a call of `rounds`."""
     finish: LoopEnd | None = None
     """For a call of `finish`."""
+    origin: str = ""
+    """See StepResult."""
+    seconds: float = 0.0
+    """The time since the open call began, or else the present work."""
+    timings: int = 0
+    worked_seconds: float = 0.0
+    pace: MemberPace = field(default_factory=MemberPace)
+    """For these three, see WorkTimer."""
+    patience: float | None = 0.0
+    """The largest that the sender knows of; None for no limit, which JSON cannot express."""
+
+
+class LoopAnswer(Message, tag="group/looping", reveals=Reveals.NODE):
+    """The answer to AskLoop."""
+
+    wants_rounds: bool
+
+
+class AskLoop(Request[LoopAnswer], tag="group/loop", reveals=Reveals.NODE):
+    """The sender has left the loop in this stage early, and asks whether the receiver wants further rounds."""
+
+    stage: int
 
 
 class MemberKeys(Message, tag="group/keys", reveals=Reveals.NOTHING):
@@ -128,6 +159,7 @@ class EndCall(Request[StateVersion], tag="group/end", reveals=Reveals.NOTHING):
 
     ticket: str
     reason: Literal["passed", "too few", "ambiguous"]
+    shortage: Shortage = "left"
 
 
 class RunRound(Request[StateVersion], tag="group/round", reveals=Reveals.NOTHING):

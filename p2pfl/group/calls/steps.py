@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Literal
@@ -12,11 +12,14 @@ from typing import Literal
 from p2pfl.consensus.progress import ProgressWatch
 from p2pfl.errors import JournalError, RemoteProtocolError
 from p2pfl.group.calls.call_wait import CallWait
-from p2pfl.group.calls.choice import CallChoice, LoopEntry, overtaken
+from p2pfl.group.calls.choice import CallChoice, LoopEntry, can_sum, overtaken
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures, Grace
+from p2pfl.group.calls.history import SHORTAGE_WORDS
+from p2pfl.group.calls.identity import MAX_NAME
 from p2pfl.group.calls.step_maker import GroupStep, StepFailed, StepMaker
-from p2pfl.group.calls.step_messages import EndCall, RefuseTree, ReportStatus, RunRound, StateVersion
+from p2pfl.group.calls.step_messages import EndCall, RefuseTree, ReportStatus, RunRound, Shortage, StateVersion
+from p2pfl.group.calls.wait_rule import Activity
 from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
@@ -31,6 +34,7 @@ __all__ = ["StepLeader"]
 Reports = Mapping[Peer, ReportStatus]
 _NUDGE_SECONDS = 0.25  # between two stored results for the same state, since a program may never reach the others' call
 
+_BUSY = ("works", "downloads")
 _ANY_CALL = "a member to call the group"  # this holds up nobody, so it is not reported
 
 
@@ -42,7 +46,8 @@ class StepLeader:
     ) -> None:
         self._pace = Pace()
         self.maker = StepMaker(node, commits, member, self._pace, is_masked=is_masked)
-        self._calls = CallWait(node, self._pace, self.maker.fewest)
+        self._calls = CallWait(node, commits, self.maker, departures, self._pace)
+        commits.replica.before_download = self._calls.downloads.begin
         self.awaited_hosts: Callable[[], Sequence[str]] = tuple
         """Gives the addresses of the hosts that must join before the next step."""
         self.is_leaving = False
@@ -65,14 +70,29 @@ class StepLeader:
             return True
         return any(peer in others and each.term == lead.term for peer, each in self.maker.reports.items())
 
+    @property
+    def patience(self) -> float:
+        """The largest that this member has heard of. It outlasts the member that has set it."""
+        return self._pace.patience
+
+    @property
+    def sent_patience(self) -> float | None:
+        """See ReportStatus."""
+        return None if math.isinf(self.patience) else self.patience
+
+    def hear_patience(self, patience: float | None) -> None:
+        self._pace.patience = math.inf if patience is None else max(self.patience, patience)
+
     @ReportStatus.handler
     async def note(self, report: ReportStatus, peer: Peer) -> StateVersion:
         await self._consensus.asker(peer)
         self.maker.reports[peer.id] = report
+        self.hear_patience(report.patience)
+        self._calls.note(peer, report)
         if report.status.phase != "leaving":
             self._departures.note_return(peer.id)
         self._node.notify_change()
-        return StateVersion(self._commits.state.version)
+        return StateVersion(self._commits.state.version, self.sent_patience)
 
     async def lead(self) -> None:
         """Lead whenever this node is elected, until this is cancelled."""
@@ -127,25 +147,33 @@ class StepLeader:
             return ""
         stage = min((each.status.position.stage for each in reports.values() if each.status.ticket), default=math.inf)
         beyond = {peer: each for peer, each in reports.items() if each.status.position.stage > stage}
-        here = {peer: report for peer, report in reports.items() if peer not in beyond}
-        working = self._calls.awaited([peer for peer in members if peer not in beyond], here, version)
-        have_all_reported = all(peer in reports or self._calls.is_left_out(peer) for peer in members)
+        calls = {peer: report for peer, report in reports.items() if report.status.ticket and peer not in beyond}
+        awaited = self._calls.awaited(members, reports, beyond)
+        have_all_reported = all(peer in reports for peer, activity in awaited.items() if activity in _BUSY)
         if have_all_reported and await self._settle_revealed(reports):
             return ""
-        calls = {peer: report for peer, report in here.items() if report.status.ticket}
-        if have_all_reported and await self._end_loop(reports, calls):
+        heeded = self._heeded(reports, awaited)
+        if have_all_reported and await self._end_loop(heeded, calls):
             return ""
-        are_too_few = self._are_too_few(calls, beyond)
-        is_grace_over = self._grace.is_over(are_too_few)
-        if are_too_few:
-            return await self._give_up(calls, beyond, is_grace_over=is_grace_over)
-        if have_all_reported and await self._let_join(reports, calls, is_needed=False):
+        shortage = self._shortage(calls, beyond)
+        is_grace_over = self._grace.is_over(shortage is not None, self.patience)
+        if shortage is not None:
+            return await self._give_up(calls, beyond, shortage, is_grace_over=is_grace_over)
+        if have_all_reported and await self._let_join(heeded, calls, is_needed=False):
             return ""
         if not calls:
             return _ANY_CALL
-        if working:
-            return f"{joined([peer.name for peer in working])} to call the group"
-        return self._obstacle() or await self._serve(reports, calls)
+        if awaited:
+            return _words_for(awaited)
+        return self._obstacle() or await self._serve(heeded, calls)
+
+    def _heeded(self, reports: Reports, awaited: Collection[Peer]) -> Reports:
+        """The reports of the members that have a say in where a loop goes on."""
+        return {
+            peer: report
+            for peer, report in reports.items()
+            if not self._calls.is_left_out(peer) and (report.status.phase != "catching up" or peer in awaited)
+        }
 
     def _obstacle(self) -> str:
         """Say what keeps this leader from making a step, although no member is working; empty if nothing does."""
@@ -155,9 +183,7 @@ class StepLeader:
             return f"the listed hosts that have not joined: {', '.join(hosts)}"
         return ""
 
-    async def _end(
-        self, reports: Reports, members: Iterable[Peer], reason: Literal["passed", "too few", "ambiguous"]
-    ) -> bool:
+    async def _end(self, reports: Reports, members: Iterable[Peer], reason: Literal["passed", "ambiguous"]) -> bool:
         return await self.maker.dismiss({peer: EndCall(reports[peer].status.ticket, reason) for peer in members})
 
     async def _finish_loop(self, reports: Reports) -> bool:
@@ -185,25 +211,36 @@ class StepLeader:
                 return True
         return False
 
-    def _are_too_few(self, calls: Reports, beyond: Reports) -> bool:
-        """Whether the members that can still make these calls are too few. `beyond`: those in a later stage."""
+    def _shortage(self, calls: Reports, beyond: Reports) -> Shortage | None:
+        """The reason why too few members can still make these calls, if so. `beyond`: those in a later stage."""
         if not _summing(calls):
-            return False
+            return None
         absent = {peer.id for peer in beyond} | self._leaving()
         watching = {peer.id for peer, report in calls.items() if report.status.phase == "watching"}
-        if watching and len(self._consensus.seats.keys() - absent - watching) < self.maker.fewest:
-            return True
-        return self._departures.leaves_too_few(absent)
+        if not (absent or watching):
+            return None
+        if self._departures.leaves_too_few(absent):
+            return "left"
+        if self._departures.expects_unlisted and not self._commits.state.step:
+            return None
+        fewest = self.maker.fewest
+        able = [self.maker.reports.get(each) for each in self._consensus.seats.keys() - absent - watching]
+        able += [None] * self._departures.to_come
+        if len(able) < fewest:
+            return "weights" if watching else "left"
+        wishes = (fewest if report is None else max(fewest, report.fewest) for report in able)
+        return None if fewest == 1 or can_sum(wishes) else "policies"
 
-    async def _give_up(self, calls: Reports, beyond: Reports, *, is_grace_over: bool) -> str:
+    async def _give_up(self, calls: Reports, beyond: Reports, shortage: Shortage, *, is_grace_over: bool) -> str:
         """End calls that too few members can make. Members that wait in a later call will not come back to them."""
         waiting = {peer.id for peer, report in beyond.items() if report.status.ticket}
         hopeless = _summing(calls)
         if not (is_grace_over or self._departures.leaves_too_few(waiting)):
             hopeless = [peer for peer in hopeless if calls[peer].status.is_unseen]
-        if await self._end(calls, hopeless, "too few"):
+        ends = {peer: EndCall(calls[peer].status.ticket, "too few", shortage) for peer in hopeless}
+        if await self.maker.dismiss(ends):
             return ""
-        return f"more members, since a step needs {self.maker.fewest} with a weight, and some have left or have none"
+        return f"more members, since {SHORTAGE_WORDS[shortage].cause}"
 
     def _entry(self, reports: Reports, calls: Reports) -> tuple[LoopEntry | None, list[Peer]]:
         """The members that ask for a round, with the rules of their loop."""
@@ -213,7 +250,7 @@ class StepLeader:
         stage = calls[joiners[0]].status.position.stage
         if (common := self._commits.state.common(stage)) is None:
             return None, []
-        statuses = [report.status for peer, report in reports.items() if not self._calls.is_left_out(peer)]
+        statuses = [report.status for report in reports.values()]
         return LoopEntry(statuses, stage, common.rounds), joiners
 
     async def _end_loop(self, reports: Reports, calls: Reports) -> bool:
@@ -255,7 +292,8 @@ class StepLeader:
             self._nudged_at = state.version
             return ""
         fewest = max(self.maker.fewest, *(report.fewest for report in choice.callers.values()))
-        return f"more members: {len(choice.callers)} call {step.call}, and a masked sum needs {fewest}"
+        adding = sum(report.status.phase != "watching" for report in choice.callers.values())
+        return f"more members: {adding} call {step.call} with a weight, and a masked sum needs {fewest}"
 
     def _step_of(self, callers: Reports, contributors: Sequence[Peer]) -> GroupStep | None:
         """The step for members that make the same call. If the first one's report is invalid, it is dropped."""
@@ -271,7 +309,7 @@ class StepLeader:
             if is_valid and layout.digest == call.layout:
                 tickets = {peer: callers[peer].status.ticket for peer in contributors}
                 is_ambiguous = any(each.status.is_ambiguous for each in callers.values())
-                return GroupStep(call, layout, tickets, terms, is_ambiguous)
+                return GroupStep(call, layout, tickets, terms, is_ambiguous, _origin_of(callers))
         member.strike("its call does not fit the layout that it names, or the state of the group")
         del self.maker.reports[member.id]
         return None
@@ -280,3 +318,15 @@ class StepLeader:
 def _summing(calls: Reports) -> list[Peer]:
     """The members whose calls need a sum, now or in the round that they ask for."""
     return [peer for peer, each in calls.items() if each.status.call is not None and not each.status.call.is_start]
+
+
+def _origin_of(callers: Reports) -> str:
+    """The line that makes a call. A member that has just restarted may not know yet that it makes others too."""
+    return min(report.origin[:MAX_NAME] for report in callers.values())
+
+
+def _words_for(awaited: Mapping[Peer, Activity]) -> str:
+    missing = [peer.name for peer, activity in awaited.items() if activity == "is missing"]
+    others = [peer.name for peer, activity in awaited.items() if activity != "is missing"]
+    waits = {"to return": missing, "to call the group": others}
+    return ", and for ".join(f"{joined(names)} {purpose}" for purpose, names in waits.items() if names)

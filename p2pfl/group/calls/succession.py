@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 import numpy as np
@@ -17,12 +18,18 @@ def new_result(base: GroupState, state: GroupState) -> StepResult | None:
     return state.newest if state.newest_version > base.version else None
 
 
-def successor(base: GroupState, state: GroupState) -> GroupState:
-    """The state that an honest leader proposes for the change that `state` claims: a result, a loop's end, or none."""
+def successor(base: GroupState, state: GroupState, members: Iterable[str] = ()) -> GroupState:
+    """The state that an honest leader proposes for the change that `state` claims: a result, a loop's end, or none.
+
+    `members`: the ids of those in the result.
+    """
     if (result := new_result(base, state)) is not None:
         loop = result.loop if result.call.operation == "rounds" else None
         velocity = None if result.call.is_start else result.velocity
-        return base.after(replace(result, start=None, loop=loop, velocity=velocity))
+        after = base.after(replace(result, start=None, loop=loop, velocity=velocity))
+        if base.tally is None and state.tally is None:  # 0.6.0 has proposed it before an upgrade
+            return after
+        return after.counting(result.call, members)
     if state.version == base.version:
         return base
     ends = [

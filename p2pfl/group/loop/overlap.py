@@ -6,50 +6,42 @@ calls of that round wait for it.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
-
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.results import StepResult
-from p2pfl.group.loop.program import Program
+from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.sums.trees.fragments import FRAGMENTS, TreeFragment
 
 __all__ = ["TravellingMean"]
-
-Averaging = Callable[[GroupCall], Awaitable[StepResult | None]]
 
 
 class TravellingMean:
     """Begins at once, as the program's background."""
 
-    def __init__(self, program: Program, call: GroupCall, averaging: Averaging) -> None:
-        """`averaging`: makes the call, and gives the common state after it; None if the mean is lost."""
+    def __init__(self, calls: LoopCalls, call: GroupCall) -> None:
         self.places = TreeFragment(call.layout, call.id.position.round % FRAGMENTS).places
         """The bytes of its fragment in the flat model."""
         self.is_counted = False
         """Whether this member's change is in it."""
-        self._program = program
-        self._task = asyncio.create_task(self._travel(call, averaging))
-        program.background = self._task
+        self._task = calls.program.in_background(self._travel(calls, call))
 
     def result(self) -> StepResult | None:
-        """That of `averaging`, or its error, once the background has ended."""
-        self._program.background = None
+        """The result or the error of `LoopCalls.mean`, once the background has ended."""
         return self._task.result()
 
     def cancel(self) -> None:
         if not self._task.cancel() and not self._task.cancelled():
             self._task.exception()  # its loop has ended, so nobody needs it
 
-    async def _travel(self, call: GroupCall, averaging: Averaging) -> StepResult | None:
-        program = self._program
+    async def _travel(self, calls: LoopCalls, call: GroupCall) -> StepResult | None:
+        program = calls.program
         position = call.id.position
         with program.turn():
-            common = await averaging(call)
+            common = await calls.mean(call)
         if common is None:
+            program.history.void_round()
             program.move_to(position.stage, position.round)
             return None
         self.is_counted = call.is_in(common, program.member.node.seat)
-        program.history.rounds = position.round + 1
+        program.history.note_model(position.round + 1)
         program.move_to(position.stage, position.round + 1)
         return common

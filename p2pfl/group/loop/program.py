@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -16,11 +16,14 @@ from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.errors import InvalidTree, JournalError, P2pflError, PolicyError, UserError, require
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.departures import Grace
+from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position
 from p2pfl.group.calls.results import LoopEnd, StepResult
+from p2pfl.group.calls.round_calls import RoundCalls, SourceLine
 from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.absences import Excuse
 from p2pfl.group.status.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
+from p2pfl.group.status.script import LoopEnding
 from p2pfl.offload import offload
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
@@ -29,7 +32,7 @@ from p2pfl.sums.trees.values import TreeAddend, check_values, has_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import release_idle
 
-__all__ = ["LastResult", "Program", "TreeCall", "checked_name", "checked_weight"]
+__all__ = ["LastResult", "Program", "ReadOnce", "TreeCall", "checked_name", "checked_weight"]
 
 TreeT = TypeVar("TreeT")
 _LEAST_WEIGHT = 1e-12
@@ -45,8 +48,7 @@ class TreeCall(NamedTuple, Generic[TreeT]):
     tree: TreeT
     weight: float
     name: str
-    line: Hashable
-    """Stands for the place in the source that makes the call."""
+    line: SourceLine
     bits: int = WIDE_BITS
 
 
@@ -60,6 +62,18 @@ class LastResult(NamedTuple):
     is_counted: bool
 
 
+class ReadOnce(Generic[TreeT]):
+    """Hands a copy of a tree to one call and lets go of it, so that the call can free its memory."""
+
+    def __init__(self, flat: FlatTree[TreeT]) -> None:
+        self._flat = flat
+
+    def __call__(self) -> FlatTree[TreeT]:
+        flat = self._flat
+        del self._flat
+        return flat
+
+
 class Program:
     """Makes the calls of one process."""
 
@@ -69,8 +83,8 @@ class Program:
         self.last: LastResult | None = None
         self.ended_loops: dict[int, LoopEnd] = {}
         """See `ProgramEnd.loops`."""
-        self.background: asyncio.Task[Any] | None = None
-        """Makes a call beside the training. The next call waits for it."""
+        self._background: set[asyncio.Task[Any]] = set()  # until it ends
+        self._round_calls = RoundCalls()
         self._node = member.node
         self._caller = member.caller
         self._is_calling = False
@@ -96,10 +110,30 @@ class Program:
         self._repeats.clear()
         self._node.notify_change()
 
+    def begin_loop(self, count: int) -> int:
+        """Begin a loop of so many rounds. Returns its stage."""
+        stage = self.position.stage + 1
+        self.move_to(stage)
+        self._round_calls = RoundCalls()
+        self.member.script.begin_loop(stage, count)
+        return stage
+
+    def begin_round(self) -> None:
+        self.history.begin_round()
+        self._round_calls.begin_round()
+
+    def end_loop(self, stage: int, end: LoopEnd, ending: LoopEnding) -> None:
+        """A loop that too few members were left in has not ended for good, so a restart continues it."""
+        self.move_to(stage + 1)
+        if ending not in SHORTAGE_WORDS:
+            self.ended_loops[stage] = end
+        self.member.script.end_loop(ending)
+        self.member.tell_counts(stage)
+
     async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
         """`read`: copies the call's tree, or raises InvalidTree."""
         operation, _, weight, name, line, bits = asked
-        if self.background is not None and not self.background.done():
+        if self._background:
             read = _read_at_once(read)
             await self.await_background()
         is_in_round = self.position.round != NO_ROUND
@@ -108,7 +142,10 @@ class Program:
             identity = CallId(operation, form.layout.digest, name, self.position, repeat, bits)
             call = GroupCall(identity, form.layout, addend, is_watching=not weight)
             del addend  # the call frees it as soon as it can
-            call.is_ambiguous = not name and not is_in_round and self._is_ambiguous(identity, line)
+            if is_in_round:
+                call.origin, call.is_ambiguous = self._round_calls.note(identity, line)
+            else:
+                call.is_ambiguous = not name and self._is_ambiguous(identity, (line.file, line.origin))
             with self._caller.calling(call):
                 result = await self._outcome(call)
                 leaves = await offload(form.layout.numel, form.separated, result.content)
@@ -116,9 +153,16 @@ class Program:
                 self._hand_over(call, form, result)  # no wait follows, so a cancelled call has got nothing
         return form.assembled(leaves)
 
+    def in_background(self, calling: Coroutine[Any, Any, TreeT]) -> asyncio.Task[TreeT]:
+        """Make a call beside the training. The next call waits for it."""
+        task = asyncio.create_task(calling)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return task
+
     async def await_background(self) -> None:
-        if self.background is not None and not self.background.done():
-            await asyncio.wait([self.background])
+        if self._background:
+            await asyncio.wait(self._background)
 
     async def ask(self, call: GroupCall, form: FlatTree[Any] | None = None) -> StepResult:
         """Make a call whose result the caller reads by itself. Call it within `turn`."""
@@ -236,7 +280,7 @@ class Program:
             if call.outcome is not None:
                 return True
             is_deserted = caller.departures.is_deserted and member.commits.is_current
-            is_over = grace.is_over(is_deserted)
+            is_over = grace.is_over(is_deserted, caller.steps.patience)
             if call.has_ended or self.history.is_unseen(call.id, member.state):
                 is_over |= is_deserted or (member.has_finished and clock() >= settled and is_alone())
             if is_over:
@@ -277,7 +321,7 @@ class Program:
 def _read_at_once(read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:
     """Copy a tree before its call waits. An invalid one fails again in the call's turn, so the others hear of it."""
     with suppress(InvalidTree):
-        return [read()].pop
+        return ReadOnce(read())
     return read
 
 

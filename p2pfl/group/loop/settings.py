@@ -1,15 +1,16 @@
-"""The arguments of `Group.rounds`, besides the model."""
+"""The arguments that say how a group makes its rounds."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from numbers import Real
 
 import numpy as np
 
 from p2pfl.errors import require
 from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS, too_few_bits
 
-__all__ = ["LoopSettings", "checked_bits"]
+__all__ = ["LoopSettings", "checked_bits", "checked_patience"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,3 +41,10 @@ def checked_bits(bits: int, hosts: int, *, is_masked: bool) -> int:
         refusal = too_few_bits("bits", bits, hosts)
         require(not refusal, refusal)
     return int(bits)
+
+
+def checked_patience(patience: float) -> float:
+    """Raises ConfigError."""
+    is_valid = isinstance(patience, Real) and not isinstance(patience, bool) and patience >= 0
+    require(is_valid, f"patience is {patience!r:.100}; it must be a number of seconds, such as 1800, or math.inf")
+    return float(patience)

@@ -21,7 +21,12 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = ["Admit", "Admitted", "Admitter"]
 
-_PROTOCOL = {"the protocol of groups (upgrade p2pfl where it is unset)": "2"}  # older releases print this
+_PROTOCOL = 3  # of groups; 0.6.0 has 2
+_SETTINGS = {
+    "the protocol of groups (upgrade p2pfl where it is unset)": "2",
+    "protocol 3 (upgrade p2pfl where it is unset)": "set",
+}
+"""Older releases print the setting that they lack."""
 _RETRY_SECONDS = 0.5
 _ANSWER_SECONDS = 30.0
 _ELECTION_SECONDS = 30.0  # for a run that exists to find a leader, before the others found a new one
@@ -42,7 +47,7 @@ class Admit(Request[Admitted], tag="group/admit", reveals=Reveals.NODE):
 
     masked: bool
     run_tag: str = ""
-    """See `KeptRun.tag`. Release 0.5 has none."""
+    """The run's tag and the protocol."""
 
 
 class Admitter:
@@ -58,6 +63,7 @@ class Admitter:
         self._hosts = hosts
         self._node = hosts.node
         self._run = run
+        self._tag = f"{run.tag}/{_PROTOCOL}"  # so members of two releases, whose states differ, never vote together
         self._former_runs = run.former_runs()
         self._is_masked = is_masked
         self._seat: GroupSeat | None = None
@@ -77,12 +83,12 @@ class Admitter:
 
     def label(self, seat: GroupSeat) -> str:
         """The run as a member's record names it."""
-        return f"{seat.run}/{self._run.tag}"
+        return f"{seat.run}/{self._tag}"
 
     def is_elsewhere(self, peer_id: str) -> bool:
         """Whether a linked node has a seat in a run of another kind, such as a course or one of an older release."""
         record = self._node.members.get(peer_id)
-        return record is not None and record.seat is not None and not record.run.endswith(f"/{self._run.tag}")
+        return record is not None and record.seat is not None and not record.run.endswith(f"/{self._tag}")
 
     def has_rival(self, seat: GroupSeat) -> bool:
         """Whether a linked node is in another run of the same name."""
@@ -90,7 +96,7 @@ class Admitter:
         return any(record is not None and record.run != self.label(seat) for record in records)
 
     async def report_older_releases(self) -> None:
-        """Name the linked hosts whose runs have no tag, until this is cancelled."""
+        """Name the linked hosts that have an older protocol, until this is cancelled."""
         node = self._node
         looked = -1
         while True:
@@ -98,7 +104,7 @@ class Admitter:
                 looked = node.relations
                 for peer in self._hosts.linked:
                     record = node.members.get(peer.id)
-                    if record is not None and record.seat is not None and "/" not in record.run:
+                    if record is not None and record.seat is not None and _is_older(record.run):
                         self._report_older(peer)
             await node.change()
 
@@ -115,7 +121,7 @@ class Admitter:
         run = self._run
         self.founding = founding = Founding(
             self._hosts,
-            {"masked": str(self._is_masked), **_PROTOCOL},
+            {"masked": str(self._is_masked), **_SETTINGS},
             run.disk or _NoDisk(),
             priority=-run.inherited_state().version,
             remedy="start again with an empty folder",
@@ -165,7 +171,7 @@ class Admitter:
         """The peers that have a seat in a run of this name, unless this node has left that run for good."""
         records = {peer: self._node.members.get(peer.id) for peer in self._node.peers}
         runs = {peer: record.run for peer, record in records.items() if record is not None and record.seat is not None}
-        suffix = f"/{self._run.tag}"
+        suffix = f"/{self._tag}"
         named = {peer: run.removesuffix(suffix) for peer, run in runs.items() if run.endswith(suffix)}
         return [peer for peer, run in named.items() if run not in self._former_runs]
 
@@ -181,7 +187,7 @@ class Admitter:
 
     async def _ask(self, peer: Peer) -> GroupSeat | None:
         async with asyncio.timeout(_ANSWER_SECONDS):
-            answer = await peer.ask(Admit(self._is_masked, self._run.tag))
+            answer = await peer.ask(Admit(self._is_masked, self._tag))
         self._check_masked(answer.masked, peer.label)
         if answer.seat is not None:
             return GroupSeat(answer.run, answer.seat, answer.founder)
@@ -194,9 +200,9 @@ class Admitter:
     async def admit(self, request: Admit, peer: Peer) -> Admitted:
         consensus = self.consensus
         seat = self._seat
-        if not request.run_tag:
+        if _is_older(request.run_tag):
             self._report_older(peer)
-        if request.run_tag != self._run.tag:
+        if request.run_tag != self._tag:
             return Admitted(request.masked)
         if consensus is None or seat is None or request.masked != self._is_masked:
             return Admitted(self._is_masked)
@@ -206,6 +212,10 @@ class Admitter:
         lead = consensus.leadership
         leader = None if lead is None else self._node.members.at(lead.seat)
         return Admitted(self._is_masked, leader="" if leader is None else leader.id)
+
+
+def _is_older(tag: str) -> bool:
+    return not tag.endswith(f"/{_PROTOCOL}")
 
 
 class _NoDisk:

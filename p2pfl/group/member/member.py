@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from typing import Any
 
 from p2pfl.consensus.ending import tell_end
@@ -16,14 +16,19 @@ from p2pfl.consensus.spread_sums import SpreadSumMember
 from p2pfl.errors import ConfigError, JournalError, UserError
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.commits import FOUNDER, Commits
+from p2pfl.group.calls.departures import GRACE_SECONDS, Departures
+from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState, LoopEnd
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
+from p2pfl.group.calls.step_messages import AskLoop
 from p2pfl.group.member.admission import Admitter
 from p2pfl.group.member.runs import GroupSeat, ProgramEnd
 from p2pfl.group.member.site import GroupSite
 from p2pfl.group.status.attendance import GroupAttendance, SeatedMember
-from p2pfl.group.status.board import GroupBoard, ProgramState
+from p2pfl.group.status.board import GroupBoard
+from p2pfl.group.status.counts import means_counted
 from p2pfl.group.status.roll_call import GroupRollCall
+from p2pfl.group.status.script import ScriptProgress
 from p2pfl.group.status.watching import watched
 from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.sums.masked.pledges import Pledges
@@ -54,14 +59,14 @@ async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[Gr
     hosts = HostList(node, (address for address in site.hosts if address not in site.run.gone))
     admitter = Admitter(hosts, site.run, is_masked=is_masked)
     attendance = GroupAttendance(hosts, admitter.is_elsewhere)
-    program = ProgramState()
+    script = ScriptProgress()
     node.add(admitter, attendance)
     watching = node.spawn(admitter.report_older_releases())
     watching.add_done_callback(lambda task: task.cancelled() or task.exception())  # it fails when the node stops
     try:
-        async with _shown(site, hosts, attendance, program, is_masked=is_masked):
+        async with _shown(site, hosts, attendance, script, is_masked=is_masked):
             seat = await _seat_of(admitter, attendance)
-            member = GroupMember(site, hosts, admitter, seat, attendance, program, is_masked=is_masked)
+            member = GroupMember(site, hosts, admitter, seat, attendance, script, is_masked=is_masked)
             async with member.running():
                 yield member
     finally:
@@ -72,13 +77,13 @@ async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[Gr
 
 
 def _shown(
-    site: GroupSite, hosts: HostList, attendance: GroupAttendance, program: ProgramState, *, is_masked: bool
+    site: GroupSite, hosts: HostList, attendance: GroupAttendance, script: ScriptProgress, *, is_masked: bool
 ) -> AbstractAsyncContextManager[None]:
     """A member has a status only if there is a place in which to show it."""
     owns_port = site.network is not None
     if site.folder is None and not owns_port and not site.monitor.metrics_listen:
         return nullcontext()
-    board = GroupBoard(hosts, attendance, program, site.run.name, site.folder, is_masked=is_masked)
+    board = GroupBoard(hosts, attendance, script, site.run.name, site.folder, is_masked=is_masked)
     return watched(board, site.monitor, owns_port=owns_port, is_proxied=site.is_proxied)
 
 
@@ -102,7 +107,7 @@ class GroupMember:
         admitter: Admitter,
         seat: GroupSeat,
         attendance: GroupAttendance,
-        program: ProgramState,
+        script: ScriptProgress,
         *,
         is_masked: bool,
     ) -> None:
@@ -112,7 +117,7 @@ class GroupMember:
         self.node = site.node
         self.hosts = hosts
         self.attendance = attendance
-        self.program = program
+        self.script = script
         self.is_new = admitter.is_new
         """Whether this is the member's first start in the run."""
         self.program_end = run.program_end()
@@ -121,7 +126,11 @@ class GroupMember:
         first = run.inherited_state() if seat.seat == FOUNDER else GroupState()
         self.commits = Commits(seat.run, seat.seat, run.journal(seat.run), first, is_masked=is_masked)
         pledges = Pledges(run.journal_of_pledges(seat.run), site.minimums, is_endless=True, reads_given=False)
-        self.caller = GroupCaller(self.node, self.commits, pledges, site.minimums, str(run), is_masked=is_masked)
+        addresses = {owner: address for address, owner in site.addresses.items()}
+        departures = Departures(hosts, self.commits.consensus, FEWEST_MASKED if is_masked else 1, addresses)
+        timer = WorkTimer(run.journal_of_pledges(seat.run))
+        self.caller = GroupCaller(self.node, self.commits, departures, timer, pledges, site.minimums, str(run))
+        self.caller.steps.hear_patience(site.patience)
         self._admitter = admitter
         self._seat = seat
         self._tasks: list[asyncio.Task[None]] = []
@@ -166,6 +175,15 @@ class GroupMember:
             return f"the listed hosts that have not joined: {', '.join(hosts)}"
         return what + self.advice()
 
+    def tell_counts(self, stage: int) -> None:
+        """Say who was in how many means of a stage, unless all were in all."""
+        seated = self.attendance.seated
+        tally = self.state.tally
+        if seated is not None and tally is not None and tally.stage == stage:
+            counted = means_counted(self.hosts, seated)
+            if not counted.is_complete:
+                self.node.emit(counted)
+
     # -- entering ----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
@@ -186,13 +204,14 @@ class GroupMember:
                 self._start(work)
             seated = SeatedMember(commits, caller.departures, roll_call, lambda: bool(caller.steps.awaited_hosts()))
             self._start(self.attendance.watch(seated))
+            self._start(caller.timer.keep_saved())
             self._start(self._raise_trouble())
             self._admitter.consensus = commits.consensus
             self.site.dialling.consensus = commits.consensus
             with node.waiting(lambda: f"a majority of the group, and its leader{self.advice()}"):
                 await self._hear_group()
-            caller.history.entered = self.state.newest_version
-            self.program.entered = self.state.newest_version
+            caller.enter()
+            self.script.entered = self.state.newest_version
             node.notify_change()
             yield
         finally:
@@ -215,8 +234,22 @@ class GroupMember:
 
         await wait_while(node, lambda: not commits.is_current, SETTLE_SECONDS)  # until its saved state is read
         if self.has_finished:
+            await self._await_stayers()
             await wait_while(node, lambda: not is_member(), SETTLE_SECONDS)
         await self.until(lambda: is_member() or (self.has_finished and consensus.lacks_quorum))
+
+    async def _await_stayers(self) -> None:
+        """Wait for the members that this one has left behind in a loop. Only they know whether it is unfinished."""
+        stayers = set(() if self.program_end is None else self.program_end.stayers)
+        with self.node.waiting("the members that were still in the loop when this one left it"):
+            await self._wait_patiently(lambda: self.has_finished and not stayers.issubset(self.ids), GRACE_SECONDS)
+
+    async def _wait_patiently(self, condition: Callable[[], object], seconds: float) -> None:
+        """Wait while a condition holds, for so long or for the group's patience, which may grow meanwhile."""
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        while condition() and clock() < (end := began + max(seconds, self.caller.steps.patience)):
+            await change_by(self.node, self.node.changes, end)
 
     async def _gather(self) -> None:
         """Hold back the first result for a while, until all listed hosts are members."""
@@ -237,7 +270,7 @@ class GroupMember:
 
         steps.awaited_hosts = missing
         await wait_while(self.node, is_any_elsewhere, _LINGERING_SECONDS)
-        await asyncio.sleep(_GATHERING_SECONDS)
+        await self._wait_patiently(lambda: not self.state.version, _GATHERING_SECONDS)
         steps.awaited_hosts = tuple
         self.node.notify_change()
 
@@ -287,12 +320,16 @@ class GroupMember:
         steps = self.caller.steps
         departures = self.caller.departures
         self.attendance.look()  # the last step may have been the first one without a host
-        self.program.has_left = True
+        self.script.has_left = True
         steps.is_leaving = True
         self._admitter.consensus = None
         node.notify_change()
         await wait_while(node, lambda: steps.maker.is_busy, _LEAVING_SECONDS)
-        await self._keep_program_end(loops)
+        self.tell_counts(stage=0)
+        stayers = await self._stayers()
+        if stayers:
+            self.script.end_loop("break alone")
+        await self._keep_program_end(loops, stayers)
         consensus = self.commits.consensus
         nbytes = sum(len(result.content) for result in self.state.results.values())
         await tell_end(node, consensus, _LEAVING_SECONDS, nbytes, self.began)
@@ -300,10 +337,25 @@ class GroupMember:
             with node.waiting("the leader to take this member's vote"):
                 await wait_while(node, lambda: departures.can_give_up_vote, _HANDOVER_SECONDS)
             await tell_end(node, consensus, _LEAVING_SECONDS, nbytes, None)  # they may have only endorsed the change
-        await self._keep_program_end(loops)
+        await self._keep_program_end(loops, stayers)
 
-    async def _keep_program_end(self, loops: dict[int, LoopEnd]) -> None:
-        program_end = ProgramEnd(self.state.version, loops)
+    async def _stayers(self) -> tuple[str, ...]:
+        """See ProgramEnd."""
+        if self.script.stage is None or self.script.ending != "break":
+            return ()
+        stayers = set(self.program_end.stayers if self.program_end is not None and self.has_finished else ())
+        asking = self.node.ask_all(self.commits.consensus.members(), AskLoop(self.script.stage))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LEAVING_SECONDS), asking as replies:
+                async for peer, answer in replies:
+                    if answer.wants_rounds:
+                        stayers.add(peer.id)
+                    else:
+                        stayers.discard(peer.id)
+        return tuple(sorted(stayers))
+
+    async def _keep_program_end(self, loops: dict[int, LoopEnd], stayers: tuple[str, ...]) -> None:
+        program_end = ProgramEnd(self.state.version, loops, stayers)
         if not program_end.version or program_end == self.program_end:
             return
         self.program_end = program_end

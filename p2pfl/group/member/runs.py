@@ -48,6 +48,8 @@ class ProgramEnd:
     version: int
     loops: dict[int, LoopEnd]
     """The loops of rounds that it has ended, by stage."""
+    stayers: tuple[str, ...] = ()
+    """The ids of the members that wanted to go on with a loop that it has left early."""
 
 
 class KeptRun:
@@ -89,7 +91,7 @@ class KeptRun:
         return None if self.disk is None else Journal(self.disk, run)
 
     def journal_of_pledges(self, run: str) -> Journal | None:
-        """Pledges outlast the loss of a majority, like the state that they protect."""
+        """Pledges outlast the loss of a majority, like the state that they protect. So does the member's pace."""
         return None if self._home is None else Journal(Folder(self._home), run)
 
     # -- the seat ----------------------------------------------------------------------------------------------------
@@ -157,15 +159,15 @@ class KeptRun:
         left = None if journal is None else journal.kept(_LEFT)
         if left is None:
             return None
-        return ProgramEnd(
-            int(left["version"]), msgspec.json.decode(str(left.get("loops", "{}")), type=dict[int, LoopEnd])
-        )
+        loops = msgspec.json.decode(str(left.get("loops", "{}")), type=dict[int, LoopEnd])
+        return ProgramEnd(int(left["version"]), loops, tuple(str(left.get("stayers", "")).split()))
 
     async def keep_program_end(self, program_end: ProgramEnd) -> None:
         """Raises JournalError."""
         if (journal := self.journal("")) is not None:
             loops = msgspec.json.encode(program_end.loops).decode()
-            await journal.keep(_LEFT, {"version": program_end.version, "loops": loops})
+            stayers = " ".join(program_end.stayers)
+            await journal.keep(_LEFT, {"version": program_end.version, "loops": loops, "stayers": stayers})
 
 
 def _require_writable(folder: Path) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -61,6 +61,7 @@ class GroupOptions:
     run: str
     gone: tuple[str, ...]
     monitor: MonitorOptions
+    patience: float = 0.0
 
 
 @dataclass(slots=True)
@@ -78,6 +79,9 @@ class GroupSite:
     dialling: MemberDialling
     host: Host | None = None
     """None for a node of the user's own."""
+    patience: float = 0.0
+    addresses: Mapping[str, str] = field(default_factory=dict)
+    """See `stored_addresses`."""
     is_proxied: bool = False
     """Whether a proxy on this host may forward requests to the node's port."""
     step: Callable[[], int] = int
@@ -115,7 +119,9 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
             node = host.node
         stored = stored_addresses(run.disk)
         dialling = MemberDialling(node, hosts, run.disk, stored)
-        site = GroupSite(node, hosts, run, minimums, network, folder, options.monitor, dialling, host)
+        site = GroupSite(
+            node, hosts, run, minimums, network, folder, options.monitor, dialling, host, options.patience, stored
+        )
         if network is None:
             node.observers.logger = QuietLog(node, hosts, lambda: site.is_member)
             held.callback(setattr, node.observers, "logger", None)

@@ -97,7 +97,7 @@ class RankRounds(GroupRounds[ModelT]):
         super().close()
         if self._share is not None:
             self._has_left = True
-            self._note_cancellation()
+            self._task.note_end()
             self._model.load(*self._share)
 
     @property

@@ -40,7 +40,11 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
     ),
     "policy": AbsenceWords("its policy refuses", "its policy refuses the sums of this group", "ask its operator"),
     "disk": AbsenceWords("cannot save", "it cannot write to its folder", "check its disk"),
-    "idle": AbsenceWords("makes no call", "it is linked, but its program makes no call", "see whether that hangs"),
+    "idle": AbsenceWords(
+        "makes no call",
+        "it is linked, but its program has not made its call in time",
+        "if it is only slower now, it counts again after that call, and otherwise see whether it hangs",
+    ),
 }
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.consensus.host_list import HostList
@@ -13,7 +12,9 @@ from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.status.absences import ABSENCE_WORDS
 from p2pfl.group.status.attendance import GroupAttendance, own_name
 from p2pfl.group.status.census import PeerCensus
+from p2pfl.group.status.counts import means_counted
 from p2pfl.group.status.round_record import RoundRecord
+from p2pfl.group.status.script import ScriptProgress
 from p2pfl.group.status.sentences import add_ending, add_sentences, group_about, group_privacy
 from p2pfl.host.status.machine import machine_status
 from p2pfl.host.status.status import AbsentHost, GroupSummary, MemberStatus, NodeStatus, PeerSummary, TroubleRow
@@ -33,7 +34,7 @@ from p2pfl.node.events import (
 from p2pfl.node.naming import with_name
 from p2pfl.text import plain
 
-__all__ = ["GroupBoard", "ProgramState"]
+__all__ = ["GroupBoard"]
 
 _MAX_ROWS = 12  # of troubles; the table of members has the rest
 _ENDLESS = 10**6  # rounds; a program that asks for so many means no end
@@ -45,27 +46,7 @@ _DIAL_FAULTS: dict[LinkFault, str] = {
     "timeout": "It does not answer.",
     "no_route": "The host does not answer.",
 }
-_SHOWN_ELSEWHERE = ("HostLeftOut", "SettingsDiffer")  # they have a row for as long as they last
-
-
-@dataclass(slots=True)
-class ProgramState:
-    """The facts of a member's program that the state of the group lacks."""
-
-    entered: int | None = None
-    """The version of the newest result when this node became a member; None before."""
-    stage: int | None = None
-    """That of the latest loop of rounds that the program has begun."""
-    count: int = 0
-    """The rounds for which it has begun that loop."""
-    has_ended_loop: bool = False
-    has_left: bool = False
-    """Whether it has ended without an error."""
-
-    def begin_loop(self, stage: int, count: int) -> None:
-        self.stage = stage
-        self.count = count
-        self.has_ended_loop = False
+_SHOWN_ELSEWHERE = ("HostLeftOut", "SettingsDiffer", "MeansCounted")  # they have a row for as long as they last
 
 
 class GroupBoard(Bystander, Observer):
@@ -75,7 +56,7 @@ class GroupBoard(Bystander, Observer):
         self,
         hosts: HostList,
         attendance: GroupAttendance,
-        program: ProgramState,
+        script: ScriptProgress,
         run: str,
         folder: Path | None,
         *,
@@ -86,7 +67,7 @@ class GroupBoard(Bystander, Observer):
         self.record = RoundRecord()
         self._attendance = attendance
         self._hosts = hosts
-        self._program = program
+        self._script = script
         self._run = run
         self._is_masked = is_masked
         self._links: dict[str, tuple[float, PeerLost | None]] = {}  # by id: when its link began, or ended and why
@@ -113,8 +94,8 @@ class GroupBoard(Bystander, Observer):
     def follow(self) -> None:
         """Note a new result. Call it after each change at the node."""
         seated = self._attendance.seated
-        if seated is not None and self._program.entered is not None:
-            self.record.follow(seated.commits.state, seated.commits.consensus.seats.values(), self._program.entered)
+        if seated is not None and self._script.entered is not None:
+            self.record.follow(seated.commits.state, seated.commits.consensus.seats.values(), self._script.entered)
 
     def times_round(self, status: NodeStatus) -> bool:
         """Every member hears of each result."""
@@ -124,12 +105,12 @@ class GroupBoard(Bystander, Observer):
         """Make the last status."""
         status = self.status()
         assert status.group is not None, "it is the status of a group"
-        status.state = "finished" if self._program.has_left else "stopped"
+        status.state = "finished" if self._script.has_left else "stopped"
         status.round = self.record.done
         status.ends = status.time
-        status.troubles = [row for row in status.troubles if row.key.startswith("left out")]
+        status.troubles = [row for row in status.troubles if row.key.startswith(("left out", "counted"))]
         status.group.waits_for = []
-        add_ending(status, status.group, status.time)
+        add_ending(status, status.group, status.time, self._script.ending)
         self._last = status
         self.has_left = True
 
@@ -142,7 +123,7 @@ class GroupBoard(Bystander, Observer):
         census = self._census()
         members = self._members(census, absent)
         group = GroupSummary(
-            is_member=self._program.entered is not None,
+            is_member=self._script.entered is not None,
             unit="step" if self.record.stage is None else "round",
             step=0 if self._attendance.seated is None else self._attendance.seated.commits.state.step,
             leader=next((member.name for member in members if member.leads), ""),
@@ -151,6 +132,7 @@ class GroupBoard(Bystander, Observer):
         )
         status = self._values(group, members, census)
         status.troubles = [*self._troubles(status, absent)][:_MAX_ROWS]
+        self._add_counts(status, group)
         longest = min(self.node.waits(), key=lambda wait: wait[1], default=("", 0.0))
         add_sentences(status, group, census, plain(longest[0]), is_after_loop=self._is_after_loop)
         return status
@@ -183,13 +165,27 @@ class GroupBoard(Bystander, Observer):
         status.round = record.done + 1
         status.round_started = record.started
         status.last_round_ended = record.last_ended
-        if record.stage is not None and record.stage == self._program.stage:
+        if record.stage is not None and record.stage == self._script.stage:
             self._add_loop(status, is_held_up=bool(group.waits_for))
         return status
 
+    def _add_counts(self, status: NodeStatus, group: GroupSummary) -> None:
+        if (seated := self._attendance.seated) is None:
+            return
+        counted = means_counted(self._hosts, seated)
+        group.means = counted.total
+        group.counted = counted.counts
+        if not counted.is_complete:
+            title = "Not every member was counted each time"
+            advice = "Each member's log says why. Group(patience=SECONDS) makes the others wait longer."
+            meaning = as_sentence(counted.sentence)
+            status.troubles.append(
+                TroubleRow(key="counted", kind="warning", title=title, meaning=meaning, advice=advice)
+            )
+
     def _add_loop(self, status: NodeStatus, *, is_held_up: bool) -> None:
         record = self.record
-        count = self._program.count
+        count = self._script.count
         status.round = record.done if self._is_after_loop else min(status.round, max(record.done, count))
         if count >= _ENDLESS:
             return
@@ -199,7 +195,7 @@ class GroupBoard(Bystander, Observer):
 
     @property
     def _is_after_loop(self) -> bool:
-        return self._program.has_ended_loop and self.record.stage == self._program.stage
+        return self._script.ending is not None and self.record.stage == self._script.stage
 
     def _summary_of_hosts(self, members: list[MemberStatus]) -> PeerSummary:
         alive = sum(member.state != "missing" for member in members)
@@ -256,7 +252,7 @@ class GroupBoard(Bystander, Observer):
         strangers = [each for each in found if each not in self._links and found[each].state == "missing"]
         if len(strangers) <= sum(not host.id for host in absent):  # these are shown by their addresses
             found = {each: member for each, member in found.items() if each not in strangers or each in listed}
-        is_joining = self._program.entered is None
+        is_joining = self._script.entered is None
         for peer_id in (node.id, *(listed if is_joining else ()), *(host.id for host in absent)):
             if peer_id and peer_id not in found:
                 found[peer_id] = self._member(peer_id, -1 - len(found), None)

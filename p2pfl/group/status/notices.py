@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl.group.calls.results import KEPT_RESULTS
 from p2pfl.node.events import Trouble
@@ -84,11 +84,13 @@ class RoundsAbandoned(Trouble):
 
     rounds: int
     count: int
+    cause: str = field(default="the others have left", compare=False)
+    cure: str = field(default="start all again", compare=False)
 
     def __str__(self) -> str:
         return (
             f"WARNING: the rounds end after {self.rounds} of {self.count}, because too few members are left for a "
-            "mean; the model has the last common weights"
+            f"mean: {self.cause}; the run is unfinished, and the model has its last weights; to go on, {self.cure}"
         )
 
 

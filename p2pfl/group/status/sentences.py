@@ -4,13 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.status.census import PeerCensus
+from p2pfl.group.status.script import LoopEnding
 from p2pfl.host.status.status import GroupSummary, MemberStatus, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus
 from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
 
 __all__ = ["add_ending", "add_sentences", "group_about", "group_privacy"]
 
 _NAMED = 3  # members that the sentence names
+_EARLY_ENDS: dict[LoopEnding | None, str] = {
+    "finish": "A member has called group.finish(). ",
+    "break": "The scripts have left the loop early. ",
+}
 
 
 def group_about(name: str, *, is_masked: bool) -> str:
@@ -67,17 +73,28 @@ def add_sentences(
     status.round_text = as_sentence(census.alive_words())
 
 
-def add_ending(status: NodeStatus, group: GroupSummary, moment: float) -> None:
-    """Fill in the texts of a member that has ended at this moment."""
+def add_ending(status: NodeStatus, group: GroupSummary, moment: float, ending: LoopEnding | None = None) -> None:
+    """Fill in the texts of a member that has ended at this moment. `ending`: that of its last loop."""
     done = counted(status.round, group.unit)
     if status.rounds and status.round < status.rounds:
         done = f"{status.round:,} of {counted(status.rounds, group.unit)}"
-    if status.state == "finished":
-        status.sentence = [Phrase(f"Finished at {clock(moment)}, after {done}")]
-        status.detail = "This member has left the group in order."
-    else:
+    if ending in SHORTAGE_WORDS:
+        cause, cure = SHORTAGE_WORDS[ending]
+        status.state = "stopped"
+        status.sentence = [Phrase(f"Unfinished since {clock(moment)}, after {done}")]
+        status.detail = f"Too few members were left for a mean: {cause}. To go on, {cure}."
+    elif status.state != "finished":
         status.sentence = [Phrase(f"Stopped at {clock(moment)}, after {done}")]
         status.detail = "Its program has failed or was stopped. The same program with this folder continues the run."
+    elif ending == "break alone":
+        status.sentence = [Phrase(f"Left at {clock(moment)}, after {done}")]
+        status.detail = (
+            "Its script has left the loop before the others. If they were too few to go on, the run is unfinished, "
+            "and starting all again continues it."
+        )
+    else:
+        status.sentence = [Phrase(f"Finished at {clock(moment)}, after {done}")]
+        status.detail = f"{_EARLY_ENDS.get(ending, '')}This member has left the group in order."
 
 
 def _presence(status: NodeStatus, census: PeerCensus) -> list[Phrase]:

@@ -144,6 +144,10 @@ class GroupSummary(Struct, kw_only=True):
     waits_for: list[str] = []
     """The names of the hosts that hold up the others."""
     left_out: list[AbsentHost] = []
+    means: int = 0
+    """The means of the latest loop, or else the group's sums, that `counted` covers."""
+    counted: dict[str, int] = {}
+    """The number of those that have each member's value, by name."""
 
 
 ChangeKind = Literal["joined", "left", "lost", "parted"]

@@ -1,0 +1,76 @@
+"""A member times its own work, and tells each leader. So a late answer counts, and a new leader knows every pace."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+
+import msgspec
+
+from p2pfl.errors import JournalError
+from p2pfl.group.calls.identity import CallId
+from p2pfl.journal.journal import Journal
+from p2pfl.node.lateness import CallPace, MemberPace, allowed_seconds
+
+__all__ = ["WorkTimer"]
+
+log = logging.getLogger(__name__)
+
+_KEPT = "own-pace"  # in the journal
+_NOTABLE = 0.2  # a smaller change of the time that a member has is not worth a write
+
+
+class WorkTimer:
+    """Measures the time from the end of one call to the next call."""
+
+    def __init__(self, journal: Journal | None) -> None:
+        self.timings = 0
+        """The number of calls that this process has timed."""
+        self.worked_seconds = 0.0
+        """The last timing."""
+        self._journal = journal
+        self._clock = asyncio.get_running_loop().time
+        self._work_began = self._clock()
+        self._call_began = self._clock()
+        kept = None if journal is None else journal.kept(_KEPT)
+        self._pace = MemberPace() if kept is None else msgspec.json.decode(str(kept["pace"]), type=MemberPace)
+        self._saved = self._pace
+        self._is_unsaved = asyncio.Event()
+
+    @property
+    def summary(self) -> MemberPace:
+        """A short pace that allows the same times."""
+        calls = self._pace.calls.items()
+        return MemberPace({call: CallPace(each.count, (max(each.recent),), each.longest) for call, each in calls})
+
+    def seconds(self, *, is_calling: bool) -> float:
+        """The time since the open call began, or else the present work."""
+        return self._clock() - (self._call_began if is_calling else self._work_began)
+
+    def begin_work(self) -> None:
+        self._work_began = self._clock()
+
+    def begin_call(self, call: CallId) -> None:
+        """Record the work up to a call. One that only opens or joins a loop says nothing about the training."""
+        self._call_began = self._clock()
+        if call.is_start or not call.has_tree:
+            return
+        self.timings += 1
+        self.worked_seconds = round(self._call_began - self._work_began, 3)
+        self._pace = self._pace.after(call.key, self.worked_seconds)
+        allowed, saved = (allowed_seconds(pace, call.key, 0) for pace in (self._pace, self._saved))
+        if not math.isclose(allowed, saved, rel_tol=_NOTABLE):
+            self._is_unsaved.set()
+
+    async def keep_saved(self) -> None:
+        """Save each notable change, until this is cancelled."""
+        while self._journal is not None:
+            await self._is_unsaved.wait()
+            self._is_unsaved.clear()
+            pace = self._pace
+            try:
+                await self._journal.keep(_KEPT, {"pace": msgspec.json.encode(pace).decode()})
+                self._saved = pace
+            except JournalError as error:  # the next call tries again, and a sum reports the disk
+                log.info("this member's pace is not saved: %s", error)

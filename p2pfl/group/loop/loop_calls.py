@@ -1,0 +1,215 @@
+"""The calls that a loop of rounds makes to its group. They see the model only as flat bytes."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError
+from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.history import SHORTAGE_WORDS
+from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
+from p2pfl.group.loop.program import Program
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.status.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded, ZeroUpdate
+from p2pfl.offload import offload
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.fragments import has_fragments
+from p2pfl.sums.trees.layout import TreeBytes, chunks_of
+from p2pfl.sums.trees.values import TreeAddend
+from p2pfl.sums.vectors import hash_of
+
+__all__ = ["LoopCalls"]
+
+
+class LoopCalls:
+    """One loop, as the next stage of a member's program."""
+
+    def __init__(self, program: Program, settings: LoopSettings) -> None:
+        self.program = program
+        self.stage = program.begin_loop(settings.count)
+        self.form: FlatTree[Any]
+        """The containers and types of the model, once the loop is open."""
+        self._settings = settings
+        self._member = program.member
+        self._history = program.history
+        self._lost_means = 0  # whose trainings are still in the model
+        self._has_told_of_zero = False
+
+    # -- what the group has committed --------------------------------------------------------------------------------
+
+    @property
+    def common(self) -> StepResult:
+        """The global model."""
+        common = self._member.state.common(self.stage)
+        if common is None:
+            raise UserError("the group no longer has this loop of rounds; give each loop a run of its own with run=")
+        return common
+
+    @property
+    def _facts(self) -> Loop:
+        loop = self.common.loop
+        assert loop is not None, "a common state has a loop"
+        return loop
+
+    @property
+    def _end(self) -> int:
+        """The number of rounds after which the loop ends."""
+        finish = self._history.finish_of(self.common)
+        return self._settings.count if finish is None else min(self._settings.count, finish.rounds)
+
+    @property
+    def _is_over(self) -> bool:
+        return self._history.shortage is not None or self.common.rounds >= self._end
+
+    def is_present(self, number: int) -> bool:
+        """Whether the group's next mean is that of this round."""
+        return number == self.common.rounds and not self._is_over
+
+    def is_followed(self, number: int) -> bool:
+        """Whether this is the present round, and another one follows."""
+        return self.is_present(number) and number + 1 < self._end
+
+    def is_overlapped(self, number: int) -> bool:
+        """Whether a round's mean waits for the next round. The last one adds all, and so does one that is late."""
+        if not self._settings.overlap or not self.is_present(number):
+            return False
+        return number + 1 < self._settings.count and has_fragments(self.form.layout)
+
+    # -- calls -------------------------------------------------------------------------------------------------------
+
+    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms) -> None:
+        """Get the global model, which a new loop takes from the lowest seat. Call it within the program's turn."""
+        name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
+        identity = CallId("rounds", form.layout.digest, name, Position(self.stage))
+        own = await offload(form.layout.numel, form.layout.hash, addend.content)
+        common = await self.program.ask(GroupCall(identity, form.layout, addend, terms=terms), form)
+        self.form = form
+        finish = self._facts.finish
+        is_outdated = finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds)
+        self._history.begin_loop(finish if is_outdated else None)
+        is_discarded = own != self._facts.first and own != await hash_of(common.content)
+        if is_discarded and await self._member.site.run.note_discarded(self.stage):
+            is_resuming = common.rounds > 0 and not self._member.is_new and self._former_end is None
+            self._member.node.emit(WeightsDiscarded(is_resuming))
+
+    async def round_after(self, last: int | None) -> int | None:
+        """The next round, if any. A member that has had the group's last one goes on; any other asks the leader."""
+        if self._is_over:
+            return None
+        if last is not None and self.common.rounds - last in (0, 1):
+            return self.common.rounds
+        identity = CallId("join", position=Position(self.stage))
+        call = GroupCall(identity, has_ended=self._has_ended_before, has_abandoned=self._has_abandoned_before)
+        try:
+            with self.program.turn():
+                self.program.move_to(self.stage)
+                await self.program.ask(call)
+        except TooFewMembers:
+            self._history.abandon_loop(call.shortage or "left")
+        if call.next_round is None or call.next_round >= self._settings.count:
+            return None
+        return call.next_round
+
+    def begin_round(self, number: int, *, is_repeated: bool) -> None:
+        """`is_repeated`: whether the model still has the training of this round, whose mean was lost."""
+        self._lost_means = self._lost_means + 1 if is_repeated else 0
+        self.program.move_to(self.stage, number)
+
+    async def mean_call(self, read: Callable[[], FlatTree[Any]], weight: float, *, is_overlapped: bool) -> GroupCall:
+        """The call for this round's mean. Raises InvalidTree."""
+        position = self.program.position
+        form, addend = await self.program.copy(read, weight)
+        if form.layout.digest != self.form.layout.digest:
+            difference = form.layout.difference(self.form.layout, "at the start of the loop")
+            raise InvalidTree(f"{difference}; start with the tensors and types that training gives, in a new run")
+        if weight and not self._has_told_of_zero and self._is_unchanged(addend.content):
+            self._has_told_of_zero = True
+            self._member.node.emit(ZeroUpdate(position.round))
+        # The basis keeps the same update out of a second sum, also after a restart.
+        basis = f"{self._facts.origin} {position.stage} {position.round} {self._lost_means}"
+        bits = self._settings.bits
+        return GroupCall(
+            CallId("round.average", form.layout.digest, position=position, bits=bits, is_overlapped=is_overlapped),
+            form.layout,
+            addend,
+            basis=hashlib.blake2b(basis.encode(), digest_size=8).hexdigest(),
+            is_watching=not weight,
+        )
+
+    def _is_unchanged(self, content: TreeBytes) -> bool:
+        """Whether all trained leaves are those of the global model. After a training, the first chunk tells."""
+        layout = self.form.layout
+        statistics = set(self._facts.terms.statistics)
+        leaves = zip(layout.views(content), layout.views(self.common.content), strict=True)
+        trained = [(own, common) for at, ((_, own), (_, common)) in enumerate(leaves) if at not in statistics]
+        chunks = ((own[chunk], common[chunk]) for own, common in trained for chunk in chunks_of(len(own)))
+        return bool(trained) and all(np.array_equal(*pair) for pair in chunks)
+
+    async def mean(self, call: GroupCall) -> StepResult | None:
+        """The global model after a round's mean; None if that is lost. Call it within the program's turn."""
+        try:
+            common = await self.program.ask(call, self.form)
+        except SumLost:
+            self._member.node.emit(MeanLost(call.id.position.round))
+            self._history.lose_mean()
+            return None
+        except TooFewMembers:
+            self._history.abandon_loop(call.shortage or "left")
+            return self.common
+        self._lost_means = 0
+        return common
+
+    async def finish(self, rounds: int) -> None:
+        """End the loop for all members after so many rounds."""
+        last = LoopEnd(rounds, self._settings.count)
+        with self.program.turn():
+            await self.program.ask(GroupCall(CallId("finish", position=Position(self.stage)), finish=last))
+
+    def close(self) -> None:
+        """Go on to the stage after the loop."""
+        end = LoopEnd(self.common.rounds, self._settings.count)
+        if (shortage := self._history.shortage) is not None:
+            self._member.node.emit(RoundsAbandoned(end.rounds, end.count, *SHORTAGE_WORDS[shortage]))
+            self.program.end_loop(self.stage, end, shortage)
+        elif end.rounds >= end.count:
+            self.program.end_loop(self.stage, end, "count")
+        else:
+            self.program.end_loop(self.stage, end, "finish" if self._is_over else "break")
+
+    # -- before a restart --------------------------------------------------------------------------------------------
+
+    @property
+    def _former_end(self) -> LoopEnd | None:
+        program_end = self._member.program_end
+        return None if program_end is None else program_end.loops.get(self.stage)
+
+    @property
+    def _has_ended_before(self) -> bool:
+        """Whether this member's program has left the loop in its present round, as by `break`."""
+        ended = self._former_end
+        return ended is not None and ended.rounds == self.common.rounds and self._settings.count <= ended.count
+
+    @property
+    def _has_abandoned_before(self) -> bool:
+        """Whether its program has ended in that round without ending the loop, since too few members were left."""
+        program_end = self._member.program_end
+        return program_end is not None and program_end.version >= self.common.version and self._former_end is None
+
+    def tell_late_start(self) -> None:
+        """A member that has crashed, or has a larger count, expects the rounds before. Any other may mean a new run."""
+        ended = self._former_end
+        is_expected = not self._member.is_new and (ended is None or self._settings.count > ended.count)
+        if self.common.rounds and not is_expected:
+            self._member.node.emit(RunJoined(str(self._member.site.run), f"round {self.common.rounds}"))
+
+    def tell_if_finished(self, *, is_in_place: bool) -> None:
+        """Say why the loop has had no round; see RunFinished."""
+        if self.common.rounds and self._history.shortage is None:
+            run = str(self._member.site.run)
+            self._member.node.emit(RunFinished(run, self.common.rounds, self._settings.count, is_in_place))

@@ -1,0 +1,67 @@
+"""Says who was in how many means."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from dataclasses import dataclass
+
+from p2pfl.consensus.host_list import HostList
+from p2pfl.group.calls.tally import tally_key
+from p2pfl.group.status.attendance import SeatedMember
+from p2pfl.group.status.round_record import latest_sum
+from p2pfl.node.events import Event
+from p2pfl.node.naming import known_name
+from p2pfl.text import joined, plain
+
+__all__ = ["MeansCounted", "means_counted"]
+
+_MAX_NAMED = 20  # members with the same count; the status has all
+
+
+@dataclass(frozen=True, slots=True)
+class MeansCounted(Event):
+    """A loop has ended, or a program without one, and not every member was in every mean."""
+
+    level = logging.WARNING
+
+    total: int
+    counts: dict[str, int]
+    """By name."""
+    unit: str
+    """Such as "means"."""
+
+    @property
+    def is_complete(self) -> bool:
+        return all(count == self.total for count in self.counts.values())
+
+    @property
+    def sentence(self) -> str:
+        names = defaultdict(list)
+        for name, count in sorted(self.counts.items()):
+            names[count].append(name)
+        parts = (f"{joined(names[count], _MAX_NAMED)} in {count} of {self.total}" for count in sorted(names))
+        return f"counted in the {self.unit}: {'; '.join(parts)}"
+
+    def __str__(self) -> str:
+        return f"WARNING: not every member was {self.sentence}"
+
+
+def means_counted(hosts: HostList, seated: SeatedMember) -> MeansCounted:
+    """The committed tally, with names, and with the hosts that were in no mean."""
+    state = seated.commits.state
+    unit = "means" if state.has_loops else "steps"
+    if (tally := state.tally) is None:
+        return MeansCounted(0, {}, unit)
+    if tally.total < latest_sum(state)[0]:
+        unit += " since the upgrade"
+    seats = seated.commits.consensus.seats
+    ids = {key: key for key in tally.counts} | {tally_key(peer_id): peer_id for peer_id in seats}
+    counts: dict[str, int] = {}
+    for peer_id in ids.values():
+        name = plain(known_name(peer_id, hosts.node.members) or seated.departures.addresses.get(peer_id, peer_id[:10]))
+        counts[f"{name} ({peer_id[:10]})" if name in counts else name] = tally.count_of(peer_id)
+    if to_come := seated.departures.to_come:
+        unknown = [address for address in hosts.addresses if hosts.id_at(address) not in seats]
+        counts |= dict.fromkeys(unknown if len(unknown) == to_come else [f"{to_come} of the listed hosts"], 0)
+    return MeansCounted(tally.total, counts, unit)

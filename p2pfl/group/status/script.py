@@ -1,0 +1,37 @@
+"""The facts of a member's script that the state of its group lacks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from p2pfl.group.calls.step_messages import Shortage
+
+__all__ = ["LoopEnding", "ScriptProgress"]
+
+LoopEnding = Literal["count", "finish", "break", "break alone"] | Shortage
+"""The reason why a loop has ended. `break alone`: other members wanted to go on."""
+
+
+@dataclass(slots=True)
+class ScriptProgress:
+    """The point that a script has reached."""
+
+    entered: int | None = None
+    """The version of the newest result when this node became a member; None before."""
+    stage: int | None = None
+    """The stage of the latest loop of rounds that the script has begun."""
+    count: int = 0
+    """The rounds for which it has begun that loop."""
+    ending: LoopEnding | None = None
+    """None until that loop has ended."""
+    has_left: bool = False
+    """Whether the script has ended without an error."""
+
+    def begin_loop(self, stage: int, count: int) -> None:
+        self.stage = stage
+        self.count = count
+        self.ending = None
+
+    def end_loop(self, ending: LoopEnding) -> None:
+        self.ending = ending

@@ -98,6 +98,17 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._ready.append(handle)
         return handle
 
+    def call_at(  # type: ignore[override]  # typeshed spells it with TypeVarTuple
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        """Schedule a callback like asyncio. The clock has reached `when` by the time that it runs."""
+        return super().call_at(when, self._ring, when, callback, args, context=context)
+
+    def _ring(self, when: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+        # asyncio runs a timer a rounding error early. A real clock then moves on by itself, but this one would not.
+        self._now = max(self._now, when)
+        callback(*args)
+
     def advance(self, seconds: float) -> None:
         """Move the clock forward. The selector calls this. In a coroutine, it simulates a blocked event loop."""
         self._now += seconds

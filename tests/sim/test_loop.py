@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import threading
 import time
@@ -26,6 +27,21 @@ async def test_tests_run_on_virtual_time() -> None:
 @pytest.mark.sockets
 async def test_tests_with_sockets_do_not() -> None:
     assert not isinstance(asyncio.get_running_loop(), VirtualLoop)
+
+
+@pytest.mark.parametrize("first", [0.0, 0.7, 21_600.0, 1e9])
+def test_no_timer_fires_before_its_time(first: float) -> None:
+    async def delays() -> list[float]:
+        loop = asyncio.get_running_loop()
+        found = []
+        for when in (first, math.nextafter(first, math.inf), first + 5e-10):
+            loop.call_at(when, lambda when=when: found.append(loop.time() - when))
+        await asyncio.sleep(first + 1)
+        return found
+
+    found = run_virtual(delays())
+    assert len(found) == 3
+    assert min(found) >= 0
 
 
 async def test_timers_fire_in_order_and_at_their_time() -> None:

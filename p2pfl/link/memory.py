@@ -80,6 +80,8 @@ class MemoryNetwork:
         self.seed = seed
         self._conditions = LinkConditions(latency_ms, bandwidth_mbps, loss, seed)
         self._lines = lines if delay is None else lambda a, b: lambda size, _: delay(a, b, size)
+        self.has_steady_delays = self._lines is None and not loss
+        """Whether idle links may stop pinging on virtual time. Set it if your delay function never silences a link."""
         self.names = NodeNames(takes_any=wake is not None)
         self.limits = limits or LinkLimits()
         self.wake = wake
@@ -169,6 +171,13 @@ class MemoryNetwork:
         one, other = self._sides(a, b, "partition")
         self.muted.block(one, other)
         self.muted.block(other, one)
+        self._end_rests(one)
+
+    def _end_rests(self, peer_ids: Iterable[str]) -> None:
+        """Let the links of these peers ping again, so that they find a new fault."""
+        for peer_id in sorted(peer_ids):
+            for link in self.links.get(peer_id, ()):
+                link.end_rest()
 
     def heal(self, a: Side | None = None, b: Side | None = None) -> None:
         """End the partition between two sides, or all partitions if no sides are given.
@@ -213,6 +222,7 @@ class MemoryNetwork:
     def mute(self, source: str, destination: str) -> None:
         """Block packets in one direction. New links fail as well, because the handshake needs both directions."""
         self.muted.block(frozenset([source]), frozenset([destination]))
+        self._end_rests([source])
 
     def unmute(self, source: str, destination: str) -> None:
         """End one `mute`."""
@@ -224,12 +234,14 @@ class MemoryNetwork:
         late = self.lags.pop((source, destination), 0.0) + seconds
         if late > _ROUNDING:
             self.lags[source, destination] = late
+            self._end_rests([source])
 
     def corrupt(self, source: str, destination: str, how: Literal["changed", "repeated"] = "changed") -> None:
         """Damage or repeat the next packet of each link in this direction, which ends the link at decryption."""
         for link in self._between(source, destination):
             if link.local == source:
                 link.harm = how
+                link.end_rest()
 
     def kill(self, peer_id: str, *, silently: bool = False) -> None:
         """End a node at once and without a goodbye, as if its process died. Give its name, its address or its id.

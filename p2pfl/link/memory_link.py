@@ -44,6 +44,7 @@ class _Medium(Protocol):
     links: dict[str, dict[MemoryLink, None]]
     muted: BlockedPaths
     lags: dict[tuple[str, str], float]
+    has_steady_delays: bool
 
     def line(self, source: str, destination: str) -> Line | None: ...
     def first_byte_seconds(self, size: int) -> float: ...
@@ -77,6 +78,8 @@ class MemoryLink:
         "_network",
         "_queued",
         "_receiver",
+        "_rouse",
+        "_used_at",
         "_wake",
         "_wire",
         "channel_id",
@@ -121,6 +124,8 @@ class MemoryLink:
         self._dead = False  # this end's process has been killed
         self._error: LinkError | None = None  # set when the link has ended
         self._wake: asyncio.Event | None = None  # made by the first task that waits
+        self._used_at = self._loop.time()  # arrival time of the last packet that was no ping or pong
+        self._rouse: Callable[[], None] | None = None  # set while this end rests
 
     @property
     def path(self) -> tuple[str, str]:
@@ -245,6 +250,32 @@ class MemoryLink:
         for _ in range(held):
             self._loop.call_soon(self.arrive)
 
+    def rest(self, idle_seconds: float, rouse: Callable[[], None]) -> bool:
+        """Whether this end can stop pinging: on virtual time, the link is healthy and has been idle for so long.
+
+        If so, `rouse` is called once, at the next message or fault in either direction.
+        """
+        if self._error is not None or not self._network.has_steady_delays:
+            return False
+        if not getattr(self._loop, "is_virtual", False):
+            return False
+        if not (self._is_calm(idle_seconds) and self.peer._is_calm(idle_seconds)):
+            return False
+        self._rouse = rouse
+        return True
+
+    def _is_calm(self, idle_seconds: float) -> bool:
+        network = self._network
+        is_faulty = self._error is not None or self.harm or self.path in network.lags or network.muted.holds(*self.path)
+        return not is_faulty and not self._wire and self._loop.time() - self._used_at > idle_seconds
+
+    def end_rest(self) -> None:
+        """Let both ends ping again; see `rest`."""
+        for end in (self, self.peer):
+            if end._rouse is not None:
+                self._loop.call_soon(end._rouse, context=end._context)
+                end._rouse = None
+
     def _put(self, item: Packet | LinkError, size: int) -> None:
         self._queued += size
         network, now = self._network, self._loop.time()
@@ -253,6 +284,9 @@ class MemoryLink:
             due += network.lags.get(self.path, 0.0)
         self._due = due = due if due > self._due else self._due  # packets never overtake
         self._wire.append((item, size, now, due))
+        if not _is_keepalive(item):
+            self._used_at = due
+            self.end_rest()
         if due > now:
             network.agenda.add(due, self)
         else:
@@ -310,6 +344,7 @@ class MemoryLink:
 
     def _end(self, error: LinkError) -> None:
         self._error = error
+        self.end_rest()
         links = self._network.links[self.local]
         del links[self]
         if not links:
@@ -338,6 +373,10 @@ def _readonly(packet: Packet) -> Packet:
 
 def _is_ping(item: object) -> bool:
     return isinstance(item, Packet) and item.said is None and item.head.startswith(b'["ping",')
+
+
+def _is_keepalive(item: object) -> bool:
+    return isinstance(item, Packet) and item.said is None and item.head.startswith((b'["ping",', b'["pong",'))
 
 
 def shown_id(peer_id: str) -> str:

@@ -24,6 +24,7 @@ from p2pfl.errors import (
     UnknownRequest,
 )
 from p2pfl.link.base import Finishing, Link
+from p2pfl.link.memory_link import MemoryLink
 from p2pfl.node.dispatch import Dispatch, HandlerError
 from p2pfl.node.flow.handling import Handling, begin, beyond
 from p2pfl.node.flow.home import Home
@@ -60,6 +61,7 @@ DUPLICATE = "duplicate"
 """The reason in the goodbye of a link that is retired, because there is a newer one."""
 _LINGER_SECONDS = 5.0  # the shortest time that a retired link stays open
 _QUIET_BYTES = 16 * 1024  # keepalive alone needs less than this in that time; a running transfer needs more
+_SILENCES_BEFORE_REST = 2  # a link whose pings are too slow has ended by then
 _ANSWERED = -1  # replaces the number of a request whose reply has been sent
 
 
@@ -81,6 +83,7 @@ class Owner(Sender, Protocol):
     def label(self) -> str: ...
     @property
     def dispatch(self) -> Dispatch: ...
+    def rest_ended(self) -> None: ...
     def retires(self, connection: Connection) -> None: ...
     def leaves(self, connection: Connection, reason: str) -> None: ...
     def detached(self, connection: Connection, error: LinkError) -> None: ...
@@ -99,8 +102,8 @@ class Connection:
 
     __slots__ = (
         "_asks", "_condemned", "_dispatch", "_due", "_heavy", "_heavy_most", "_home", "_linger", "_may_close_until",
-        "_paused", "_peer_retires", "_pulse", "_queue", "_received", "_running", "ask_turns", "link", "loop", "peer",
-        "rtt_seconds", "session", "tell_turns",
+        "_paused", "_peer_retires", "_pulse", "_queue", "_received", "_running", "_skipped_pongs", "ask_turns",
+        "is_resting", "link", "loop", "peer", "rtt_seconds", "session", "tell_turns",
     )  # fmt: skip
 
     def __init__(self, peer: Owner, link: Link, settings: NodeSettings, home: Home) -> None:
@@ -109,6 +112,9 @@ class Connection:
         self.loop = asyncio.get_running_loop()
         self.session = Session(self.loop.time(), settings.session)
         self.rtt_seconds: float | None = None
+        self.is_resting = False
+        """Whether pings are skipped, because a simulated link vouches for their answers; see `MemoryLink.rest`."""
+        self._skipped_pongs = 0
         self._dispatch = peer.dispatch
         self._home = home
         self._asks: dict[int, _Ask] = {}
@@ -477,10 +483,15 @@ class Connection:
 
     def _heartbeat(self) -> None:
         now, silence = self.loop.time(), self.session.limits.silence_seconds
+        # A peer that has announced pauses keeps its link without answering, so it must have been heard of late.
+        if isinstance(self.link, MemoryLink) and self.session.silent_seconds(now) < silence / 2:
+            self.is_resting = self.link.rest(_SILENCES_BEFORE_REST * silence, self._end_rest)
+            if self.is_resting:
+                return
         if now - self._due > silence / 4:
             self.session.excuse(now)  # this loop was blocked, so the peer may have sent something meanwhile
         try:
-            beat = self.session.heartbeat(now, self.bytes_heard - self._received)
+            beat = self.session.heartbeat(now, self.bytes_heard - self._skipped_pongs - self._received)
         except LinkSilent as error:
             self.link.abort(error)
             return
@@ -489,14 +500,31 @@ class Connection:
         self._due = max(beat.next_at, now + silence / 100)  # a rounding error must not make this loop without a pause
         self._pulse = self.loop.call_at(self._due, self._heartbeat)
 
+    def _end_rest(self) -> None:
+        """Go on as if the peer had answered a ping in each interval of the rest."""
+        now = self.loop.time()
+        interval = self.session.limits.silence_seconds / 4
+        self.session.excuse(now - self.session.silent_seconds(now) % interval)
+        self._skipped_pongs += 1
+        self.is_resting = False
+        self._due = now
+        self._heartbeat()
+        self.peer.rest_ended()
+
     @property
     def bytes_heard(self) -> int:
-        """All bytes that have come from the peer, with those of a packet that is still arriving."""
-        return self.link.statistics.bytes_received + self.link.arriving
+        """All bytes that have come from the peer, with those of a packet that is still arriving.
+
+        A pong that was skipped in a rest counts as one byte.
+        """
+        return self.link.statistics.bytes_received + self.link.arriving + self._skipped_pongs
 
     def probe(self) -> None:
         """Ask the peer for a sign of life now, before the keepalive would."""
-        self.link.send(self.session.ping(self.loop.time()))
+        if self.is_resting:
+            self._skipped_pongs += 1
+        else:
+            self.link.send(self.session.ping(self.loop.time()))
 
     async def end_if_half_open(self, newer: Connection) -> None:
         """End this link if the peer answers on a newer one, but not here. Its host has then failed and come back.

@@ -106,7 +106,7 @@ class Peer:
     @property
     def silent_seconds(self) -> float:
         """The time since a linked peer was last heard; 0 without a link, and on links without pings."""
-        if self.active is None or math.isinf(self.node.settings.session.silence_seconds):
+        if self.active is None or self.active.is_resting or math.isinf(self.node.settings.session.silence_seconds):
             return 0.0
         return self.active.session.silent_seconds(asyncio.get_running_loop().time())
 
@@ -271,6 +271,10 @@ class Peer:
     def dispatch(self) -> Dispatch:
         """The handlers of the local node."""
         return self.node.dispatch
+
+    def rest_ended(self) -> None:
+        """Wake the polls that have rested with a link; see polling.py."""
+        self.node.notify_change()
 
     def retires(self, connection: Connection) -> None:
         """Handle the peer's message that it now sends on another link than this one.

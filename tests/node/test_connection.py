@@ -557,8 +557,9 @@ async def test_a_node_that_announces_pauses_is_kept_for_an_hour(linked_again: bo
         await asyncio.sleep(60)
         log, blocked = Log(a), b.peer("a").active
         for seconds, kept in ((3500, True), (3610, False)):
-            blocked._pulse.cancel()
             network.partition("a", "b")
+            await steps()
+            blocked._pulse.cancel()
             sent = a.peer("b").statistics().messages_sent
             asking = asyncio.create_task(a.peer("b").ask(Ping(1)))
             await asyncio.sleep(seconds)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -16,6 +17,7 @@ from p2pfl.host.known_addresses import addresses_to_keep, dial_remembered, keep_
 from p2pfl.host.own_port import announce_as_listed
 from p2pfl.journal.disk import Disk
 from p2pfl.node.node import Node
+from p2pfl.node.polling import next_poll
 
 __all__ = ["ABSENCE_SECONDS", "MemberDialling", "stored_addresses"]
 
@@ -73,7 +75,8 @@ class MemberDialling:
     async def _give_up_absent(self, others_want: Collection[str]) -> None:
         clock = asyncio.get_running_loop().time
         while True:
-            await asyncio.sleep(_LOOK_SECONDS)
+            still_dialled = (since for key, since in self._missed_since.items() if key not in self._given_up)
+            await next_poll(self._node, _LOOK_SECONDS, min(still_dialled, default=math.inf) + ABSENCE_SECONDS)
             missed = self._spare().difference(others_want)
             self._missed_since = {key: self._missed_since.get(key, clock()) for key in missed}
             absent = {key for key, since in self._missed_since.items() if clock() - since >= ABSENCE_SECONDS}

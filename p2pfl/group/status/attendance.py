@@ -16,6 +16,7 @@ from p2pfl.node.deadlines import wait_while
 from p2pfl.node.naming import known_name, short_address
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.polling import next_poll
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 
@@ -203,9 +204,14 @@ class GroupAttendance:
             looked = self._node.changes
             seated.roll_call.look()
             self.look()
-            await asyncio.sleep(_LOOK_SECONDS)
+            await next_poll(self._node, _LOOK_SECONDS, min([seated.roll_call.deadline, *self._warning_times()]))
             if not seated.roll_call.is_due and self._absent.keys() <= self._warned_of:
                 await self._node.change(looked)
+
+    def _warning_times(self) -> list[float]:
+        """The coming times at which an absence becomes longer than usual."""
+        times = (each.time + _USUAL_SECONDS.get(each.host.reason, 0.0) for each in self._absent.values())
+        return [time for time in times if time >= asyncio.get_running_loop().time()]
 
     def look(self) -> None:
         """Warn once of each other host that is left out."""

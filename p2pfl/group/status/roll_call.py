@@ -6,6 +6,7 @@ This is for people, and no step depends on it. A group whose members keep up sen
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -90,6 +91,13 @@ class GroupRollCall:
     def is_due(self) -> bool:
         """Whether the roll can change without a change at the node."""
         return self._consensus.leads and (self._maker.is_busy or bool(self._marks))
+
+    @property
+    def deadline(self) -> float:
+        """The time at which the next mark has lasted long enough for the roll, on the event loop's clock."""
+        now = asyncio.get_running_loop().time()
+        recent = (since for since in self._marks.values() if now - since < _LASTING_SECONDS)
+        return min(recent, default=math.inf) + _LASTING_SECONDS
 
     @NoteRoll.handler
     async def note(self, roll: NoteRoll, peer: Peer) -> AttendanceNoted:

@@ -15,10 +15,12 @@ from p2pfl.group.status.board import GroupBoard
 from p2pfl.host.status.status_file import SAVE_SECONDS
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.disk import Folder
+from p2pfl.node.polling import next_poll
 
 __all__ = ["GROUP_STATUS", "watched"]
 
 GROUP_STATUS = "group.status"  # the folder may hold a status.json of the user's
+_RESTING_SECONDS = 600.0  # of virtual time, which an idle simulation passes well within SAVE_SECONDS of real time
 
 
 @asynccontextmanager
@@ -60,7 +62,7 @@ async def _keep_saved(board: GroupBoard) -> None:
         if time.monotonic() - saved >= SAVE_SECONDS / 2:
             saved = time.monotonic()
             _save(board)
-        await asyncio.sleep(SAVE_SECONDS)
+        await next_poll(board.node, SAVE_SECONDS, asyncio.get_running_loop().time() + _RESTING_SECONDS)
 
 
 def _save(board: GroupBoard) -> None:

@@ -40,12 +40,23 @@ def once(monkeypatch, owner, name, fault):
 
 
 class Hosts:
-    """Host number n listens at `host{n}`. With a folder, it keeps its identity and its state over restarts."""
+    """Host number n listens at `host{n}`. With a folder, it keeps its identity and its state over restarts.
+
+    Identities, secrets and random names follow from `seed`, so a run repeats.
+    """
 
     def __init__(
-        self, count: int, folder: Path | None = None, latency: float = 0.0, watch: Any = None, **options: Any
+        self,
+        count: int,
+        folder: Path | None = None,
+        latency: float = 0.0,
+        watch: Any = None,
+        *,
+        seed: int = 0,
+        **options: Any,
     ) -> None:
-        self.network = MemoryNetwork(delay=lambda *_: latency, watch=watch)
+        self.network = MemoryNetwork(delay=lambda *_: latency, watch=watch, seed=seed)
+        self.network.has_steady_delays = True
         self.addresses = [f"host{number}" for number in range(count)]
         self.folder = folder
         self.options = options
@@ -54,7 +65,7 @@ class Hosts:
         self.nodes: dict[int, Node] = {}
         self.tasks: dict[int, asyncio.Task[Any]] = {}
         self.events: list[Any] = []
-        self._rng = random.Random(0)
+        self._rng = random.Random(seed)
 
     def start(self, number: int, program: Program, **options: Any) -> asyncio.Task[Any]:
         self.tasks[number] = asyncio.create_task(self._host(number, program, options))

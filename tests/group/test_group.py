@@ -12,6 +12,7 @@ import pytest
 from p2pfl import ConfigError, Group, InvalidTree, PolicyError, UserError
 from p2pfl.group.calls.call import WeightDominates
 from p2pfl.privacy.policy import Policy
+from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts
 
@@ -66,7 +67,21 @@ async def test_a_result_is_as_exact_as_a_double():
         return await group.average(values[number], weight=number + 0.5)
 
     exact = sum(Fraction(value) * Fraction(number + 0.5) for number, value in enumerate(values)) / Fraction(4.5)
-    assert await Hosts(3).run(program) == [pytest.approx(float(exact), rel=3e-16)] * 3
+    errors = []  # in the units of "Precision" in docs/how-to/group.md; each member adds secret noise of that size
+    for seed in range(5):
+        (result,) = set(await Hosts(3, seed=seed).run(program))
+        errors.append(float(abs(Fraction(result) - exact)) / np.spacing(max(map(abs, values))))
+    assert np.mean(errors) <= np.sqrt(3)
+
+
+def test_a_seed_decides_all_that_is_sent():
+    def packets(seed):
+        sent = []
+        hosts = Hosts(3, seed=seed, watch=lambda _, packet: sent.append((packet.head, *map(bytes, packet.buffers))))
+        run_virtual(hosts.run(lambda group, number: group.average(number / 7)))
+        return sent
+
+    assert packets(1) == packets(1) != packets(2)
 
 
 async def test_all_agree_on_the_members_and_the_leader():

@@ -1,9 +1,9 @@
-"""Decides how long a peer is waited for, by the length of recent rounds and by its record.
+"""Decides how long a peer is waited for, by its pace and by its record.
 
 A peer holds up the others in one of three ways:
 
-- It is *late*: it answers pings, but not the request. It gets many times the longest recent round. If it misses that,
-  it is on probation for a while, and gets little more than a usual round.
+- It is *late*: it answers pings, but not the request. lateness.py says how long it has. If it misses that, it is on
+  probation, and gets little more than a usual round. A late answer ends the probation, and becomes its pace.
 - It is *cut off*: it has no link.
 - It is *frozen*: it has a link, but nothing is heard from it.
 
@@ -17,20 +17,19 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from p2pfl.errors import LinkFault, LinkSilent
+from p2pfl.errors import ImpossibleValue, LinkFault, LinkSilent
 from p2pfl.node.events import Event
+from p2pfl.node.lateness import FIRST_SECONDS, LEAST_SECONDS, PATIENT_SECONDS, CallPace, MemberPace, allowed_seconds
 from p2pfl.node.peer import Peer
 
-__all__ = ["FIRST_SECONDS", "LOOK_SECONDS", "REJOIN_SECONDS", "Pace", "PeerPaceChanged", "hang_up"]
+__all__ = ["LOOK_SECONDS", "REJOIN_SECONDS", "Pace", "PaceSummary", "PeerPaceChanged", "hang_up"]
 
 REJOIN_SECONDS = 30.0
 """The default of `course.rejoin_seconds`. It is only an upper limit, whereas any other value is always waited out."""
-FIRST_SECONDS = 3600.0
-"""The least time for an answer in the first round, which may include downloads and compiling."""
 LOOK_SECONDS = 0.25
 """The time between two calls of `Pace.hang_up_if_frozen` for a peer."""
 
@@ -41,9 +40,8 @@ _ROUNDS_TO_KNOW = 2  # one may be the round under way, or the start of a group
 _ROUNDS_TO_KNOW_PAUSES = 3
 _MAX_RECORDS = 1024
 _MAX_DOUBLINGS = 6
-_MARGIN = 10  # over the longest recent round
-_PATIENT_SECONDS = 300.0  # the least time for an answer of a peer whose pace is not known ...
-_LEAST_SECONDS = 60.0  # ... and of any other
+_OVERDUE_MARGIN = 5  # over a peer's doubled time: it may have become a hundred times slower
+_NOTABLE_FACTOR = 1.5  # a limit that changes less is not worth a write to the disk
 _PROBATION_MARGIN = 2  # over a usual round
 _PROBATION_LEAST_SECONDS = 2.0
 _PROBATION_LASTS = 20  # times the wait that was in vain
@@ -75,6 +73,27 @@ class PeerPaceChanged(Event):
         if self.pace == "slow":
             return f"{self.peer} is slower than the others"
         return f"{self.peer} is no longer waited for, after {self.seconds:.0f} s"
+
+
+@dataclass(frozen=True, slots=True)
+class PaceSummary:
+    """What another leader, or this node after a restart, must know of a peer."""
+
+    pace: MemberPace = field(default_factory=MemberPace)
+    owed: str = ""
+    """The call for which the peer was given up, until it has answered one."""
+
+    def __post_init__(self) -> None:
+        if not all(0 <= time < math.inf for each in self.pace.calls.values() for time in (each.longest, *each.recent)):
+            raise ImpossibleValue("the times of a pace must be finite, and not negative")
+
+    def updated(self, pace: MemberPace, owed: str) -> PaceSummary:
+        """A summary with only the longest recent time of each call; this very one, if that gives similar limits."""
+        factors = (allowed_seconds(pace, call, 0.0) / allowed_seconds(self.pace, call, 0.0) for call in pace.calls)
+        if owed == self.owed and all(1 / _NOTABLE_FACTOR < factor < _NOTABLE_FACTOR for factor in factors):
+            return self
+        calls = {call: replace(each, recent=(max(each.recent, default=0.0),)) for call, each in pace.calls.items()}
+        return PaceSummary(MemberPace(calls), owed)
 
 
 class _RecentRounds:
@@ -112,6 +131,10 @@ class _Record:
     """All that is remembered of one peer. Times are on the event loop's clock."""
 
     answers: _RecentRounds = field(default_factory=_RecentRounds)
+    pace: MemberPace = field(default_factory=MemberPace)
+    owed: str = ""  # see PaceSummary
+    summary: PaceSummary | None = None
+    has_whole_rounds: bool = False  # whether it was timed without a call
     punctuality: Punctuality = "in time"
     judged_in: int = -1  # the round in which it was last not in time
     probation_until: float = -math.inf
@@ -122,6 +145,10 @@ class _Record:
     looked_at: float = -math.inf  # ... the last look
     silent_seconds: float = 0.0
     misses: int = 0  # since its last answer
+
+    @property
+    def is_on_probation(self) -> bool:
+        return bool(self.owed) or self.probation_until > _now()
 
     @property
     def leniency(self) -> float:
@@ -143,7 +170,8 @@ class Pace:
         self._rejoin_seconds = rejoin_seconds
         self._deadline_seconds = deadline_seconds
         self._full_credit = REJOIN_SECONDS if is_patient else _CREDIT_SECONDS
-        self._least_seconds = _PATIENT_SECONDS if is_patient else _LEAST_SECONDS
+        least_seconds = PATIENT_SECONDS if is_patient else LEAST_SECONDS
+        self._least_seconds = max(least_seconds, 2 * rejoin_seconds, deadline_seconds)
         self._rounds = _RecentRounds()
         self._records: dict[str, _Record] = {}
 
@@ -158,14 +186,52 @@ class Pace:
         """Record the length of a round, or of one of its stages."""
         self._rounds.note(round, seconds)
 
-    def answered(self, peer: Peer, round: int, seconds: float) -> None:
-        """Record that a peer has answered, so long after the request."""
+    def answered(self, peer: Peer, round: int, seconds: float, call: str = "") -> None:
+        """Record that a peer has answered, so long after the request. Without a `call`, that is a whole round."""
         self.returned(peer)
-        record = self._record(peer)
+        record = self._record(peer.id)
         record.misses = 0
-        if self._full_credit - self._credit(record) <= _CREDIT_SECONDS:  # a long absence is not the length of a round
-            self._rounds.note(round, seconds)
-            record.answers.note(round, seconds)
+        if call == record.owed:
+            record.owed = ""
+        if self._full_credit - self._credit(record) > _CREDIT_SECONDS:  # a long absence is not the length of a round
+            return
+        self._rounds.note(round, seconds)
+        record.answers.note(round, seconds)
+        if call:
+            record.pace = record.pace.after(call, seconds)
+        else:
+            record.has_whole_rounds = True
+
+    def answered_late(self, peer: Peer, round: int, seconds: float, call: str) -> None:
+        """Record the answer of a peer that was given up. It was only slow, so its record is clean again."""
+        record = self._record(peer.id)
+        record.owed = ""
+        record.probation_until = record.credit_full_at = -math.inf
+        self.answered(peer, round, seconds, call)
+
+    def overdue(self, peer: Peer, call: str) -> float:
+        """Keep a peer that was given up on probation until it answers. Returns how long its request stays open."""
+        record = self._record(peer.id)
+        record.misses += bool(record.owed)
+        record.owed = call
+        return _OVERDUE_MARGIN * self.time_for(peer, 0.0, call, is_needed=True)
+
+    def summaries(self) -> dict[str, PaceSummary]:
+        """The peers' paces, by id. They change rarely."""
+        for record in self._records.values():
+            if record.pace.calls or record.owed:
+                record.summary = (record.summary or PaceSummary()).updated(record.pace, record.owed)
+        return {peer_id: record.summary for peer_id, record in self._records.items() if record.summary is not None}
+
+    def adopt(self, summaries: Mapping[str, PaceSummary]) -> None:
+        """Take over the paces that the leader has measured, or this node before its restart."""
+        for peer_id, summary in summaries.items():
+            record = self._record(peer_id)
+            if record.owed and not summary.owed:
+                record.probation_until = -math.inf
+            record.summary = summary
+            record.pace = summary.pace
+            record.owed = summary.owed
 
     def returned(self, peer: Peer) -> None:
         """Give a peer that is linked again the credit back that it has not needed."""
@@ -176,21 +242,21 @@ class Pace:
 
     def missed(self, peer: Peer, seconds: float, *, is_needed: bool) -> None:
         """Record that a late peer was waited for so long in vain. `is_needed`: see `time_for`."""
-        record = self._record(peer)
-        if is_needed or record.probation_until <= _now():  # probation must end, since the peer may only be slower now
+        record = self._record(peer.id)
+        if is_needed or not record.is_on_probation:  # probation must end, since the peer may only be slower now
             record.probation_until = _now() + _PROBATION_LASTS * seconds
             record.misses += 1
         record.credit_full_at = _now() + self._full_credit / _REFILL
 
     def missed_elsewhere(self, peer: Peer, round: int) -> None:
         """Record that the leader has given up a late peer, so that this node would not wait for it all over again."""
-        seconds = max(self._least_seconds, _MARGIN * self._rounds.longest)
+        seconds = self._allowed_by_rounds(_ROUNDS_TO_KNOW)
         self.missed(peer, seconds, is_needed=False)
         self.judge(peer, round, "not awaited", seconds)
 
     def judge(self, peer: Peer, round: int, punctuality: Punctuality, seconds: float) -> None:
         """Tell the node's observers of a change. A peer is in time only if it is so in all stages of a round."""
-        record = self._record(peer)
+        record = self._record(peer.id)
         if punctuality != "in time":
             record.judged_in = round
         elif round <= record.judged_in + 1:
@@ -203,27 +269,38 @@ class Pace:
 
     def limit(self, *, is_known: bool = True) -> float:
         """The seconds after which work counts as hung. `is_known`: whether such work has been seen to end."""
-        least = self._least_seconds if is_known else _PATIENT_SECONDS
         if len(self._rounds) < _ROUNDS_TO_KNOW:
-            least = FIRST_SECONDS
-        return max(least, 2 * self._rejoin_seconds, self._deadline_seconds, _MARGIN * self._rounds.longest)
+            return self._allowed_by_rounds(timings=0)
+        return self._allowed_by_rounds(timings=_ROUNDS_TO_KNOW if is_known else 1)
 
     def limit_within(self, lengths: Iterable[float]) -> float:
         """`limit`, for a part of a round that is not timed by itself. `lengths`: those of recent whole rounds."""
-        return max(self.limit(), max((_MARGIN * seconds for seconds in lengths), default=FIRST_SECONDS))
+        limits = (self._allowed_by_rounds(_ROUNDS_TO_KNOW, seconds) for seconds in lengths)
+        return max(self.limit(), max(limits, default=FIRST_SECONDS))
 
-    def time_for(self, peer: Peer, others_seconds: float, *, is_needed: bool) -> float:
-        """The seconds that a linked peer has left, once half have answered within `others_seconds`.
+    def time_for(self, peer: Peer, others_seconds: float, call: str = "", *, is_needed: bool) -> float:
+        """The seconds that a linked peer has left for a call, once half have answered within `others_seconds`.
 
         `is_needed`: whether the others are too few without it. Then probation would help nobody.
         """
         record = self._records.get(peer.id) or _Record()
-        if record.probation_until > _now() and not is_needed:
-            usual = max(self._rounds.usual, record.answers.usual, others_seconds)
+        known = record.pace.calls.get(call, CallPace())
+        if record.is_on_probation and not is_needed:
+            usual = max(self._rounds.usual, record.answers.usual, others_seconds, *known.recent[-1:])
             return max(self.patience, _PROBATION_LEAST_SECONDS, _PROBATION_MARGIN * usual)
-        longest = max(record.answers.longest, others_seconds)
-        limit = self.limit(is_known=len(record.answers) >= _ROUNDS_TO_KNOW)
-        return max(self.patience, record.leniency * max(limit, _MARGIN * longest))
+        # A new leader that was told no paces has seen whole rounds, and no call is longer than its round.
+        has_only_rounds = record.has_whole_rounds and record.summary is None and known.count < _ROUNDS_TO_KNOW
+        if has_only_rounds or not call:
+            seconds = self._allowed_by_rounds(_ROUNDS_TO_KNOW, max(record.answers.longest, others_seconds))
+            seconds = max(seconds, self.limit(is_known=len(record.answers) >= _ROUNDS_TO_KNOW))
+        else:
+            seconds = allowed_seconds(record.pace, call, others_seconds, self._least_seconds)
+        return max(self.patience, record.leniency * seconds)
+
+    def _allowed_by_rounds(self, timings: int, others_seconds: float = 0.0) -> float:
+        """`allowed_seconds` for work whose pace is that of the recent rounds, and which was timed so often."""
+        rounds = MemberPace({"round": CallPace(timings, (self._rounds.longest,))})
+        return allowed_seconds(rounds, "round", others_seconds, self._least_seconds)
 
     def awaited_until(self, peer: Peer) -> float:
         """The time until which a peer that is cut off is waited for. That is charged to its credit; see `returned`."""
@@ -231,7 +308,7 @@ class Pace:
             return -math.inf
         if not self.uses_credit:
             return peer.lost_at + self._rejoin_seconds
-        record = self._record(peer)
+        record = self._record(peer.id)
         if record.lost_at != peer.lost_at:
             credit = self._credit(record)
             seconds = min(self._rejoin_seconds, credit + _SHARE_OF_A_ROUND * self._rounds.usual)
@@ -245,7 +322,7 @@ class Pace:
         connection = peer.active
         if connection is None or math.isinf(connection.session.limits.silence_seconds):
             return
-        record = self._record(peer)
+        record = self._record(peer.id)
         received = connection.bytes_heard
         seconds = min(_now() - record.looked_at, 2 * LOOK_SECONDS)  # while this loop is blocked, it hears nobody
         record.looked_at = _now()
@@ -268,7 +345,7 @@ class Pace:
 
     def is_silent(self, peer: Peer) -> bool:
         """Whether a peer did not even answer pings, when `hang_up_if_frozen` last looked."""
-        return self._record(peer).silent_seconds > _SILENT_SECONDS
+        return self._record(peer.id).silent_seconds > _SILENT_SECONDS
 
     def _pause_seconds(self, record: _Record) -> float:
         """The time for which a peer may block its event loop. Unless it has announced pauses, its link ends sooner."""
@@ -282,10 +359,10 @@ class Pace:
     def _charge(self, record: _Record, seconds: float) -> None:
         record.credit_full_at = max(record.credit_full_at, _now()) + min(seconds, self._credit(record)) / _REFILL
 
-    def _record(self, peer: Peer) -> _Record:
+    def _record(self, peer_id: str) -> _Record:
         """The record of a peer. Those that have not been needed for the longest time are forgotten."""
-        record = self._records.pop(peer.id) if peer.id in self._records else _Record()
-        self._records[peer.id] = record
+        record = self._records.pop(peer_id) if peer_id in self._records else _Record()
+        self._records[peer_id] = record
         if len(self._records) > _MAX_RECORDS:
             del self._records[next(iter(self._records))]
         return record

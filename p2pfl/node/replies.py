@@ -33,6 +33,8 @@ class Asking(ABC, Generic[ReplyT]):
     """The error of each peer that has not replied: its link was lost, or its handler failed."""
     waiting: set[Peer]
     """Peers that have neither replied nor failed."""
+    call: str = ""
+    """The kind of the requests, by which peers have paces; empty if these peers have none."""
 
     @abstractmethod
     async def __aenter__(self) -> Replies[ReplyT]: ...
@@ -70,10 +72,15 @@ class Replies(Asking[ReplyT]):
     again, so its handler may get the same request several times.
     """
 
+    arrived_at: dict[Peer, float]
+    """The time of each reply on the event loop's clock, which may be long before it is read."""
+
     def __init__(self, node: Services, requests: Mapping[Peer, Request[ReplyT]], rejoin_seconds: float = 0.0) -> None:
         """`requests`: all of the same type. A request that goes to several peers is encoded once."""
         self.failed = {}
         self.waiting = set(requests)
+        self.arrived_at = {}
+        self._left_open: dict[Peer, asyncio.Future[None]] = {}
         self._node = node
         self._rejoin_seconds = rejoin_seconds
         self._requests = requests
@@ -81,6 +88,7 @@ class Replies(Asking[ReplyT]):
         self._kinds: tuple[type[Message], ...] = ()  # types of the replies; empty if no peer is asked
         for request in requests.values():
             self._kinds = replies_to(request)
+            self.call = type(request).__name__
             break
         self._open: dict[Peer, tuple[Connection, int]] = {}
         self._arrived: deque[tuple[Peer, ReplyT]] = deque()
@@ -127,6 +135,19 @@ class Replies(Asking[ReplyT]):
             await patiently(self._more)
         return self._arrived.popleft()
 
+    def leave_open(self, peer: Peer) -> asyncio.Future[None]:
+        """Let a request outlast the block. The future ends with its reply, which is dropped.
+
+        It is cancelled if the request fails, and cancelling it withdraws the request.
+        """
+        replied = self._left_open[peer] = asyncio.get_running_loop().create_future()
+        if peer in self._open:
+            connection, number = self._open.pop(peer)
+            replied.add_done_callback(lambda _: connection.cancel(number))
+        else:
+            replied.cancel()
+        return replied
+
     def _body(self, peer: Peer) -> Body:
         """The encoded request for a peer."""
         request = self._requests[peer]
@@ -150,6 +171,12 @@ class Replies(Asking[ReplyT]):
 
     def _ask(self, peer: Peer, connection: Connection, body: Body) -> None:
         def sink(result: Message | P2pflError) -> None:
+            if (replied := self._left_open.get(peer)) is not None:
+                if isinstance(result, P2pflError):
+                    replied.cancel()
+                elif not replied.done():
+                    replied.set_result(None)
+                return
             del self._open[peer]
             if self._rejoin_seconds and _may_come_back(result) and self._is_worth_waiting(peer, result):
                 self._later(self._ask_again(peer, result, self._until(peer), self._node.changes))
@@ -206,6 +233,7 @@ class Replies(Asking[ReplyT]):
             self.failed[peer] = result
         else:
             self._arrived.append((peer, cast("ReplyT", result)))
+            self.arrived_at[peer] = asyncio.get_running_loop().time()
         if self._more is not None and not self._more.done():
             self._more.set_result(None)
 
@@ -217,6 +245,7 @@ class Replies(Asking[ReplyT]):
         for connection, number in self._open.values():
             connection.cancel(number)
         self._open.clear()
+        self._requests, self._bodies = {}, {}  # a request that is left open must not hold their models
 
 
 def _may_come_back(result: Message | P2pflError) -> TypeGuard[LinkError | RemoteUnready]:

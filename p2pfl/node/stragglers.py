@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import TypeVar
@@ -50,9 +50,12 @@ class StragglerWatch:
         """Whether the others are no longer waited for."""
         self.next_look = -math.inf
         """The time at which `look` must be called again, on the event loop's clock."""
+        self.round = round
+        self.call = ""
+        """See Asking.call."""
+        self._arrived_at: Mapping[Peer, float] = {}
         self._node = node
         self._pace = pace
-        self._round = round
         self._wanted = wanted
         self._fewest = fewest
         self._idle = idle
@@ -70,9 +73,10 @@ class StragglerWatch:
         return self._clock() - self._began
 
     def answered(self, peer: Peer) -> None:
-        """Record an answer that has just come."""
-        self._pace.answered(peer, self._round, self.seconds)
-        self._pace.judge(peer, self._round, "in time", self.seconds)
+        """Record an answer that has come."""
+        seconds = self._arrived_at.get(peer, self._clock()) - self._began
+        self._pace.answered(peer, self.round, seconds, self.call)
+        self._pace.judge(peer, self.round, "in time", seconds)
 
     def look(self, answered: int, waiting: Collection[Peer]) -> None:
         """Set `is_over` and `next_look`. This node itself may be among those that are waited for."""
@@ -85,7 +89,7 @@ class StragglerWatch:
             return
         if has_half and math.isinf(self._half_seconds):
             self._half_seconds = self.seconds
-            self._pace.note(self._round, self.seconds)  # nobody reads the answers while this node's own part hangs
+            self._pace.note(self.round, self.seconds)  # nobody reads the answers while this node's own part hangs
         others = answered + self._reserve
         is_needed = others < self._fewest
         can_spare = not is_needed and others >= 2 * len(waiting)  # otherwise the fault may be here, or an outage
@@ -107,6 +111,7 @@ class StragglerWatch:
         Peers that are given up without a link are then in `asking.failed`, and late ones in `asking.waiting`.
         """
         loop = asyncio.get_running_loop()
+        self.call = asking.call
         asked = len(asking.waiting) + len(asking.failed)
         timer: asyncio.Handle
 
@@ -127,6 +132,7 @@ class StragglerWatch:
         excuse.enter_context(waiting_for_others())
         try:
             async with asking as replies:
+                self._arrived_at = replies.arrived_at
                 yield replies
         finally:
             excuse.close()
@@ -160,17 +166,18 @@ class StragglerWatch:
             self._pace.returned(peer)
         if not self._has_limit:
             return math.inf
-        return self._began + self._half_seconds + self._pace.time_for(peer, self._half_seconds, is_needed=is_needed)
+        seconds = self._pace.time_for(peer, self._half_seconds, self.call, is_needed=is_needed)
+        return self._began + self._half_seconds + seconds
 
     def _judge(self, peer: Peer, *, is_needed: bool) -> None:
         if self.is_over:
-            self._pace.judge(peer, self._round, "not awaited", self.seconds)
+            self._pace.judge(peer, self.round, "not awaited", self.seconds)
         if _is_cut_off(peer):
             return
         if self.is_over:
             self._pace.missed(peer, self.seconds - self._half_seconds, is_needed=is_needed)
         else:
-            self._pace.judge(peer, self._round, "slow", self.seconds)
+            self._pace.judge(peer, self.round, "slow", self.seconds)
 
 
 def _is_cut_off(peer: Peer) -> bool:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pfl.node.events import Event
+from p2pfl.node.events import Event, Trouble
 
-__all__ = ["CaughtUp", "ClientJoined", "ClientLeft", "StoppedEarly"]
+__all__ = ["CaughtUp", "ClientJoined", "ClientLeft", "RoundMissed", "StoppedEarly"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +18,20 @@ class ClientJoined(Event):
 
     def __str__(self) -> str:
         return f"{self.peer} takes part, in seat {self.seat}"
+
+
+@dataclass(frozen=True, slots=True)
+class RoundMissed(Trouble):
+    """The server or leader has stopped waiting for this site's update. Rounds count from 1."""
+
+    round: int
+    seconds: float
+
+    def __str__(self) -> str:
+        return (
+            f"round {self.round} goes on without this site, whose update had not come after {self.seconds:.0f} s; "
+            "if that happens again, check whether its training hangs, or set a longer course.deadline_seconds"
+        )
 
 
 @dataclass(frozen=True, slots=True)

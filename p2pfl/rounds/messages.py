@@ -10,7 +10,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["MODEL", "Evaluate", "Finish", "Finished", "Rating", "Score", "Train", "Update", "number"]
+__all__ = ["MODEL", "Evaluate", "Finish", "Finished", "Rating", "Score", "Train", "Update", "UpdateLate", "number"]
 
 MODEL = "params"  # the name of the model's vector among the tensors of a message
 
@@ -34,6 +34,13 @@ class Train(Request[Update], reveals=Reveals.COMMON_MODEL, task="finish training
     params: Tensors
     counted: int | None = None
     """If the server keeps a sum of the clients' states: the round of your last update in it, or -1 if it has none."""
+
+
+class UpdateLate(Message, reveals=Reveals.NOTHING):
+    """The server has stopped waiting for your update, so many seconds after its request. Rounds count from 1."""
+
+    round: int
+    seconds: float
 
 
 @dataclass(frozen=True, slots=True)

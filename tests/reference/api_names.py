@@ -55,6 +55,7 @@ OPAQUE = ("DoubleRevealServer", "InconsistentServer", "Inline", "MemoryLink", "T
 """Classes that a program only passes on, or names in a type."""
 
 INTERNAL = {
+    "Replies": "arrived_at call leave_open",
     "GroupRounds": "advance average close failure finish is_interrupted is_open",
     "Policy": "allows_column epsilon_rules floors lists_value row_rule rows sum_rules",
     "Setup": "adopt adversary at check context course_tests divided former_tier graph_name has_external_model "

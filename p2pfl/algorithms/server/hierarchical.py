@@ -24,12 +24,13 @@ from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import AVERAGING, Algorithm, Remembering, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import WRAPPERS, check_robust, other_roles
 from p2pfl.rounds.assembly.summing import secure_parts
+from p2pfl.rounds.client_events import RoundMissed
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.compatibility_table import VARIED
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update, number
+from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update, UpdateLate, number
 from p2pfl.rounds.requirement import UNSET, Requirement, only
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.client import Trainer, duties_of
@@ -142,6 +143,11 @@ class Edge(Remembering):
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         scores = await self._clients.evaluate(await self._obey(peer), request)
         return scores.merged(each=request.each)
+
+    @UpdateLate.handler
+    def update_late(self, news: UpdateLate, peer: Peer) -> None:
+        if peer.seat == self.server:
+            peer.node.emit(RoundMissed(news.round, news.seconds))
 
     @Finish.handler
     async def finish(self, request: Finish, peer: Peer) -> Finished:

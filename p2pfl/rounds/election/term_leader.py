@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import field
 
 import numpy as np
 from torch import Tensor
 
 from p2pfl.consensus.replica import RoundStep, TensorHash
 from p2pfl.learn.known_hashes import remember_hash
+from p2pfl.node.connection import Connection
 from p2pfl.node.node import Node
+from p2pfl.node.pace import PaceSummary
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.election.exchange import ExchangedMean
 from p2pfl.rounds.election.finishing import PeerMasks
@@ -29,6 +32,7 @@ from p2pfl.wire.tensor import Tensors
 __all__ = ["PeersGivenUp", "Propose", "RoundWaits", "TermLeader", "digest_of"]
 
 _MAX_REASON = 500  # characters
+_PACES_IN_A_MESSAGE = 25  # so that they fit a message's head
 
 Propose = Callable[[Node, Collected, Mapping[str, float]], Awaitable[str]]
 """Lets a quorum commit the leader's state after a round, and returns its hash. Raises Deposed."""
@@ -50,6 +54,8 @@ class PeersGivenUp(Message, reveals=Reveals.NODE):
     """The seats that the leader has waited for in vain in this round. So the next leader has them on probation too."""
 
     seats: list[int]
+    paces: dict[str, PaceSummary] = field(default_factory=dict)
+    """By id, the paces by which it gives peers up. Older peers skip this field, but would warn of a new message."""
 
 
 async def digest_of(tensors: Tensors) -> str:
@@ -70,6 +76,8 @@ class TermLeader(Leader):
     _propose: Propose
     _judges_alone = False  # whether the best model is chosen on this node's own examples
     _is_at_target = False
+    _shared: Mapping[str, PaceSummary] = {}  # the paces that were last sent ...
+    _informed: Sequence[Connection | None] = ()  # ... on these links
 
     @property
     def rounds(self) -> int:
@@ -103,6 +111,7 @@ class TermLeader(Leader):
         finally:  # both lie in reference cycles, which would hold models until a garbage collection
             del self._propose
             self._clients.known_model = None
+            self._clients.overdue.close()
 
     async def _run_round(self, node: Node, round: int) -> None:
         self._clients.given_up.clear()
@@ -132,8 +141,21 @@ class TermLeader(Leader):
     async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
         if seats := sorted(self._clients.given_up):
             await node.tell_all(filter(None, map(node.at, self._clients.seats)), PeersGivenUp(seats))
+        if not self._settings.deadline_seconds:
+            await self._share_paces(node)
         self._is_at_target = self._goal.reached(metrics) is not None
         self._base = await self._propose(node, collected, metrics)
+
+    async def _share_paces(self, node: Node) -> None:
+        """Tell the peers of the paces that have changed; of all, if a peer has a new link and may have missed some."""
+        peers = list(filter(None, map(node.at, self._clients.seats)))
+        links = [peer.active for peer in peers]
+        known = self._shared if set(links) <= set(self._informed) else {}
+        self._informed = links
+        self._shared = self._clients.pace.summaries()
+        news = [(peer_id, pace) for peer_id, pace in sorted(self._shared.items()) if known.get(peer_id) != pace]
+        for start in range(0, len(news), _PACES_IN_A_MESSAGE):
+            await node.tell_all(peers, PeersGivenUp([], dict(news[start : start + _PACES_IN_A_MESSAGE])))
 
     def state(self) -> RoleState:
         """The state that all peers hold. It has no value that was measured on this node's own examples."""

@@ -68,6 +68,7 @@ from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.pace_store import PaceStore
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.wrappers.compressed import Coded
 from p2pfl.sums.minimums import SiteMinimums
@@ -112,6 +113,7 @@ class TrainingPeer:
         self._last: TermLeader | None = None  # in the state of the last committed round
         self._linger_seconds = max(_LINGER_SECONDS, self._settings.rejoin_seconds)  # to wait for nodes that are away
         self._pace = Pace(self._settings.rejoin_seconds, self._settings.deadline_seconds)
+        self._paces = PaceStore(self._pace, context.journal)
         self._watch: ProgressWatch | None = None
         self._began = 0.0  # on the event loop's clock
         self.most_bytes = _MODELS_IN_A_TENSOR * self.common.nbytes
@@ -399,6 +401,7 @@ class TrainingPeer:
         self.common = last.params
         self._free_past(step, rounds)
         if self.rounds < rounds:
+            await self._paces.save()
             loss = {} if step is None or step.loss is None else {"train_loss": step.loss}
             state: RoleState = {"params": last.params, "rounds": rounds}
             if certificate is self._resumed and not last.reason:
@@ -427,8 +430,10 @@ class TrainingPeer:
 
     @PeersGivenUp.handler
     def peers_given_up(self, news: PeersGivenUp, peer: Peer) -> None:
-        if self._watch is not None and self.consensus.is_leader(peer):
-            seats = set(news.seats)
+        if not self.consensus.is_leader(peer):
+            return
+        self._pace.adopt(news.paces)
+        if self._watch is not None and (seats := set(news.seats)):
             self._watch.note_given_up(each for each in self.consensus.members() if each.seat in seats)
 
     @Conclude.handler
@@ -457,6 +462,9 @@ class TrainingPeer:
         own = self._context.floors or SiteMinimums()
         of_site = own.min_cohort + (not own.counts_server)
         return max(of_course, of_site, self.fewest_in_a_sum, secrecy.terms.encoding.least(0))
+
+    def is_leader(self, peer: Peer) -> bool:
+        return self.consensus.is_leader(peer)
 
     async def obey(self, peer: Peer) -> None:
         await self.consensus.obey(peer)

@@ -276,7 +276,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         member = self._clients.own
         assert isinstance(member, PledgedTrainer), "the server is in the cohort but does not train"
         try:
-            await take(own, await member.answer(request, own))
+            await take(own, await self._clients.own_answer(own.node, member.answer(request, own)))
         except (P2pflError, ValueError) as error:
             self._clients.missed_own(own.node, round, error)
             return 0

@@ -99,7 +99,8 @@ class PlainAggregation(Aggregation):
         assert clients.own is not None, "the server is in the cohort but does not train"
         began = clock()
         try:
-            update = await clients.own.update(node, clients.to_seat(clients.learner.seat, request))
+            training = clients.own.update(node, clients.to_seat(clients.learner.seat, request))
+            update = await clients.own_answer(node, training)
             await collector.take(None, update, request.round)
             clients.note(clients.learner.seat, update, clock() - began)
             await collector.settle()

@@ -20,9 +20,10 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
+from p2pfl.rounds.client_events import RoundMissed
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, number
+from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, UpdateLate, number
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
 from p2pfl.rounds.server.summed_state import SummedState
@@ -170,6 +171,9 @@ class ElectedServer(Protocol):
     @property
     def fewest_in_a_sum(self) -> int:
         """Half of the updates that a round should have, so that a leader cannot pick a few of its own choice."""
+
+    def is_leader(self, peer: Peer) -> bool:
+        """Whether this peer leads now."""
 
     async def obey(self, peer: Peer) -> None:
         """Wait until this peer leads. Raises a P2pflError if it does not."""
@@ -343,6 +347,12 @@ class Trainer:
         await self.obey(peer)
         self._duties.check_evaluation(request.round)
         return await self.outbox.score(request.round, request.params)
+
+    @UpdateLate.handler
+    def update_late(self, news: UpdateLate, peer: Peer) -> None:
+        is_server = peer.seat == self.server if self.elected is None else self.elected.is_leader(peer)
+        if is_server:
+            peer.node.emit(RoundMissed(news.round, news.seconds))
 
     @Finish.handler
     async def finish(self, request: Finish, peer: Peer) -> Finished:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from random import Random
@@ -25,12 +25,13 @@ from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
 from p2pfl.rounds.learner import Learner, seed_of
-from p2pfl.rounds.messages import Evaluate, Finish, Rating, Score, Train, Update, number
+from p2pfl.rounds.messages import Evaluate, Finish, Rating, Score, Train, Update, UpdateLate, number
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.client_sampling import ClientRecord
 from p2pfl.rounds.server.deadline import AdaptiveDeadline
 from p2pfl.rounds.server.exclusion import Attendance, ClientExcluded, ClientReadmitted
+from p2pfl.rounds.server.overdue import OverdueRequests
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening, RollCall
 from p2pfl.rounds.server.round_rules import RoundRules
@@ -100,12 +101,14 @@ class Clients:
         self._awake: tuple[int, ...] | None = None
         self._known: dict[int, Peer] = {}  # clients that have been linked, except those that sleep between requests
         trains = own is not None and learner.seat not in self.unseen
-        self._pace = pace or Pace(rules.rejoin_seconds, rules.deadline_seconds, is_patient=True)
+        self.pace = pace or Pace(rules.rejoin_seconds, rules.deadline_seconds, is_patient=True)
+        self.overdue = OverdueRequests(self.pace)
+        self._own_work: asyncio.Task[Any] | None = None  # see `own_answer`
         self._is_among_peers = pace is not None
         self._roll: RollCall | None = None
         if isinstance(seats, Opening):
-            self._roll = RollCall(rules, self._known, trains, opening=seats, pace=self._pace)
-        self.absences = self._roll or Absences(rules, self._known, trains, self.unseen, pace=self._pace)
+            self._roll = RollCall(rules, self._known, trains, opening=seats, pace=self.pace)
+        self.absences = self._roll or Absences(rules, self._known, trains, self.unseen, pace=self.pace)
         self._attendance = Attendance(rules.exclude_after)
         self.sampler = rules.sampling.sampler()
         self.profiles: ProfileCollector | None = None
@@ -257,7 +260,7 @@ class Clients:
         """Draw `many` available clients that are not excluded, or all if there are fewer. Never draws `but`."""
         if self.profiles is not None and (new := [seat for seat in self.seats if seat not in self.sampler.told]):
             self.sampler.told |= await self.profiles.ask(node, new, self.rules)
-        there = self._there(node)
+        there = self._free(node)
 
         def admits(seat: int) -> bool:
             return there(seat) and self._attendance.admits(seat, round) and seat not in but
@@ -299,6 +302,14 @@ class Clients:
     def _there(self, node: Node) -> Callable[[int], bool]:
         own = None if self.own is None else self.learner.seat
         return lambda seat: seat == own or node.members.would_wake(seat) or node.at(seat) is not None
+
+    def _free(self, node: Node) -> Callable[[int], bool]:
+        """`_there`, without the clients that still work on an overdue request, if the others are enough."""
+        there = self._there(node)
+        busy = self.overdue.by_seat.keys()
+        if not busy or len(self.present(node) - busy) < self.rules.min_clients:
+            return there
+        return lambda seat: seat not in busy and there(seat)
 
     async def dismiss(self, node: Node, peers: Iterable[Peer]) -> None:
         """Let the clients sleep that are started on demand."""
@@ -365,10 +376,11 @@ class Clients:
                 return False
             return True
 
+        self.overdue.withdraw(map(seat_of, asking.waiting), before_round=round)
         watch = self._watch(node, round, asking, enough, asks_itself=first is not None)
         unread: Replies[ReplyT] | None = None
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._limit) as limit, watch.over(asking, limit) as replies:
+            async with asyncio.timeout(self._limit) as limit, self._stage(node, watch, asking, limit) as replies:
                 if first is not None:
                     unread = replies
                     came = await self._own_part(node, round, watch, first)
@@ -382,31 +394,55 @@ class Clients:
         if unread is not None:
             self.missed_own(node, round, TimeoutError(LATE))
             async for peer, reply in unread:
+                watch.answered(peer)
                 came += await use(peer, reply)
         for peer, failure in asking.failed.items():
             self.missed(node, round, peer, failure, clock() - began)
         outrun = () if self._too_few(came, enough) else asking.waiting  # too short a deadline is not their fault
         self._outrun(node, round, outrun, clock() - began, late=came < enough)
-        self._give_up(asking.waiting, watch)
+        _tell_late(node, outrun if limit.expired() else (), UpdateLate(round + 1, watch.seconds))
         return limit.expired()
 
-    def _give_up(self, late: Iterable[Peer], watch: StragglerWatch) -> None:
-        """End the links of late clients. A peer that answers pings keeps its link, since it still votes and relays."""
-        for peer in _by_seat(late) if watch.is_over else ():
-            self.given_up[seat_of(peer)] = watch.seconds
-            if not self._is_among_peers or self._pace.is_silent(peer):
-                hang_up([peer])
+    @asynccontextmanager
+    async def _stage(
+        self, node: Node, watch: StragglerWatch, asking: Asking[ReplyT], limit: asyncio.Timeout
+    ) -> AsyncIterator[Replies[ReplyT]]:
+        """`watch.over`. A client that it gives up keeps its request if it answers pings, and else loses its link."""
+        if has_sleepers := self._has_sleepers(node):
+            asking.call = ""  # they are too many to remember, and each is asked too rarely
+        async with watch.over(asking, limit) as replies:
+            try:
+                yield replies
+            finally:
+                late = _by_seat(peer for peer in asking.waiting if peer.connected) if watch.is_over else []
+                self.given_up |= dict.fromkeys(map(seat_of, late), watch.seconds)
+                for peer in late:
+                    if has_sleepers or self.pace.is_silent(peer):
+                        hang_up([peer])
+                    else:
+                        self.overdue.add(peer, replies.leave_open(peer), watch)
+
+    async def own_answer(self, node: Node, work: Coroutine[Any, Any, ReplyT]) -> ReplyT:
+        """Run the server's own client within `first` of `gather`. If it is given up, it works on like any other."""
+        self._own_work = node.spawn(work)
+        return await asyncio.shield(self._own_work)
 
     async def _own_part(self, node: Node, round: int, watch: StragglerWatch, work: Callable[[], Awaitable[int]]) -> int:
         """The server's part of a stage. If that keeps hanging, it is asked less and less often, like any client."""
         own = Peer(node, node.id)
+        self.overdue.withdraw([self.learner.seat], before_round=round)
         try:
             with watch.own_part(own):
                 came = await work()
         finally:
+            answer, self._own_work = self._own_work, None
             if watch.is_over:
                 self._attendance.failed(self.learner.seat, round)
                 self.given_up[self.learner.seat] = watch.seconds
+            if answer is not None and watch.is_over:
+                self.overdue.add(own, answer, watch)
+            elif answer is not None:
+                answer.cancel()
         if came:
             self.given_up.pop(self.learner.seat, None)  # in an earlier attempt
             self.welcome(node, own, round)
@@ -420,13 +456,16 @@ class Clients:
         self, node: Node, round: int, asking: Asking[ReplyT], wanted: float = math.inf, *, asks_itself: bool = False
     ) -> StragglerWatch:
         """Ends the wait for the last answers, unless the course has a deadline of its own."""
-        has_sleepers = len(self.awake(node)) < len(self.seats)  # a missing link says nothing about those
+        has_sleepers = self._has_sleepers(node)  # a missing link says nothing about those
         fewest = math.inf if self.strategy.needs_all or has_sleepers else self.rules.min_clients
         has_limit = not (self.rules.deadline_seconds or self.strategy.needs_all)
         reserve = self._reserve(node, round, asking.waiting, asks_itself=asks_itself)
         return StragglerWatch(
-            node, self._pace, round, wanted=wanted, fewest=fewest, reserve=reserve, has_limit=has_limit
+            node, self.pace, round, wanted=wanted, fewest=fewest, reserve=reserve, has_limit=has_limit
         )
+
+    def _has_sleepers(self, node: Node) -> bool:
+        return len(self.awake(node)) < len(self.seats)
 
     def _reserve(self, node: Node, round: int, asked: Iterable[Peer], *, asks_itself: bool) -> int:
         """The number of healthy peers that a stage does not ask, such as those that have done their part before.
@@ -436,6 +475,7 @@ class Clients:
         if not self._is_among_peers:
             return 0
         unasked = set(self.present(node)) - set(map(seat_of, asked)) - self.missing.keys()
+        unasked -= self.overdue.by_seat.keys()
         if asks_itself:
             unasked.discard(self.learner.seat)
         return sum(self._attendance.admits(seat, round) for seat in unasked)
@@ -515,7 +555,7 @@ class Clients:
         """Let clients evaluate on their own examples: those that train, or with `unseen` those that never do."""
         if self._roll is None and not await self.assemble(node, at_least=0):
             await self.absences.outlast(node)
-        there = filter(self._there(node), (seat for seat in self.seats if (seat in self.unseen) is unseen))
+        there = filter(self._free(node), (seat for seat in self.seats if (seat in self.unseen) is unseen))
         scores = ClientScores(self.learner.metrics, self.learner.tables)
         with_own = self.own is not None and (self.learner.seat in self.unseen) is unseen
         if self.masked_rating is not None:
@@ -540,6 +580,7 @@ class Clients:
 
         Clients that are cut off at this moment get a short time to return for it, but not those that were given up.
         """
+        self.overdue.close()
         self.count(node)
         linger = max(_LINGER_SECONDS, self.patience(node))
         seconds = linger + (request.params.nbytes or self.strategy.down.nbytes) * len(self.seats) / _SLOWEST
@@ -574,7 +615,7 @@ class Clients:
         asking, found = await self.asking(node, clients, request), {}
         watch = self._watch(node, round, asking)
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._limit) as limit, watch.over(asking, limit) as replies:
+            async with asyncio.timeout(self._limit) as limit, self._stage(node, watch, asking, limit) as replies:
                 async for peer, reply in replies:
                     watch.answered(peer)
                     found[peer] = reply
@@ -582,7 +623,6 @@ class Clients:
             node.emit(UpdateMissing.because(round + 1, peer.name, error))
         for peer in _by_seat(asking.waiting):
             node.emit(UpdateMissing(round + 1, peer.name, LATE, "late"))
-        self._give_up(asking.waiting, watch)
         return found
 
 
@@ -595,6 +635,12 @@ def unseen_seats(seats: Sequence[int], rules: RoundRules, seed: int) -> frozense
 def _once(score: Score) -> Score:
     """The same score with a weight of at most 1."""
     return Score(replace(score.rating, num_examples=min(1, score.rating.num_examples)), score.clients)
+
+
+def _tell_late(node: Node, peers: Iterable[Peer], news: UpdateLate) -> None:
+    # In a simulation without pings, a further message would shift the jitter, and so change who meets a deadline.
+    if math.isfinite(node.settings.session.silence_seconds) and (late := _by_seat(peers)):
+        node.spawn(node.tell_all(late, news))  # their links may be congested
 
 
 def _shorten(limit: asyncio.Timeout, seconds: float) -> None:

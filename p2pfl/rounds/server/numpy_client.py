@@ -26,8 +26,9 @@ from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
+from p2pfl.rounds.client_events import RoundMissed
 from p2pfl.rounds.durable import RoundStore
-from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update
+from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, UpdateLate
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.update_cache import UpdateCache
@@ -132,6 +133,11 @@ class ArrayTrainer:
         count, metrics = await self._functions.evaluate(self._job(peer.node, received, seed, request.round))
         self.check_rows(count)
         return Score(Rating(metrics, count), {})
+
+    @UpdateLate.handler
+    def update_late(self, news: UpdateLate, peer: Peer) -> None:
+        if peer.seat == self.server:
+            peer.node.emit(RoundMissed(news.round, news.seconds))
 
     @Finish.handler
     async def finish(self, request: Finish, peer: Peer) -> Finished:

@@ -30,6 +30,7 @@ from p2pfl.rounds.server.cohort_share import Totals
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.end_reason import EndReason
 from p2pfl.rounds.server.merit_chain import MeritChain
+from p2pfl.rounds.server.pace_store import PaceStore
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -277,6 +278,10 @@ class Leader(ABC):
         """The metrics of a round, if an evaluation is due."""
         if (round + 1) % self._settings.evaluate_every and round + 1 < self._settings.rounds:
             return {}
+        if round + 1 == self._settings.rounds:
+            self._clients.overdue.withdraw([self._learner.seat], before_round=round + 1)
+        elif self._learner.seat in self._clients.overdue.by_seat:  # an evaluation would queue behind that training
+            return {}
         found = await self._measure(self.params, round)
         if self._settings.evaluate in ("clients", "both"):
             return found | await self._clients.metrics(node, round, await self._serve())
@@ -360,6 +365,7 @@ class Server(Leader):
         self._own = own or (Trainer(learner, learner.seat, journal, rule) if settings.server_trains else None)
         self._durable = RoundStore(journal)
         asked = Clients(clients, settings.rules, learner, self._own, strategy=rule, certify=journal is not None)
+        self._paces = PaceStore(asked.pace, journal)
         super().__init__(settings, asked, aggregation, stop)
 
     def ask_clients(self, collector: ProfileCollector) -> None:
@@ -369,6 +375,7 @@ class Server(Leader):
     async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
         """Save the round, if there is a journal."""
         if self._durable.journal is not None:
+            await self._paces.save()
             aggregate = await self._learner.digest(self.params)
             record = Certificate(self._durable.run, self._round - 1, _FIRST_TERM, aggregate, collected.contributions)
             await self._durable.commit(node, self._round, self.state(), metrics, record, final=bool(self._reason))

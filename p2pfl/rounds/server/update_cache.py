@@ -46,7 +46,7 @@ class UpdateCache:
         self._written: str | None = None  # the key of the last saved update; None: not read yet
         self._is_saved = False  # whether the journal has the update of `_work`
         self._work: asyncio.Task[Update] | None = None
-        self._askers = 0  # the number of requests that wait for the update
+        self._askers: list[asyncio.Task[Update]] = []  # the work that each open request waits for
         self._closed = False
 
     @property
@@ -68,18 +68,19 @@ class UpdateCache:
             self._key = key
             self._work = asyncio.create_task(self._make(node, key, make))
         work = self._work
-        self._askers += 1
+        self._askers.append(work)
         try:
             return await asyncio.shield(work)
         except asyncio.CancelledError as end:
-            if not (LINK_LOST in end.args or is_elected) or self._closed:  # the server will not ask again
+            is_still_wanted = LINK_LOST in end.args or is_elected or self._askers.count(work) > 1
+            if self._closed or not is_still_wanted:
                 self._drop_if(work)
             raise
         except Exception:  # the server gets the error, and a new request tries again
             self._drop_if(work)
             raise
         finally:
-            self._askers -= 1
+            self._askers.remove(work)
 
     def forget(self) -> None:
         """Drop an update that has proved unusable, so that the next request trains again."""

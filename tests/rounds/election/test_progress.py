@@ -5,16 +5,21 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from itertools import pairwise
+from random import Random
 
 import pytest
 
 from p2pfl.consensus.events import LeaderElected, LeaderStalled
-from p2pfl.node.events import RoundEnded
+from p2pfl.journal.journal import Journal
+from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.pace import PeerPaceChanged
+from p2pfl.rounds.client_events import RoundMissed
 from p2pfl.rounds.election.term_leader import TermLeader
 from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.server.client import Outbox
+from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.faults.nemesis import Partition
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.sliced import slicing
@@ -23,6 +28,8 @@ from tests.rounds.election.peers import Peers, peers
 from tests.sweeps import slow
 
 HOURS = 6 * 3600.0
+FIXED = {"coordinator": "fixed"}
+MASKED = {"privacy": "secagg"}
 
 
 @pytest.fixture
@@ -92,18 +99,20 @@ def test_a_leader_whose_device_hangs_costs_one_wait(course, monkeypatch, setting
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("hung", "limit"), [(0, 3600), (1, 300)])
-def test_a_training_has_more_time_in_the_first_two_rounds(course, hung, limit):
-    run = course(lambda seat, round: HOURS if (seat, round) == (0, hung) else 1.0, n=3, rounds=2).run()
+@pytest.mark.parametrize("settings", [{}, FIXED])
+def test_a_training_has_more_time_in_the_first_two_rounds(course, hung, limit, settings):
+    run = course(lambda seat, round: HOURS if (seat, round) == (0, hung) else 1.0, n=3, rounds=2, **settings).run()
     assert updates(run)[hung] == 2
     assert limit < ends(run)[hung] < limit + 10
 
 
 @pytest.mark.parametrize("seat", [0, slow(3)])
-def test_a_peer_that_is_steadily_slower_keeps_contributing(course, seat):
-    run = course(lambda at, round: 90.0 if at == seat else 1.0, rounds=3).run()
+@pytest.mark.parametrize("settings", [{}, slow(FIXED)])
+def test_a_peer_that_is_steadily_slower_keeps_contributing(course, seat, settings):
+    run = course(lambda at, round: 90.0 if at == seat else 1.0, rounds=3, **settings).run()
     assert updates(run) == [5] * 3
     assert [(event.seat, event.pace) for event in run.told(PeerPaceChanged)] == [(seat, "slow")]
-    assert leaders(run) == [0]
+    assert leaders(run) == ([] if settings else [0])
     assert not run.troubles
 
 
@@ -126,6 +135,152 @@ def test_a_hung_adder_of_a_slice_is_passed_over(course, monkeypatch):
     run = course()
     assert 120 < sum(gaps(run.run())) < 130
     assert leaders(run) == [0]
+
+
+# -- late answers and stored paces -------------------------------------------------------------------------------------
+
+
+def with_journals(run: Peers) -> Peers:
+    roles = run.world.make_roles
+    disks = run.world.disks = {seat: SimulatedDisk(Random(seat)) for seat in range(run.world.n)}
+    run.world.make_roles = lambda seat, compute: roles(seat, compute, journal=Journal(disks[seat], "run"))
+    return run
+
+
+async def restart(run: Peers, seats, after_rounds: int, down_seconds: float = 1.0) -> None:
+    while len(ends(run)) < after_rounds:  # noqa: ASYNC110 - virtual time
+        await asyncio.sleep(0.5)
+    for seat in seats:
+        run.world.kill(seat)
+    await asyncio.sleep(down_seconds)
+    for seat in seats:
+        await run.world.restart(seat)
+
+
+@pytest.mark.parametrize(
+    ("settings", "seat", "factor", "missed"),
+    [
+        ({}, 3, 14, 4), slow({}, 3, 30, 19), slow(MASKED, 3, 14, 3), slow({}, 0, 14, 13),
+        slow(FIXED, 3, 14, 4), slow(FIXED, 3, 30, 20), slow(FIXED, 0, 14, 4), slow(FIXED | MASKED, 3, 14, 4),
+        slow(FIXED | MASKED, 0, 14, 4),
+    ],
+)  # fmt: skip
+def test_a_site_that_slows_down_is_back_for_good_after_its_late_answer(course, settings, seat, factor, missed):
+    usual = 30.0 if "coordinator" in settings else 6.0
+    run = course(
+        lambda at, round: usual * (factor if at == seat and round >= 2 else 1), 4, rounds=missed + 5, **settings
+    )
+    assert updates(with_journals(run).run()) == [4, 4, *[3] * missed, 4, 4, 4]
+    is_server = seat == 0 and "coordinator" in settings
+    assert len(run.told(RoundMissed, seat)) == len(run.told(RoundMissed)) == (not is_server)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [MASKED, FIXED | MASKED])
+def test_a_slow_site_that_a_sum_needs_keeps_its_work(course, settings):
+    run = course(lambda seat, round: 500.0 if seat == 2 and round >= 2 else 1.0, 3, rounds=4, **settings)
+    assert updates(with_journals(run).run()) == [3] * 4
+    assert max(gaps(run)) < 540
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("settings", "seconds"), [({}, 62), (FIXED, 302), (MASKED, 62)])
+def test_a_long_evaluation_in_every_tenth_round_is_late_once(course, monkeypatch, settings, seconds):
+    score = Outbox.score
+
+    async def timed(outbox, round, params):
+        await asyncio.sleep(seconds if outbox._learner.seat == 3 and round % 10 == 4 else 0)
+        return await score(outbox, round, params)
+
+    monkeypatch.setattr(Outbox, "score", timed)
+    run = course(lambda *_: 3.0, rounds=26, evaluate="clients", **settings).run()
+    assert [event.round for event in run.told(UpdateMissing)] == [5]
+    assert updates(run) == [5] * 5 + [4] + [5] * 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{}, FIXED])
+def test_a_first_request_of_its_kind_has_an_hour_in_any_round(course, monkeypatch, settings):
+    score = Outbox.score
+
+    async def timed(outbox, round, params):
+        await asyncio.sleep(3000 if outbox._learner.seat == 2 else 0)
+        return await score(outbox, round, params)
+
+    monkeypatch.setattr(Outbox, "score", timed)
+    run = course(n=3, evaluate="clients", evaluate_every=6, **settings).run()
+    assert gaps(run)[-1] > 3000
+    assert not run.troubles
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{}, FIXED])
+def test_a_hung_site_is_asked_again_without_another_long_wait(course, settings):
+    def seconds(seat, round):
+        return 10 * HOURS if seat == 2 and 2 <= round < 20 else 1.0
+
+    pause = 300 if settings else 60
+    run = course(seconds, 3, rounds=40, round_seconds=pause, **settings).run()
+    first, second = run.told(RoundMissed, 2)
+    assert second.seconds < 5 < pause < first.seconds
+    assert updates(run)[-3:] == [3] * 3
+
+
+@pytest.mark.parametrize(
+    ("settings", "seats", "limit"), [({}, range(5), 60), slow(MASKED, range(5), 60), slow(FIXED, [0], 300)]
+)
+@pytest.mark.parametrize("hangs_from", [4, slow(2)])
+def test_a_restart_gives_a_hung_site_no_new_time(course, settings, seats, limit, hangs_from):
+    run = course(lambda seat, round: HOURS if seat == 3 and round >= hangs_from else 1.0, **settings)
+    with_journals(run).run(restart(run, seats, after_rounds=4))
+    assert updates(run) == [5] * hangs_from + [4] * (6 - hangs_from)
+    assert limit < sum(gaps(run)) < limit + 40
+
+
+@pytest.mark.slow
+def test_the_next_leader_knows_of_a_late_answer(course):
+    run = course(lambda seat, round: 70.0 if seat == 3 and round in (2, 9) else 4.0, rounds=10)
+    with_journals(run).run(restart(run, [0], after_rounds=7, down_seconds=20))
+    assert leaders(run) == [0, 1]
+    assert [event.round for event in run.told(RoundMissed)] == [3]
+    assert gaps(run)[-1] > 70
+
+
+@pytest.mark.parametrize(("settings", "writers"), [slow({}, 3), (FIXED, 1)])
+def test_steady_paces_are_written_twice_at_most(course, monkeypatch, settings, writers):
+    keep, names = Journal.keep, []
+
+    async def noting(journal, name, state, **options):
+        names.append(name)
+        await keep(journal, name, state, **options)
+
+    monkeypatch.setattr(Journal, "keep", noting)
+    with_journals(course(n=3, rounds=10, **settings)).run()
+    assert writers <= names.count("paces") <= 2 * writers
+
+
+@pytest.mark.parametrize("settings", [slow({}), FIXED])
+def test_a_site_that_misses_a_deadline_is_told(course, settings):
+    run = course(lambda *at: 9.0 if at == (2, 1) else 1.0, 3, rounds=3, deadline_seconds=5, **settings).run()
+    assert updates(run) == [3, 2, 3]
+    assert [event.round for event in run.told(RoundMissed, 2)] == [2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("settings", "grace"), [({}, 5), (FIXED, 30)])
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_dead_or_frozen_site_costs_its_grace_period(course, monkeypatch, settings, grace, is_frozen):
+    async def fail():
+        while len(ends(run)) < 4:  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.1)
+        await Partition(0, 0, (3,)).begin(run.world) if is_frozen else run.world.kill(3)
+        await asyncio.sleep(grace + 10)
+        await (Partition(0, 0, (3,)).end(run.world) if is_frozen else run.world.restart(3))
+
+    monkeypatch.setattr(Node, "pauses", is_frozen)
+    run = course(rounds=40, **settings)
+    assert grace <= max(gaps(run.run(fail()))) < grace + 5
+    assert (updates(run)[4], updates(run)[-1]) == (4, 5)
 
 
 # -- a leader without progress -----------------------------------------------------------------------------------------

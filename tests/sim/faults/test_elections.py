@@ -113,6 +113,13 @@ def test_invariants_hold_whoever_dies(case: str, seeds: int, request: pytest.Fix
 
 
 @pytest.mark.slow
+def test_a_restarted_leader_gives_a_hung_peer_no_new_hour() -> None:
+    trial = trial_of(**CASES["masked, open"])
+    failure = try_seed(trial, trial.bears, 365)
+    assert failure is None, "\n".join(failure.lines())
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("down", [None, 0.3])
 @pytest.mark.parametrize(
     "step", ["Seeds", "Enlist", "Keys", "Share", "MeasuredShares", "Mask", "Masked", "group/reveal"]

@@ -1,0 +1,35 @@
+"""Keeps the clients' paces in a node's own journal. They are no part of the state that peers agree on."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from p2pfl.errors import JournalError
+from p2pfl.journal.journal import Journal
+from p2pfl.node.pace import Pace, PaceSummary
+
+__all__ = ["PaceStore"]
+
+_PACES = "paces"
+
+
+class PaceStore:
+    """Paces that cannot be read or written only cost a longer wait, so neither is an error."""
+
+    def __init__(self, pace: Pace, journal: Journal | None) -> None:
+        """Gives `pace` what the journal has."""
+        self._pace = pace
+        self._journal = journal
+        if journal is not None and (kept := journal.kept(_PACES)) is not None:
+            with suppress(msgspec.DecodeError):
+                pace.adopt(msgspec.json.decode(str(kept.get(_PACES)), type=dict[str, PaceSummary]))
+        self._saved = pace.summaries()
+
+    async def save(self) -> None:
+        """Write the paces, if one has changed much."""
+        if self._journal is not None and (summaries := self._pace.summaries()) != self._saved:
+            with suppress(JournalError):
+                await self._journal.keep(_PACES, {_PACES: msgspec.json.encode(summaries).decode()})
+                self._saved = summaries

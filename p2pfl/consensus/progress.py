@@ -16,6 +16,7 @@ from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.node.node import Node
 from p2pfl.node.pace import LOOK_SECONDS, Pace
 from p2pfl.node.peer import Peer
+from p2pfl.node.polling import PollTimer
 from p2pfl.sums.sliced.slicer import Slicer
 
 __all__ = ["ProgressWatch"]
@@ -48,21 +49,26 @@ class ProgressWatch:
         has_pings = math.isfinite(self._node.settings.session.silence_seconds)
         seconds = LOOK_SECONDS if has_pings else _SIMULATED_LOOK_SECONDS
         loop = asyncio.get_running_loop()
-        timer: asyncio.Handle
 
         def look() -> None:
-            nonlocal timer
-            timer = loop.call_later(seconds, look)
-            self._time_rounds()
-            self._watch_own_work(seconds)
-            self._watch_others(fewest)
+            if self._own_seconds:  # the work has gone on, since a wait would have woken the timer
+                self._own_seconds += timer.skipped_seconds
+            try:
+                self._time_rounds()
+                self._watch_own_work(seconds)
+                self._watch_others(fewest)
+            finally:  # an error in one look must not end the watch
+                timer.set(seconds, loop.time() + self._seconds_until_stall())
             if slicer is not None:
                 slicer.deadline_seconds = self._pace.limit_within(self._lengths)
 
-        timer = loop.call_soon(look)
+        timer = PollTimer(self._node, look)
+        self._consensus.own_work.on_change = timer.wake
+        first_look = loop.call_soon(look)
         try:
             yield
         finally:
+            first_look.cancel()
             timer.cancel()
 
     def note_given_up(self, peers: Iterable[Peer]) -> None:
@@ -98,9 +104,19 @@ class ProgressWatch:
             self._own_seconds = 0.0
             return
         self._own_seconds += seconds
-        limit = max(self._pace.limit(is_known=self._seen_at is not None), _OWN_MARGIN * self._longest_own_seconds)
+        limit = self._own_limit()
         if self._own_seconds >= limit:
             self._consensus.note_stall(self._own_seconds, limit)
+
+    def _own_limit(self) -> float:
+        return max(self._pace.limit(is_known=self._seen_at is not None), _OWN_MARGIN * self._longest_own_seconds)
+
+    def _seconds_until_stall(self) -> float:
+        if not self._consensus.leads or self._consensus.own_work.open_waits:
+            return math.inf
+        if not self._own_seconds:  # the next look begins to count
+            return 0.0
+        return self._own_limit() - self._own_seconds
 
     def _watch_others(self, fewest: int) -> None:
         """Give up a frozen leader, and a frozen member that was asked something, if the others can go on alone."""

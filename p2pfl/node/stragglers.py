@@ -13,6 +13,7 @@ from p2pfl.errors import LinkSilent
 from p2pfl.node.node import Node
 from p2pfl.node.pace import LOOK_SECONDS, Pace
 from p2pfl.node.peer import Peer
+from p2pfl.node.polling import PollTimer, is_resting
 from p2pfl.node.replies import Asking, Replies
 from p2pfl.node.waiting import waiting_for_others
 from p2pfl.wire.message import Message
@@ -66,6 +67,8 @@ class StragglerWatch:
         self._half_seconds = math.inf  # the time in which half have answered
         self._own: Peer | None = None  # while its part is under way
         self._has_own_answer = False
+        self._timer: PollTimer | None = None  # during `over`
+        self._deadline = math.inf  # until which a look finds nothing new, unless an answer or a fault comes
 
     @property
     def seconds(self) -> float:
@@ -77,11 +80,15 @@ class StragglerWatch:
         seconds = self._arrived_at.get(peer, self._clock()) - self._began
         self._pace.answered(peer, self.round, seconds, self.call)
         self._pace.judge(peer, self.round, "in time", seconds)
+        if self._timer is not None:
+            self._timer.wake()
 
     def look(self, answered: int, waiting: Collection[Peer]) -> None:
         """Set `is_over` and `next_look`. This node itself may be among those that are waited for."""
         has_pings = math.isfinite(self._node.settings.session.silence_seconds)
         self.next_look = self._clock() + max(LOOK_SECONDS, 0.0 if has_pings else _PRECISION * self.seconds)
+        may_rest = is_resting(self._node) and not any(map(_is_cut_off, waiting))
+        self._deadline = math.inf if may_rest else self.next_look
         done = answered + self._idle
         has_half = 2 * done >= min(self._wanted, done + len(waiting))
         may_all_be_slow = not has_half and not all(map(_is_cut_off, waiting))
@@ -97,6 +104,9 @@ class StragglerWatch:
             for peer in waiting:
                 self._pace.hang_up_if_frozen(peer)
         until = partial(self._until, is_needed=is_needed, can_spare=can_spare)
+        if may_rest:
+            slow_at = math.inf if self._is_slow else self._began + self._slow_seconds
+            self._deadline = min(slow_at, max(map(until, waiting)))
         if all(until(peer) < self.next_look for peer in waiting):
             self.next_look = max(map(until, waiting))
             self.is_over = self.next_look <= self._clock()
@@ -113,21 +123,21 @@ class StragglerWatch:
         loop = asyncio.get_running_loop()
         self.call = asking.call
         asked = len(asking.waiting) + len(asking.failed)
-        timer: asyncio.Handle
 
         def look() -> None:
-            nonlocal timer
             answered = asked - len(asking.waiting) - len(asking.failed) + self._has_own_answer
             if not (waiting := self.waiting(asking)):
                 excuse.close()  # all that is left is this node's own work on the answers
                 return
             self.look(answered, waiting)
             if not self.is_over:
-                timer = loop.call_at(self.next_look, look)  # noqa: F821 - deleted only after this timer is cancelled
+                assert self._timer is not None
+                self._timer.set(self.next_look - loop.time(), self._deadline)
             elif not limit.expired():
                 limit.reschedule(loop.time())
 
-        timer = loop.call_later(LOOK_SECONDS, look)
+        self._timer = PollTimer(self._node, look)
+        self._timer.set(LOOK_SECONDS, deadline=loop.time())
         excuse = ExitStack()
         excuse.enter_context(waiting_for_others())
         try:
@@ -136,8 +146,8 @@ class StragglerWatch:
                 yield replies
         finally:
             excuse.close()
-            timer.cancel()
-            del look  # it refers to itself, and would hold the requests' models until a garbage collection
+            self._timer.cancel()
+            self._timer = None  # this cycle would hold the requests' models until a garbage collection
             for peer in sorted(filter(_is_cut_off, asking.waiting), key=lambda peer: peer.id) if self.is_over else ():
                 asking.waiting.remove(peer)
                 asking.failed[peer] = LinkSilent("its link was lost, and it has not returned in time")
@@ -157,7 +167,11 @@ class StragglerWatch:
 
     @property
     def _is_slow(self) -> bool:
-        return self.seconds > _SLOW_MARGIN * self._half_seconds + _SLOW_LEAST_SECONDS
+        return self.seconds > self._slow_seconds
+
+    @property
+    def _slow_seconds(self) -> float:
+        return _SLOW_MARGIN * self._half_seconds + _SLOW_LEAST_SECONDS
 
     def _until(self, peer: Peer, *, is_needed: bool, can_spare: bool) -> float:
         if _is_cut_off(peer):  # its request fails by itself after `rejoin_seconds`

@@ -40,6 +40,8 @@ class OwnWork:
     def __init__(self) -> None:
         self.open_waits = 0
         self.ended_waits = 0
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when a wait begins or ends."""
 
     def context(self) -> Context:
         """The context for a task whose waits count, like those of the tasks that it starts."""
@@ -56,11 +58,13 @@ def waiting_for_others() -> Iterator[None]:
     """Say that the time of this block is not the current task's fault. `Node.waiting` says so too."""
     work = _OWN_WORK.get() or OwnWork()
     work.open_waits += 1
+    work.on_change()
     try:
         yield
     finally:
         work.open_waits -= 1
         work.ended_waits += 1
+        work.on_change()
 
 
 class Change:

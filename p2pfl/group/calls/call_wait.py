@@ -17,6 +17,7 @@ from p2pfl.group.calls.wait_rule import Activity, MemberActivity, deadlines
 from p2pfl.node.node import Node
 from p2pfl.node.pace import LOOK_SECONDS, Pace
 from p2pfl.node.peer import Peer
+from p2pfl.node.polling import is_resting
 
 __all__ = ["CallWait"]
 
@@ -193,7 +194,8 @@ class CallWait:
         if len(callers) >= 2 * len(workers):  # with more of them silent, the fault may be here
             for peer in workers:
                 self._pace.hang_up_if_frozen(peer)
-            self.next_look = min(self.next_look, now + LOOK_SECONDS)
+            if not is_resting(self._node):
+                self.next_look = min(self.next_look, now + LOOK_SECONDS)
 
     def _give_up(self, workers: Sequence[Peer]) -> None:
         for peer in workers:

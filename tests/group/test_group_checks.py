@@ -145,6 +145,14 @@ def call(commits, state, recipe):
     return with_result(state, call=replace(state.newest.call, repeat=1)), recipe
 
 
+def tally(commits, state, recipe):
+    return replace(state, tally=replace(state.tally, counts={})), recipe
+
+
+def no_tally(commits, state, recipe):
+    return replace(state, tally=None), recipe
+
+
 def stored_result(commits, state, recipe):
     key, stored = next(iter(state.results.items()))
     return with_result(state, key, content=stored.content ^ 1), recipe
@@ -191,7 +199,9 @@ async def test_no_part_of_a_recipe_is_taken_on_trust(monkeypatch, change, names)
     assert {event.names for event in hosts.told(StateDiffers)} == {names}
 
 
-@pytest.mark.parametrize("change", [last_bit, other_session, stranger, version, call, stored_result, start])
+@pytest.mark.parametrize(
+    "change", [last_bit, other_session, stranger, version, call, tally, no_tally, stored_result, start]
+)
 async def test_no_part_of_a_state_is_taken_on_trust(monkeypatch, change):
     cheat(monkeypatch, change)
     await assert_replaced(Hosts(3))

@@ -18,7 +18,7 @@ from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.status.absences import HostLeftOut
-from p2pfl.group.status.notices import RunJoined, StepsMissed
+from p2pfl.group.status.notices import RunJoined
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
@@ -347,7 +347,7 @@ async def test_a_member_whose_values_are_never_added_is_told():
     for number in range(4):
         hosts.start(number, program, policy=Policy(min_cohort=9) if number == 3 else None)
     assert await hosts.outcomes() == [None] * 4
-    assert hosts.troubles == [*[HostLeftOut("host3", "policy")] * 3, StepsMissed(4)]
+    assert hosts.troubles == [MeanMissed("step 1", "policy"), *[HostLeftOut("host3", "policy")] * 3]
 
 
 @pytest.mark.parametrize("bad", [np.zeros(3), np.array([np.nan, 0])])

@@ -10,6 +10,7 @@ from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.consensus.ending import Conclude, Concluded
 from p2pfl.consensus.host_list import HostList
 from p2pfl.consensus.quorums import majority
+from p2pfl.consensus.seating import MOST_SEATS
 from p2pfl.node.peer import Peer
 
 __all__ = ["GRACE_SECONDS", "Departures", "Grace"]
@@ -74,12 +75,12 @@ class Departures:
     def _note_links(self) -> None:
         present = self._linked | {self._node.id}
         lost = dict.fromkeys(self._present - present, asyncio.get_running_loop().time())
-        known = present.union(self._consensus.seats)
-        since = self._missing_since | lost
-        self._missing_since = {each: time for each, time in since.items() if each in known and each not in present}
+        unlinked = self._consensus.seats.keys() - present
+        self._missing_since = {each: time for each, time in (self._missing_since | lost).items() if each in unlinked}
         self._present = present
-        self.addresses = {each: address for each, address in self.addresses.items() if each in known}
         self.addresses |= {each: address for each in present if (address := self._node.members.address_of(each))}
+        if len(self.addresses) > MOST_SEATS:
+            self.addresses = {each: self.addresses[each] for each in self.addresses.keys() & (present | unlinked)}
 
     def missing(self, is_in_step: Callable[[str], bool]) -> dict[str, float]:
         """The ids of the members without a link that may return, each with the time since when.

@@ -191,8 +191,7 @@ class CallHistory:
         if self.shortage is not None:
             return self.too_few(call, state)
         if is_over:  # another member has finished the run, and the model has the weights of the last round again
-            error = _no_result(call.id) if call.id.key in state.results else self.too_few(call, state)
-            return latest_result_of(call, state) or error
+            return latest_result_of(call, state) or _no_result(call.id)
         return None
 
     def _outside_rounds(self, call: GroupCall, state: GroupState) -> Outcome | None:
@@ -306,8 +305,8 @@ def _since_last_mean(call: GroupCall, common: StepResult, state: GroupState) -> 
 
 def _no_result(call: CallId) -> SumLost:
     cure = "go on with new values"
-    if call.is_in_round and not call.name:
-        cure += ", and if rounds make different calls, give each a name, as in name='accuracy'"
+    if call.is_in_round:
+        cure += ", and if rounds make different calls, give each its own name, as in name='accuracy'"
     return SumLost(f"the group has gone on without a result of this call of {call}; {cure}")
 
 

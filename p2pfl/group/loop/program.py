@@ -22,7 +22,7 @@ from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls, SourceLine
 from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.absences import Excuse
-from p2pfl.group.status.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced, StepsMissed
+from p2pfl.group.status.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced
 from p2pfl.group.status.script import LoopEnding
 from p2pfl.offload import offload
 from p2pfl.sums.narrow import WIDE_BITS
@@ -38,7 +38,6 @@ TreeT = TypeVar("TreeT")
 _LEAST_WEIGHT = 1e-12
 _IDLE_SECONDS = 1.0  # a call that follows sooner reuses the last one's buffers; otherwise the training needs the room
 _SHARE_OF_A_CHANGE = 0.25  # of the norm of the weights; no training shrinks a model so much in one step
-_MISSES_TO_TELL = (4, 40, 400)  # fewer are usual for a member that returns
 
 
 class TreeCall(NamedTuple, Generic[TreeT]):
@@ -94,7 +93,6 @@ class Program:
         self._lines: dict[str, list[Hashable]] = {}  # that have made an unnamed call, by its key; the latest last
         self._ambiguous: set[str] = set()  # keys
         self._start_norms: dict[str, float] = {}  # by key, until the first mean
-        self._missed = 0  # calls in a row whose values were not added
         self._is_expected = not member.is_new and not member.has_finished  # to get results from before its start
         self._forgotten = member.state.forgotten
         self._has_told_of_forgetting = False
@@ -312,10 +310,6 @@ class Program:
         if state.forgotten > self._forgotten and not self._has_told_of_forgetting:
             self._has_told_of_forgetting = True
             self._node.emit(ResultsForgotten())
-        if not call.id.is_start and not call.is_watching and result.version > self.history.entered:
-            self._missed = 0 if self.last.is_counted else self._missed + 1
-            if self._missed in _MISSES_TO_TELL:
-                self._node.emit(StepsMissed(self._missed))
 
 
 def _read_at_once(read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:

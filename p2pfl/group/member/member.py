@@ -126,8 +126,7 @@ class GroupMember:
         first = run.inherited_state() if seat.seat == FOUNDER else GroupState()
         self.commits = Commits(seat.run, seat.seat, run.journal(seat.run), first, is_masked=is_masked)
         pledges = Pledges(run.journal_of_pledges(seat.run), site.minimums, is_endless=True, reads_given=False)
-        addresses = {owner: address for address, owner in site.addresses.items()}
-        departures = Departures(hosts, self.commits.consensus, FEWEST_MASKED if is_masked else 1, addresses)
+        departures = Departures(hosts, self.commits.consensus, FEWEST_MASKED if is_masked else 1, site.addresses)
         timer = WorkTimer(run.journal_of_pledges(seat.run))
         self.caller = GroupCaller(self.node, self.commits, departures, timer, pledges, site.minimums, str(run))
         self.caller.steps.hear_patience(site.patience)

@@ -125,6 +125,10 @@ class KeptRun:
         """Their ids."""
         return {kept.seat.run for kept in self._former_seats()}
 
+    def former_disks(self) -> list[Disk]:
+        """Their places, the oldest first."""
+        return [Folder(place) for place in self._former]
+
     def inherited_state(self) -> GroupState:
         """The last state that one of them has committed; the empty one if there is none. Raises JournalError."""
         for place, kept in reversed(list(zip(self._former, self._former_seats(), strict=True))):

@@ -80,8 +80,8 @@ class GroupSite:
     host: Host | None = None
     """None for a node of the user's own."""
     patience: float = 0.0
-    addresses: Mapping[str, str] = field(default_factory=dict)
-    """See `stored_addresses`."""
+    addresses: dict[str, str] = field(default_factory=dict)
+    """The stored address of each member, by id, also of those that were declared gone."""
     is_proxied: bool = False
     """Whether a proxy on this host may forward requests to the node's port."""
     step: Callable[[], int] = int

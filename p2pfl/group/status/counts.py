@@ -56,10 +56,12 @@ def means_counted(hosts: HostList, seated: SeatedMember) -> MeansCounted:
     if tally.total < latest_sum(state)[0]:
         unit += " since the upgrade"
     seats = seated.commits.consensus.seats
-    ids = {key: key for key in tally.counts} | {tally_key(peer_id): peer_id for peer_id in seats}
+    addresses = seated.departures.addresses
+    known = {tally_key(peer_id): peer_id for peer_id in (*addresses, *seats)}
+    ids = {*seats, *(known.get(key, key) for key in tally.counts)}
     counts: dict[str, int] = {}
-    for peer_id in ids.values():
-        name = plain(known_name(peer_id, hosts.node.members) or seated.departures.addresses.get(peer_id, peer_id[:10]))
+    for peer_id in sorted(ids):
+        name = plain(known_name(peer_id, hosts.node.members) or addresses.get(peer_id, peer_id[:10]))
         counts[f"{name} ({peer_id[:10]})" if name in counts else name] = tally.count_of(peer_id)
     if to_come := seated.departures.to_come:
         unknown = [address for address in hosts.addresses if hosts.id_at(address) not in seats]

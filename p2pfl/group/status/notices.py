@@ -9,21 +9,8 @@ from p2pfl.node.events import Trouble
 
 __all__ = [
     "FragmentsDropped", "MeanLost", "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten", "RoundsAbandoned",
-    "RunFinished", "RunJoined", "StartReplaced", "StepsMissed", "UnequalWeights", "WeightsDiscarded", "ZeroUpdate",
+    "RunFinished", "RunJoined", "StartReplaced", "UnequalWeights", "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
-
-
-@dataclass(frozen=True, slots=True)
-class StepsMissed(Trouble):
-    """The values of this member's last calls have not been added."""
-
-    calls: int
-
-    def __str__(self) -> str:
-        return (
-            f"WARNING: the group has made its steps without the last {self.calls} values of this member; check this "
-            "host's link, its policy, and that nothing blocks its event loop"
-        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ nav:
       - Installing: how-to/install.md
       - Your PyTorch model among peers: tutorials/model.md
       - Train in rounds: how-to/rounds.md
+      - Pre-empted jobs: how-to/preemption.md
       - Train among peers: how-to/peers.md
   - Next steps:
       - A group over slow links: how-to/slow-links.md

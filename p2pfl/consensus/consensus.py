@@ -118,6 +118,7 @@ class Consensus:
         self._campaigns_last = False  # since it has failed as a leader, or its results have differed from a quorum's
         self._refused: set[str] = set()  # the states of the next round that this member, or most voters, found wrong
         self._followed: Claim | None = None
+        self._announced: tuple[Claim | None, int] = None, 0  # the last news of a commit: its sender and its round
         self._search: LeaderSearch | None = None
         self._tenure: Tenure | None = None
         self._proposal: Proposal | None = None
@@ -261,6 +262,7 @@ class Consensus:
                 self._actions.append(Resolve(ticket, self._state()))
             case Follow(term=term, committed=Certificate() as committed):
                 self._follow(sender, term, committed.round + 1)
+                self._announced = sender, committed.round
                 self.learn(ticket, sender, committed)
             case Dissent():
                 if self._tenure is not None and request.term == self._tenure.term:
@@ -482,6 +484,9 @@ class Consensus:
         return self._state()
 
     def _learn(self, source: Claim, certificate: Certificate) -> _Step:
+        announcer, latest = self._announced
+        if source == announcer and self.voter.rounds < certificate.round < latest - 1:
+            return self._state()  # news that has piled up during a download; its sender no longer has that state
         voter = self.voter.learn(certificate)
         chain = None if voter == self.voter else (yield from self._chain_to(certificate, source))
         if chain is not None:

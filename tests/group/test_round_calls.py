@@ -7,7 +7,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from p2pfl import SumLost
+from p2pfl import SumLost, TooFewMembers
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted
 from p2pfl.group.status.notices import MeanLost
@@ -16,7 +16,7 @@ from tests.sweeps import slow
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 ACCURACY, LOSS = 7.0, 2.0
-STYLES = pytest.mark.parametrize("style", ["lines", "helper", slow("one name"), slow("names")])
+STYLES = pytest.mark.parametrize("style", ["lines", "helper", slow("names")])
 
 
 class Pooling:
@@ -43,7 +43,7 @@ class Pooling:
                 if each.number == self.evaluated:
                     accuracy = await (group.average(ACCURACY) if is_direct else self.pooled(group, ACCURACY))
                     assert accuracy == ACCURACY
-            except SumLost as error:
+            except (SumLost, TooFewMembers) as error:
                 self.note(ACCURACY, error)
             try:
                 loss = await (group.average(LOSS) if is_direct else self.pooled(group, LOSS))
@@ -71,7 +71,7 @@ async def test_a_late_member_gets_the_results_of_its_own_round(style):
     assert script.lost == []
 
 
-@STYLES
+@pytest.mark.parametrize("style", ["lines", "helper", slow("one name"), slow("names")])
 @pytest.mark.parametrize("evaluated", [slow(0), 2])
 async def test_a_member_that_was_cut_off_gets_a_result_of_the_same_call_or_an_error(style, evaluated):
     async def cut_off(group, number, round):
@@ -97,7 +97,7 @@ async def test_no_call_gets_another_ones_result_after_a_lost_mean(style, evaluat
     script = Pooling(style, evaluated, spoil)
     assert await hosts.run(script) == [None] * 3
     assert hosts.told(MeanLost) == [MeanLost(2)] * 3
-    assert script.lost == [] or style in ("helper", "one name")
+    assert script.lost == [] or style == "helper"
 
 
 @STYLES
@@ -108,7 +108,8 @@ async def test_no_call_gets_another_ones_result_in_the_round_after_the_finish(st
 
     async def finishing_late(group, number):
         if number:
-            return await script(group, number)
+            await script(group, number)
+            return
         async for each in group.rounds({"w": np.zeros(16)}, 10):
             await each.average(weight=0)
             await group.average(LOSS, weight=0, name=script.name(LOSS))

@@ -11,6 +11,7 @@ from p2pfl.consensus.ending import Conclude, Concluded
 from p2pfl.consensus.host_list import HostList
 from p2pfl.consensus.quorums import majority
 from p2pfl.consensus.seating import MOST_SEATS
+from p2pfl.node.naming import short_address
 from p2pfl.node.peer import Peer
 
 __all__ = ["GRACE_SECONDS", "Departures", "Grace"]
@@ -85,15 +86,20 @@ class Departures:
     def missing(self, is_in_step: Callable[[str], bool]) -> dict[str, float]:
         """The ids of the members without a link that may return, each with the time since when.
 
-        One that this process has never met counts only if it `is_in_step`. One whose address now belongs to another
+        One that this process has never met counts only if it `is_in_step`. One whose address now belongs to a later
         member has restarted without its folder.
         """
         self.look()
         unlinked = [each for each in self._consensus.seats if each not in self._present]
         expected = [each for each in unlinked if each in self._missing_since or is_in_step(each)]
-        taken = {self.addresses[each] for each in self._present if each in self.addresses} if expected else set()
-        returning = (each for each in expected if self.addresses.get(each) not in taken)
-        return {each: self._missing_since.get(each, self._began) for each in returning}
+        return {each: self._missing_since.get(each, self._began) for each in expected if not self._is_replaced(each)}
+
+    def _is_replaced(self, peer_id: str) -> bool:
+        if peer_id not in self.addresses:
+            return False
+        seats = self._consensus.seats
+        later = (self._node.members.address_of(each) for each in self._present if seats.get(each, -1) > seats[peer_id])
+        return short_address(self.addresses[peer_id]) in map(short_address, later)
 
     @property
     def to_come(self) -> int:

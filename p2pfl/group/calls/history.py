@@ -191,7 +191,8 @@ class CallHistory:
         if self.shortage is not None:
             return self.too_few(call, state)
         if is_over:  # another member has finished the run, and the model has the weights of the last round again
-            return latest_result_of(call, state) or _no_result(call.id)
+            error = _no_result(call.id) if call.id.key in state.results else self.too_few(call, state)
+            return latest_result_of(call, state) or error
         return None
 
     def _outside_rounds(self, call: GroupCall, state: GroupState) -> Outcome | None:

@@ -119,9 +119,9 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
             node = host.node
         stored = stored_addresses(run.disk)
         dialling = MemberDialling(node, hosts, run.disk, stored)
-        site = GroupSite(
-            node, hosts, run, minimums, network, folder, options.monitor, dialling, host, options.patience, stored
-        )
+        site = GroupSite(node, hosts, run, minimums, network, folder, options.monitor, dialling, host, options.patience)
+        for addresses in (*map(stored_addresses, run.former_disks()), stored):
+            site.addresses |= {owner: address for address, owner in addresses.items()}
         if network is None:
             node.observers.logger = QuietLog(node, hosts, lambda: site.is_member)
             held.callback(setattr, node.observers, "logger", None)

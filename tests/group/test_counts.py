@@ -69,7 +69,8 @@ async def test_the_counts_outlast_the_loss_of_a_majority(tmp_path):
     for number in (2, 3):
         sites.start(number, gone=["host0", "host1"])
     await sites.hosts.outcomes()
-    assert sites.hosts.told(MeansCounted)[-1].counts == truth(sites)
+    counts = sites.hosts.told(MeansCounted)[-1].counts  # the lost hosts are known only by their addresses
+    assert {name.removeprefix("memory:"): count for name, count in counts.items()} == truth(sites)
 
 
 async def test_a_listed_host_that_never_comes_is_named():

@@ -98,8 +98,10 @@ class Departures:
         if peer_id not in self.addresses:
             return False
         seats = self._consensus.seats
-        later = (self._node.members.address_of(each) for each in self._present if seats.get(each, -1) > seats[peer_id])
-        return short_address(self.addresses[peer_id]) in map(short_address, later)
+        members = self._node.members
+        later = (members.get(each) for each in self._present if seats.get(each, -1) > seats[peer_id])
+        taken = (address for each in later if each for address in (members.address_of(each.id), *each.addresses))
+        return short_address(self.addresses[peer_id]) in map(short_address, taken)
 
     @property
     def to_come(self) -> int:

@@ -191,7 +191,8 @@ class CallHistory:
         if self.shortage is not None:
             return self.too_few(call, state)
         if is_over:  # another member has finished the run, and the model has the weights of the last round again
-            error = _no_result(call.id) if call.id.key in state.results else self.too_few(call, state)
+            is_known = call.is_ambiguous or call.id.key in state.results
+            error = _no_result(call.id) if is_known else self.too_few(call, state)
             return latest_result_of(call, state) or error
         return None
 

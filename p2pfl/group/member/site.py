@@ -25,6 +25,7 @@ from p2pfl.journal.sent import SentLog
 from p2pfl.journal.sent_files import SENT, SENT_EARLIER
 from p2pfl.modules.launch import is_later_rank
 from p2pfl.node.guests import guest_of
+from p2pfl.node.naming import short_address
 from p2pfl.node.node import Node
 from p2pfl.node.security import FolderIdentity
 from p2pfl.privacy.policy import Policy
@@ -121,7 +122,7 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         dialling = MemberDialling(node, hosts, run.disk, stored)
         site = GroupSite(node, hosts, run, minimums, network, folder, options.monitor, dialling, host, options.patience)
         for addresses in (*map(stored_addresses, run.former_disks()), stored):
-            site.addresses |= {owner: address for address, owner in addresses.items()}
+            site.addresses |= {owner: short_address(address) for address, owner in addresses.items()}
         if network is None:
             node.observers.logger = QuietLog(node, hosts, lambda: site.is_member)
             held.callback(setattr, node.observers, "logger", None)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, Group, MemoryNetwork, Node
+from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.sums.masked.leader import MaskedSum
@@ -250,3 +251,15 @@ async def test_a_host_that_returns_without_a_folder_ends_the_wait_for_its_former
 def test_a_bad_patience_names_its_field(patience):
     with pytest.raises(ConfigError, match=r"^patience"):
         Group(peers="host0", patience=patience)
+
+
+async def test_within_a_sum_a_member_has_as_long_as_for_its_training(monkeypatch):
+    async def stall(go_on):
+        await asyncio.sleep(200)
+        return await go_on()
+
+    sites = Sites(Hosts(4), 4, lambda number, round: 600)
+    await sites.reach(3)
+    once(monkeypatch, CallVector, "encoding", stall)
+    await sites.hosts.outcomes(LONG)
+    assert sites.members[3] == [0, 1, 2, 3]

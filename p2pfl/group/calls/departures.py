@@ -75,6 +75,8 @@ class Departures:
 
     def _note_links(self) -> None:
         present = self._linked | {self._node.id}
+        if present == self._present:
+            return
         lost = dict.fromkeys(self._present - present, asyncio.get_running_loop().time())
         unlinked = self._consensus.seats.keys() - present
         self._missing_since = {each: time for each, time in (self._missing_since | lost).items() if each in unlinked}
@@ -89,19 +91,20 @@ class Departures:
         One that this process has never met counts only if it `is_in_step`. One whose address now belongs to a later
         member has restarted without its folder.
         """
-        self.look()
+        self._note_links()
         unlinked = [each for each in self._consensus.seats if each not in self._present]
         expected = [each for each in unlinked if each in self._missing_since or is_in_step(each)]
         return {each: self._missing_since.get(each, self._began) for each in expected if not self._is_replaced(each)}
 
     def _is_replaced(self, peer_id: str) -> bool:
-        if peer_id not in self.addresses:
-            return False
         seats = self._consensus.seats
-        members = self._node.members
-        later = (members.get(each) for each in self._present if seats.get(each, -1) > seats[peer_id])
-        taken = (address for each in later if each for address in (members.address_of(each.id), *each.addresses))
-        return short_address(self.addresses[peer_id]) in map(short_address, taken)
+        later = (each for each in self._present if seats.get(each, -1) > seats[peer_id])
+        return any(self._addresses_of(each) & self._addresses_of(peer_id) for each in later)
+
+    def _addresses_of(self, peer_id: str) -> set[str]:
+        record = self._node.members.get(peer_id)
+        announced = () if record is None else record.addresses[:1]
+        return {*map(short_address, announced), self.addresses.get(peer_id, peer_id)}
 
     @property
     def to_come(self) -> int:

@@ -388,6 +388,7 @@ class StepMaker:
         watch = StragglerWatch(self._node, self._pace, self._commits.state.version, fewest=self.fewest, idle=idle)
         kind = RelinkedReplies if self._has_long_transfers else Replies
         replies = kind(self._node, others)
+        replies.call = ""  # the same request may be for one number or a whole model, so its pace would say nothing
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as limit, watch.over(replies, limit):
                 if self.own in requests:

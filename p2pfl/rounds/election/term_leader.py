@@ -32,7 +32,8 @@ from p2pfl.wire.tensor import Tensors
 __all__ = ["PeersGivenUp", "Propose", "RoundWaits", "TermLeader", "digest_of"]
 
 _MAX_REASON = 500  # characters
-_PACES_IN_A_MESSAGE = 25  # so that they fit a message's head
+_SUCCESSORS = 4  # peers that are told the paces; telling all would cost the leader the square of their number
+_PACES_IN_A_ROUND = 25  # about 12 kB; in a larger course, the rest follow in the next rounds
 
 Propose = Callable[[Node, Collected, Mapping[str, float]], Awaitable[str]]
 """Lets a quorum commit the leader's state after a round, and returns its hash. Raises Deposed."""
@@ -76,7 +77,7 @@ class TermLeader(Leader):
     _propose: Propose
     _judges_alone = False  # whether the best model is chosen on this node's own examples
     _is_at_target = False
-    _shared: Mapping[str, PaceSummary] = {}  # the paces that were last sent ...
+    _shared: Mapping[str, PaceSummary] = {}  # the paces that were sent ...
     _informed: Sequence[Connection | None] = ()  # ... on these links
 
     @property
@@ -147,15 +148,17 @@ class TermLeader(Leader):
         self._base = await self._propose(node, collected, metrics)
 
     async def _share_paces(self, node: Node) -> None:
-        """Tell the peers of the paces that have changed; of all, if a peer has a new link and may have missed some."""
-        peers = list(filter(None, map(node.at, self._clients.seats)))
+        """Tell the peers that would campaign first of the changed paces; of all paces, if one has a new link."""
+        peers = list(filter(None, map(node.at, self._clients.seats)))[:_SUCCESSORS]
         links = [peer.active for peer in peers]
-        known = self._shared if set(links) <= set(self._informed) else {}
+        if not set(links) <= set(self._informed):
+            self._shared = {}
         self._informed = links
-        self._shared = self._clients.pace.summaries()
-        news = [(peer_id, pace) for peer_id, pace in sorted(self._shared.items()) if known.get(peer_id) != pace]
-        for start in range(0, len(news), _PACES_IN_A_MESSAGE):
-            await node.tell_all(peers, PeersGivenUp([], dict(news[start : start + _PACES_IN_A_MESSAGE])))
+        paces = self._clients.pace.summaries()
+        changed = sorted(peer_id for peer_id in paces if paces[peer_id] != self._shared.get(peer_id))
+        if news := {peer_id: paces[peer_id] for peer_id in changed[:_PACES_IN_A_ROUND]}:
+            self._shared = {**self._shared, **news}
+            await node.tell_all(peers, PeersGivenUp([], news))
 
     def state(self) -> RoleState:
         """The state that all peers hold. It has no value that was measured on this node's own examples."""

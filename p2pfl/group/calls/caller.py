@@ -29,6 +29,7 @@ from p2pfl.group.calls.history import CallHistory, Outcome, ambiguous
 from p2pfl.group.calls.identity import NO_ROUND, CallId, Position
 from p2pfl.group.calls.misses import MissReason, MissWatch
 from p2pfl.group.calls.own_pace import WorkTimer
+from p2pfl.group.calls.results import StepResult
 from p2pfl.group.calls.step_messages import (
     AskLoop,
     BeginSum,
@@ -72,7 +73,7 @@ _RETRY_SECONDS = 0.5
 _MAX_SESSIONS = 16  # that a call remembers
 _MAX_QUOTED = 300  # characters of the leader's
 
-_LastCall = Literal["none", "ended", "cancelled", "watched"]
+_LastCall = Literal["none", "ended", "watched"]
 
 
 class GroupCaller(HoldingMember):
@@ -106,6 +107,7 @@ class GroupCaller(HoldingMember):
         self._misses = MissWatch(node.id)
         self._has_entered = False
         self._last_call: _LastCall = "none"
+        self._setback: MissReason = "catching up"  # what has put this member behind since it was last counted
         self._noted = -1  # the version of the last state that `_note_state` has seen
         self._links: dict[Peer, object] = {}  # to the members, at that time
         self._call: GroupCall | None = None
@@ -153,7 +155,9 @@ class GroupCaller(HoldingMember):
             call.is_closed = True
             if call.id.operation != "finish":
                 self.timer.begin_work()
-                self._last_call = "watched" if call.is_watching else "ended" if call.outcome else "cancelled"
+                self._last_call = "watched" if call.is_watching else "ended"
+                if call.outcome is None:
+                    self._setback = "cancelled"
             self.is_absent = isinstance(call.outcome, InvalidTree | PolicyError | JournalError)
             self._has_dominated |= call.dominates
             self._node.notify_change()
@@ -175,8 +179,11 @@ class GroupCaller(HoldingMember):
         if state.version == self._noted or self._consensus.committed is None or not self._commits.is_current:
             return
         self.history.keep_own_round(state, self.position)
-        if (missed := self._misses.look(state, self._miss_reason())) is not None:
+        reason = self._miss_reason()
+        if (missed := self._misses.look(state, reason)) is not None:
             self._node.emit(missed)
+        if reason in ("cut off", "late"):
+            self._setback = reason
         self._noted = state.version
         self._links = {peer: peer.active for peer in self._consensus.members()}
 
@@ -196,13 +203,13 @@ class GroupCaller(HoldingMember):
             return "cut off"
         if (self._last_call == "none" and call is None) or (state.has_loops and self.position.round == NO_ROUND):
             return "catching up"
-        if call is None:
-            return "cancelled" if self._last_call == "cancelled" else "late"
-        if call.is_used:
+        if call is not None and call.is_used:
             return "spent"
         if self._commits.is_masked and state.newest is not None and self._fewest > len(state.newest.seats) + 1:
             return "policy"
-        return "late" if call.given_at is None else "failed"
+        if call is not None and call.given_at is not None:
+            return "failed"
+        return "late" if self.timer.is_overdue(is_calling=call is not None) else self._setback
 
     def give_up_call(self, shortage: Shortage = "left") -> None:
         """End the open call, because too few members are there for it."""
@@ -227,6 +234,8 @@ class GroupCaller(HoldingMember):
 
     def _end(self, call: GroupCall, outcome: Outcome) -> None:
         call.outcome = outcome
+        if isinstance(outcome, StepResult) and call.is_in(outcome, self._node.seat):
+            self._setback = "catching up"
         if call.id.operation != "finish":
             self.timer.begin_work()
         self._seen = self._commits.state.newest_version

@@ -118,6 +118,19 @@ class CallChoice:
         return [peer for peer in able if peer in willing]
 
     @property
+    def on_their_way(self) -> list[Peer]:
+        """The members that repeat a call that the others have passed. Once it ends, they can reach the next one."""
+        return [peer for peer, report in self.calls.items() if self._is_passed(report.status)]
+
+    def _is_passed(self, status: CallStatus) -> bool:
+        call = status.call
+        if call is None or call == self.call or call.operation not in ("average", "sum"):
+            return False
+        if call.is_in_round:
+            return call.position < self.call.position
+        return status.is_unseen and not status.follows
+
+    @property
     def out_of_step(self) -> list[Peer]:
         """The members that must go on in their program before a step can be made."""
         statuses = {peer: report.status for peer, report in self.calls.items()}

@@ -121,9 +121,14 @@ class CallHistory:
         if call.id.is_in_round:
             common = state.common(call.id.position.stage)
             return "ready" if common is not None and common.rounds == self._rounds else "stale"
-        if not self.is_unseen(call.id, state) or (call.id.operation == "sum" and self.follows(state)):
+        if not self.is_unseen(call.id, state) or (call.id.operation == "sum" and self._is_up_to_date(state)):
             return "ready"
         return "stale" if self._may_be_outdated(call.id, state) else "unsure"
+
+    def _is_up_to_date(self, state: GroupState) -> bool:
+        """Whether the program has had the newest result, or has the group's model and no result that is outdated."""
+        are_latest = all(self._given.get(key, each.version) == each.version for key, each in state.results.items())
+        return self.follows(state) or (self._has_state and are_latest)
 
     def _may_be_outdated(self, call: CallId, state: GroupState) -> bool:
         """Whether an unseen mean may be the program's state, such as a model, whose value here is old or random."""

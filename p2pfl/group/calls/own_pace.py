@@ -11,7 +11,7 @@ import msgspec
 from p2pfl.errors import JournalError
 from p2pfl.group.calls.identity import CallId
 from p2pfl.journal.journal import Journal
-from p2pfl.node.lateness import CallPace, MemberPace, allowed_seconds
+from p2pfl.node.lateness import FIRST_SECONDS, CallPace, MemberPace, allowed_seconds
 
 __all__ = ["WorkTimer"]
 
@@ -33,6 +33,8 @@ class WorkTimer:
         self._clock = asyncio.get_running_loop().time
         self._work_began = self._clock()
         self._call_began = self._clock()
+        self._before_join = 0.0  # seconds of work that belong to the next call with a tree
+        self._was_overdue = False  # when the last call began
         kept = None if journal is None else journal.kept(_KEPT)
         self._pace = MemberPace() if kept is None else msgspec.json.decode(str(kept["pace"]), type=MemberPace)
         self._saved = self._pace
@@ -48,16 +50,28 @@ class WorkTimer:
         """The time since the open call began, or else the present work."""
         return self._clock() - (self._call_began if is_calling else self._work_began)
 
+    def is_overdue(self, *, is_calling: bool) -> bool:
+        """Whether the work before the open call, or else the present work, is long enough to be given up."""
+        if is_calling:
+            return self._was_overdue
+        limits = (allowed_seconds(self._pace, call, 0) for call in self._pace.calls)
+        return self.seconds(is_calling=False) >= min(limits, default=FIRST_SECONDS)
+
     def begin_work(self) -> None:
         self._work_began = self._clock()
 
     def begin_call(self, call: CallId) -> None:
         """Record the work up to a call. One that only opens or joins a loop says nothing about the training."""
         self._call_began = self._clock()
+        self._was_overdue = self.is_overdue(is_calling=False)
+        worked = self._before_join + self._call_began - self._work_began
+        if call.operation == "join":  # as after a long evaluation at the end of a round
+            self._before_join = worked
         if call.is_start or not call.has_tree:
             return
         self.timings += 1
-        self.worked_seconds = round(self._call_began - self._work_began, 3)
+        self.worked_seconds = round(worked, 3)
+        self._before_join = 0.0
         self._pace = self._pace.after(call.key, self.worked_seconds)
         allowed, saved = (allowed_seconds(pace, call.key, 0) for pace in (self._pace, self._saved))
         if not math.isclose(allowed, saved, rel_tol=_NOTABLE):

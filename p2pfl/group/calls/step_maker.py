@@ -132,11 +132,17 @@ class StepMaker:
         self._is_masked = is_masked
         self._slicing = slicing.Slicing(commits.slicer)
         self._has_long_transfers = False  # whether this attempt waits for a member whose link breaks
-        self._links: dict[Peer, object] = {}  # the members of this attempt, each with its link at the start
+        self._links: dict[Peer, object] = {}  # the members of this attempt, each with the link of its report
+        self._report_links: dict[str, object] = {}  # by id
         self._failures: dict[str, str] = {}  # of members in this attempt, by id
         self._warned: set[str] = set()  # the ids of those that have sent wrong shares in the last finished sum
         self.retries: Retries[str] = Retries(_MAX_PAUSE_SECONDS)
         """Knows the ids of the members that the next attempt should do without."""
+
+    def note_report(self, member: Peer, report: ReportStatus) -> None:
+        """Keep a report with its link. Once the member has another link, the report may be that of a dead process."""
+        self.reports[member.id] = report
+        self._report_links[member.id] = member.active
 
     def seat_of(self, member: Peer) -> int:
         """The committed seat. A member that restarts claims none for a moment."""
@@ -174,7 +180,7 @@ class StepMaker:
         state = self._commits.state
         self.is_busy = True
         self._failures = {}
-        self._links = {peer: peer.active for peer in step.calls}
+        self._links = {peer: self._report_links.get(peer.id) for peer in step.calls}
         try:
             outcome = await adding
             after = self._commits.state_after(await self._result(step, outcome))
@@ -220,7 +226,7 @@ class StepMaker:
         )
 
     def _worth_waiting_for(self) -> set[str]:
-        """The ids of the members that have lost their links in this attempt, if the group has patience for them."""
+        """The ids of the members that have lost their links since they called, if the group has patience for them."""
         patience = self._pace.patience
         if not patience or (math.isfinite(patience) and self.retries.count >= _PATIENT_ATTEMPTS):
             return set()

@@ -86,7 +86,7 @@ class StepLeader:
     @ReportStatus.handler
     async def note(self, report: ReportStatus, peer: Peer) -> StateVersion:
         await self._consensus.asker(peer)
-        self.maker.reports[peer.id] = report
+        self.maker.note_report(peer, report)
         self.hear_patience(report.patience)
         self._calls.note(peer, report)
         if report.status.phase != "leaving":
@@ -282,7 +282,8 @@ class StepLeader:
         if await self.maker.dismiss(refusals) or await self._end(trees, choice.confused, "ambiguous"):
             return ""
         if step.calls:
-            await self.maker.make(step)
+            if not await self._end(trees, choice.on_their_way, "passed"):
+                await self.maker.make(step)
             return ""
         if await self._let_join(reports, calls, is_needed=True):
             return ""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.group.fuzz import try_seed
+from tests.group.fuzz.trial import try_seed
 from tests.sweeps import full, slow
 
 

@@ -1,0 +1,9 @@
+"""Runs a `Group` through scripts, speeds and faults that follow from a seed.
+
+Each value names its member and its call, so a result shows what is in it. `python -m tests.group.fuzz FIRST LAST` tries
+a range of seeds.
+
+plan.py draws the settings, script.py is what the members run, and trial.py inflicts the faults. record.py notes what
+happens. Afterwards, contents.py checks the values in each sum, attendance.py who is in it, and notices.py what the
+members were told.
+"""

@@ -1,4 +1,4 @@
-"""The folders in which release 0.6.0 has run `group.rounds` open, and its program goes on in them."""
+"""The folders of `group.rounds` in formats 6 and 7 open, and their program goes on in them."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from p2pfl import Identity, InvalidTree, UserError
 from p2pfl.consensus.snapshots import saved_snapshot
 from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.group.calls.byte_arrays import ByteArrays
+from p2pfl.group.calls.commits import stored_state
+from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState
 from p2pfl.group.member.runs import KeptRun
 from tests.group.members import Hosts
-from tests.releases.kit import SIXTH, unpacked
+from tests.releases.kit import FORMAT_7, SIXTH, unpacked
 
 SIZE = 1024
 SHIFT = 5  # of the optima after the restart
@@ -25,8 +27,8 @@ SHIFT = 5  # of the optima after the restart
 class StoredRun:
     """A copy of one run of the sample, with its three hosts and its program."""
 
-    def __init__(self, name, home):
-        program = runpy.run_path(str(unpacked("loops", home, SIXTH) / "loop_program.py"))
+    def __init__(self, name, home, release=SIXTH):
+        program = runpy.run_path(str(unpacked("loops", home, release) / "loop_program.py"))
         kind = "finished" if name in program["FINISHED"] else "killed"
         self.training = replace(program[kind.upper()][name], shift=SHIFT)
         self.hosts = Hosts(3, home / kind, latency=0.01, run=self.training.run)
@@ -113,6 +115,19 @@ async def test_a_killed_run_goes_on(name, momentum, tolerance, tmp_path):
     assert [outcome[1:] for outcome in outcomes] == [([3, 4, 5], 9)] * 3
 
 
+@pytest.mark.parametrize(("release", "means"), [(SIXTH, 3), (FORMAT_7, 6)], ids=["6", "7"])
+async def test_the_means_are_counted_from_format_7_on(release, means, tmp_path):
+    run = StoredRun("momentum", tmp_path, release)
+    assert_models(await run.restart(), expected(3, 6, 0.5))
+    tally = stored_state(run.journal(0)).tally
+    assert (tally.total, list(tally.counts.values())) == (means, [means] * 3)
+
+
+async def test_a_stored_pace_is_read(tmp_path):
+    pace = WorkTimer(StoredRun("momentum", tmp_path, FORMAT_7).journal(0)).summary
+    assert pace.calls["rounds-1"].count >= 2
+
+
 async def test_a_mean_that_was_only_endorsed_is_committed(tmp_path):
     run = StoredRun("endorsed", tmp_path)
     voters = [run.voter(number) for number in range(3)]
@@ -148,9 +163,10 @@ def leaves(value, path=""):
 
 
 @pytest.mark.parametrize("name", ["finish", "8-bits", "overlap", "frozen"])
-def test_no_stored_field_is_lost_in_reading(name, tmp_path):
+@pytest.mark.parametrize("release", [SIXTH, FORMAT_7], ids=["6", "7"])
+def test_no_stored_field_is_lost_in_reading(name, release, tmp_path):
     """A renamed field with a default raises no error, and few programs show the loss. New fields may be added."""
-    run = StoredRun(name, tmp_path)
+    run = StoredRun(name, tmp_path, release)
     then = saved_snapshot(run.journal(0), ByteArrays(), run.voter(0).committed.state).state
     now = GroupState.of(then).held()
     assert "facts/rounds-1" in then

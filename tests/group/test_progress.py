@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from itertools import pairwise
 
 import pytest
@@ -14,6 +15,7 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.node.pace import PeerPaceChanged
 from tests.group.members import Hosts
+from tests.group.sites import Sites
 from tests.sweeps import slow
 
 HOURS = 6 * 3600.0
@@ -162,3 +164,26 @@ async def test_joining_a_loop_does_not_start_the_deadline_of_the_first_round():
         return each.state["w"]
 
     assert await Hosts(5, latency=0.05).run(program) == [pytest.approx(3)] * 5
+
+
+async def test_a_member_gains_no_time_by_crashing_again_and_again(tmp_path):
+    sites = Sites(Hosts(4, tmp_path), 9, lambda number, round: HOURS if (number, round) == (3, 2) else 4)
+    await sites.reach(2)
+    for _ in range(4):
+        await asyncio.sleep(25)
+        await sites.crash(3)
+        sites.start(3)
+    await sites.stop()
+    assert sites.length(2) == pytest.approx(64, abs=2)
+
+
+async def test_calls_with_a_short_deadline_still_outlast_a_hung_member():
+    async def program(group, number):
+        while group.step < 3:
+            await asyncio.sleep(200 if (number, group.step) == (3, 2) else 1)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(25):
+                    total = await group.sum(1)
+        return total
+
+    assert await Hosts(4).run(program) == [3] * 4

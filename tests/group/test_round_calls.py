@@ -138,3 +138,22 @@ async def test_after_a_lost_fragment_a_restarted_member_makes_the_same_calls_as_
     await hosts.kill(2)
     hosts.start(2, script)
     assert await hosts.outcomes() == [None] * 3
+
+
+async def test_members_that_have_just_restarted_know_the_calls_by_their_lines(tmp_path, monkeypatch):
+    async def wait_for_restart(group, number, round):
+        if round == 2 and len(waiting) < 3:
+            waiting.append(number)
+            await asyncio.Future()
+
+    waiting = []
+    hosts = Hosts(3, tmp_path)
+    script = Pooling("lines", 2, wait_for_restart)
+    for number in range(3):
+        hosts.start(number, script)
+    await until(lambda: len(waiting) == 3)
+    for number in range(3):
+        await hosts.kill(number)
+    once(monkeypatch, FinishableSum, "total", lose)
+    assert await hosts.run(script) == [None] * 3
+    assert hosts.told(MeanLost) == [MeanLost(2)] * 3

@@ -201,7 +201,6 @@ class CallWait:
         for peer in workers:
             self._left_out[peer] = self._version
             self._pace.judge(peer, self._version, "not awaited", self._clock() - self._last[peer].since)
-        self.restart()
 
 
 def _next_call(calls: Reports) -> str:

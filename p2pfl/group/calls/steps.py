@@ -151,6 +151,7 @@ class StepLeader:
         awaited = self._calls.awaited(members, reports, beyond)
         have_all_reported = all(peer in reports for peer, activity in awaited.items() if activity in _BUSY)
         if have_all_reported and await self._settle_revealed(reports):
+            self._calls.restart()  # if that sum is lost, all train again
             return ""
         heeded = self._heeded(reports, awaited)
         if have_all_reported and await self._end_loop(heeded, calls):
@@ -165,6 +166,7 @@ class StepLeader:
             return _ANY_CALL
         if awaited:
             return _words_for(awaited)
+        self._calls.restart()
         return self._obstacle() or await self._serve(heeded, calls)
 
     def _heeded(self, reports: Reports, awaited: Collection[Peer]) -> Reports:

@@ -104,7 +104,7 @@ def test_i10_sees_a_restarted_client_that_changes_its_own_model(monkeypatch: pyt
 def test_own_models_may_differ_after_a_damaged_file() -> None:
     """The server falls back to an earlier round, so its clients train that round twice."""
     subject = trial("local")
-    faults = [Rot(1.49, 1.49, 0, 0.2243), Crash(1.49, 1.855, 0)]
+    faults = [Rot(1.49, 1.49, 0, 0.99), Crash(1.49, 1.855, 0)]  # the round's file sorts after all `kept-*` files
     found, history = subject.violations(16, faults)
     assert not found and not history.models[1].equal(subject.run(0, ()).models[1])
 

@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, Group, MemoryNetwork, Node
+from p2pfl.consensus.events import LeaderStalled
 from p2pfl.group.calls.call import CallVector
+from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.sums.masked.leader import MaskedSum
@@ -97,6 +99,20 @@ async def test_a_new_leader_gives_no_new_hour():
     assert 3600 < sites.ended[0] - began < 3620
 
 
+@both_ways
+async def test_a_leader_whose_other_work_hangs_is_replaced(way, monkeypatch):
+    sites = Sites(Hosts(4), 6, way=way)
+    await sites.reach(3)
+    leader = sites.hosts.leader
+    once(monkeypatch, Commits, "propose", lambda go_on: asyncio.Future())
+    await sites.reach(4)
+    assert sites.hosts.leader != leader
+    assert await sites.hosts.outcomes() == [None] * 4
+    assert sites.length(3) == pytest.approx(4 + 60, abs=5)
+    assert len(sites.hosts.told(LeaderStalled)) == 1
+    assert list(sites.members.values()) == [[0, 1, 2, 3]] * 6
+
+
 # -- dead, frozen or behind --------------------------------------------------------------------------------------------
 
 
@@ -130,6 +146,19 @@ async def test_too_few_wait_until_a_member_returns(way, tmp_path):
     sites.start(2)
     assert await sites.hosts.outcomes() == [None] * 3
     assert sites.members[2] == [0, 1, 2]
+
+
+@both_ways
+async def test_nothing_is_committed_until_a_majority_is_linked(way, tmp_path):
+    sites = Sites(Hosts(6, tmp_path), 3, way=way)
+    await sites.reach(2)
+    await sites.crash(3, 4, 5)  # the other three would be enough for a masked sum
+    await asyncio.sleep(400)
+    assert list(sites.members) == [0, 1]
+    sites.start(3)
+    await sites.reach(3)
+    await sites.stop()
+    assert sites.members[2] == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize("training", [4, slow(0.1)])

@@ -168,3 +168,32 @@ def test_a_round_names_a_node_that_hangs_and_goes_on_without_it(monkeypatch, nam
 def test_the_default_deadline_spares_a_node_that_is_always_slow_and_a_group_that_slows_down(monkeypatch, name, seconds):
     topology = {"n": 4, **({"family": "full"} if name == "dpsgd" else {})}
     assert not Run(monkeypatch, {"name": name, "rounds": 3}, topology, seconds).told(UpdateMissing)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("course", "late_in", "usual", "length"),
+    [
+        ({"name": "dpsgd"}, 1, 40, 440),
+        ({"name": "dpsgd"}, 0, 1, VERY_LONG),
+        ({"name": "pushsum"}, 1, 1, VERY_LONG),
+        ({"name": "dpsgd", "privacy": "secagg-hood"}, 1, 1, VERY_LONG),
+    ],
+)
+def test_a_late_neighbour_has_ten_rounds_or_no_limit(monkeypatch, course, late_in, usual, length):
+    def seconds(seat, round):
+        return VERY_LONG if (seat, round) == (3, late_in) else usual
+
+    run = Run(monkeypatch, {"rounds": 2, **course}, {"n": 4, "family": "full"}, seconds)
+    assert run.told(RoundEnded, 0)[-1][0] == pytest.approx(usual + length, abs=10)
+    assert bool(run.told(UpdateMissing, 0)) == (length < VERY_LONG)
+
+
+def test_closed_gossip_begins_without_a_known_neighbour_that_is_cut_off(monkeypatch):
+    async def weather(run):
+        await Partition(0, 0, (2,)).begin(run.world)
+        await asyncio.sleep(100)
+        await Partition(0, 0, (2,)).end(run.world)
+
+    run = Run(monkeypatch, {"name": "dpsgd", "rounds": 1}, {"n": 3, "family": "full"}, lambda *_: 1.0, weather)
+    assert 30 < run.told(RoundEnded, 0)[0][0] < 35

@@ -37,14 +37,14 @@ def course(monkeypatch):
     """Makes `n` nodes whose training takes `seconds(seat, round)`."""
     fit = Learner.fit
 
-    def make(seconds=lambda seat, round: 1.0, n=5, **settings):
+    def make(seconds=lambda seat, round: 1.0, n=5, name="fedavg", tables=None, **settings):
         async def timed(learner, params, round, **options):
             await asyncio.sleep(seconds(learner.seat, round))
             return await fit(learner, params, round, **options)
 
         monkeypatch.setattr(Learner, "fit", timed)
         small = {"train": {"steps": 1}, "model": {"name": "logistic"}, "data": {"subsample": 0.1}}
-        return peers("fedavg", n, small, **{"rounds": 6, "evaluate": "none", **settings})
+        return peers(name, n, small | (tables or {}), **{"rounds": 6, "evaluate": "none", **settings})
 
     return make
 
@@ -114,6 +114,45 @@ def test_a_peer_that_is_steadily_slower_keeps_contributing(course, seat, setting
     assert [(event.seat, event.pace) for event in run.told(PeerPaceChanged)] == [(seat, "slow")]
     assert leaders(run) == ([] if settings else [0])
     assert not run.troubles
+
+
+@pytest.mark.parametrize("settings", [slow({}), FIXED])
+@pytest.mark.parametrize(
+    ("own", "others", "limit"),
+    [([1, 1], 40, 400), ([1, 50, 1], 1, 500), slow([1, 200] + [1] * 20, 1, 400)],
+    ids=["the others' time", "its recent time", "its longest time"],
+)
+def test_a_site_has_the_longest_of_its_limits(course, own, others, limit, settings):
+    def seconds(seat, round):
+        if round == len(own):
+            return HOURS if seat == 2 else others
+        return own[round] if seat == 2 else 1
+
+    run = course(seconds, 3, rounds=len(own) + 1, **settings).run()
+    assert updates(run) == [3] * len(own) + [2]
+    assert gaps(run)[-1] == pytest.approx(others + limit, abs=10)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"tables": {"compress": {"up": {"select": "top-k", "memory": "ef21"}}}},
+        slow({"name": "fedbuff", "rounds": 12}),
+        slow({"name": "fedasync", "rounds": 24}),
+    ],
+    ids=["ef21", "fedbuff", "fedasync"],
+)
+def test_ef21_and_asynchronous_servers_give_up_no_training(course, settings):
+    trainings = []
+
+    def seconds(seat, round):
+        trainings.append(seat)
+        return 450.0 if seat == 2 and trainings.count(2) == 3 else 30.0
+
+    run = course(seconds, 3, server_trains=False, **FIXED, **settings).run()
+    assert trainings.count(2) > 3
+    assert ends(run)[-1] > 450
+    assert not run.told(UpdateMissing)
 
 
 def test_a_deadline_keeps_its_meaning(course):
@@ -281,6 +320,21 @@ def test_a_dead_or_frozen_site_costs_its_grace_period(course, monkeypatch, setti
     run = course(rounds=40, **settings)
     assert grace <= max(gaps(run.run(fail()))) < grace + 5
     assert (updates(run)[4], updates(run)[-1]) == (4, 5)
+
+
+@pytest.mark.parametrize("settings", [slow({}), slow(FIXED)])
+def test_a_frozen_site_has_until_the_deadline(course, monkeypatch, settings):
+    async def freeze():
+        while len(ends(run)) < 4:  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.1)
+        await Partition(0, 0, (3,)).begin(run.world)
+        await asyncio.sleep(22)
+        await Partition(0, 0, (3,)).end(run.world)
+
+    monkeypatch.setattr(Node, "pauses", True)
+    run = course(rounds=10, deadline_seconds=20, **settings)
+    assert gaps(run.run(freeze()))[3] == pytest.approx(20, abs=1)
+    assert updates(run)[4] == 4
 
 
 # -- a leader without progress -----------------------------------------------------------------------------------------

@@ -459,3 +459,23 @@ def test_a_model_is_given_to_those_only_who_are_behind():
         answer = Pull(5).answer(learner, round, learner.model.initial, over=over)
         assert answer.round == round and torch.equal(learner.vector(answer.params), learner.model.initial)
     assert Pull(5).answer(learner, 5, learner.model.initial, over=True).params is None
+
+
+async def test_the_first_round_waits_for_a_neighbour_that_has_never_joined():
+    played = gossip("dpsgd", 1, build("full", 3), split=PartitionSpec())
+    network = MemoryNetwork(delay=lambda *_: 0.03)
+    ends = []
+
+    async def live(seat, name, delay):
+        await asyncio.sleep(delay)
+        options = {"listen": name, "peers": ["a"] if seat else [], "seat": seat, "settings": QUIET}
+        async with Node(*played.roles(seat, Brisk(1)), transport=network.transport(name), **options) as node:
+            await node.run()
+            ends.append(asyncio.get_running_loop().time() - began)
+
+    began = asyncio.get_running_loop().time()
+    async with asyncio.timeout(800), asyncio.TaskGroup() as group:
+        group.create_task(live(0, "a", 0))
+        group.create_task(live(1, "b", 0))
+        group.create_task(live(2, "c", 700))
+    assert min(ends) > 700

@@ -94,3 +94,16 @@ def test_a_secure_sum_of_too_few_clients_is_not_used():
 
 def test_a_client_that_returns_too_late_for_its_round_is_asked_again():
     assert updates(played({1: 0.5}, min_clients=4, rejoin_seconds=0.0)) == [4] * 6
+
+
+@pytest.mark.parametrize("more", [{"deadline_seconds": 20.0}, {"rejoin_seconds": 0.0}])
+def test_an_outage_repeats_no_round_with_a_deadline_or_without_a_rejoin_time(more):
+    found = played({1: None, 2: None, 3: None}, **more)
+    assert updates(found) == [4, 1, 1, 1, 1, 1]
+    assert not found.told(RoundRepeated)
+
+
+def test_a_server_with_a_client_left_ends_an_outage_although_nobody_returns():
+    found = played({1: None, 2: None, 3: None})
+    assert updates(found) == [4, 1, 1, 1, 1, 1]
+    assert [event.round for event in found.told(RoundRepeated)] == [2]

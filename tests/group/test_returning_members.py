@@ -9,9 +9,12 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
+from p2pfl import SumLost
+from p2pfl.errors import AggregationAborted
 from p2pfl.group.calls.misses import MeanMissed
+from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.status.counts import MeansCounted
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, once, until
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
@@ -61,13 +64,13 @@ async def test_the_last_call_of_a_dead_process_does_not_end_the_patience_for_its
             await asyncio.sleep(1 if number == 3 else 10)
             await round.average()
 
-    hosts = Hosts(4, tmp_path, latency=0.08, patience=math.inf)
+    hosts = Hosts(4, tmp_path, latency=0.08, masked=False, patience=math.inf)
     start_all(hosts, program)
     await until(lambda: 3 in hosts.groups and hosts.groups[3].step == 1)
-    await asyncio.sleep(5)
+    await asyncio.sleep(9)
     hosts.network.kill(hosts.identities[3].peer_id)
     await hosts.kill(3)
-    await asyncio.sleep(7)
+    await asyncio.sleep(3)
     hosts.start(3, program)
     assert await hosts.outcomes() == [None] * 4
     assert not hosts.told(MeansCounted)
@@ -99,3 +102,33 @@ async def test_a_member_that_has_cancelled_a_call_and_made_the_next_is_not_calle
     hosts = Hosts(4)
     await hosts.run(program)
     assert hosts.told(MeanMissed) == [MeanMissed("step 3", "cancelled")]
+
+
+async def test_a_member_that_is_late_after_a_round_without_weight_is_told():
+    async def program(group, number):
+        async for round in group.rounds({"w": np.zeros(2)}, 4):
+            await asyncio.sleep(115 if (number, round.number) == (3, 2) else 10)
+            await round.average(weight=0 if (number, round.number) == (3, 1) else 1)
+
+    hosts = Hosts(4)
+    await hosts.run(program)
+    assert hosts.told(MeanMissed) == [MeanMissed("the mean of round 2", "late")]
+
+
+async def test_a_member_that_repeats_a_call_whose_only_sum_was_lost_has_no_other_program(tmp_path, monkeypatch):
+    async def program(group, number):
+        with suppress(SumLost):
+            await group.sum(1, name="lost")
+        await asyncio.sleep(10)
+        return await group.sum(1, name="next")
+
+    async def lose(_):
+        raise AggregationAborted("too few have helped to unmask")
+
+    once(monkeypatch, StepMaker, "_outcome", lose)
+    hosts = Hosts(4, tmp_path)
+    start_all(hosts, program)
+    await asyncio.sleep(5)
+    await hosts.kill(3)
+    hosts.start(3, program)
+    assert await hosts.outcomes() == [4] * 4

@@ -106,6 +106,7 @@ class GroupCaller(HoldingMember):
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
         self._misses = MissWatch(node.id)
         self._has_entered = False
+        self._has_had_weight = False  # in any mean
         self._last_call: _LastCall = "none"
         self._setback: MissReason = "catching up"  # what has put this member behind since it was last counted
         self._noted = -1  # the version of the last state that `_note_state` has seen
@@ -142,6 +143,7 @@ class GroupCaller(HoldingMember):
         call.basis = call.basis or call.ticket
         self._note_state()
         self._call = call
+        self._has_had_weight |= call.id.is_mean and not call.is_watching
         self.timer.begin_call(call.id)
         call.made_at = self._commits.state.newest_version
         self.is_absent = False
@@ -180,7 +182,8 @@ class GroupCaller(HoldingMember):
             return
         self.history.keep_own_round(state, self.position)
         reason = self._miss_reason()
-        if (missed := self._misses.look(state, reason)) is not None:
+        is_watching = self._open_call is not None and self._open_call.is_watching
+        if (missed := self._misses.look(state, reason, is_watching=is_watching)) is not None:
             self._node.emit(missed)
         if reason in ("cut off", "late"):
             self._setback = reason
@@ -193,7 +196,7 @@ class GroupCaller(HoldingMember):
         state = self._commits.state
         is_watching = self._last_call == "watched" if call is None else call.is_watching
         has_left = self.steps.is_leaving or (state.tally is not None and self.position.stage > state.tally.stage)
-        if is_watching or has_left or self.is_absent:
+        if (is_watching and not self._has_had_weight) or has_left or self.is_absent:
             return None
         if not self._has_entered:
             return "not running"

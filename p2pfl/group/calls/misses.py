@@ -47,8 +47,12 @@ class MissWatch:
         self._before: tuple[int, int, int] | None = None  # the tally's stage and total, and this member's count
         self._is_told = False  # since this member was last counted
 
-    def look(self, state: GroupState, reason: MissReason | None) -> MeanMissed | None:
-        """The news in a state, if any. `reason`: why this member would be missing; None if it means to be."""
+    def look(self, state: GroupState, reason: MissReason | None, *, is_watching: bool) -> MeanMissed | None:
+        """The news in a state, if any.
+
+        `reason`: why this member would be missing; None if it means to be. `is_watching`: whether its open call has no
+        weight, which explains one miss.
+        """
         if (tally := state.tally) is None:
             return None
         own = tally.count_of(self._own_id)
@@ -59,7 +63,7 @@ class MissWatch:
         total_before, own_before = before[1:] if before[0] == tally.stage else (0, 0)
         if own > own_before:
             self._is_told = False
-        missed = (tally.total - total_before) - (own - own_before)
+        missed = (tally.total - total_before) - (own - own_before) - is_watching
         if missed <= 0 or reason is None or self._is_told:
             return None
         self._is_told = True

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -125,6 +126,8 @@ class StepMaker:
         """The last report of each member, by id. It is dropped when the member's call is ended."""
         self.lost: dict[str, GiveUpSums] = {}
         """The sessions that this node has given up, with the request that says so."""
+        self.lost_calls: deque[CallId] = deque(maxlen=_MAX_LOST)
+        """The calls of those sessions. They are part of the program, although the state may have no result of them."""
         self._node = node
         self._commits = commits
         self._member = member
@@ -208,6 +211,7 @@ class StepMaker:
     async def _give_up(self, step: GroupStep, nonce: str, error: P2pflError) -> None:
         request = GiveUpSums([nonce], str(error), isinstance(error, SumOverflow))
         self.lost = dict([*self.lost.items(), (nonce, request)][-_MAX_LOST:])
+        self.lost_calls.append(step.call)
         await self.dismiss(dict.fromkeys(step.calls, request))
 
     async def _result(self, step: GroupStep, outcome: _Outcome) -> StepResult:

@@ -279,6 +279,9 @@ class StepLeader:
         choice = CallChoice(trees, state, self.maker.fewest)
         if (step := self._step_of(choice.callers, choice.contributors(self.maker.retries.avoided))) is None:
             return ""
+        repeating = [peer for peer in choice.mistaken if trees[peer].status.call in self.maker.lost_calls]
+        if await self._end(trees, repeating, "passed"):
+            return ""
         encoded = step.layout.encoded
         refusals = {peer: RefuseTree(trees[peer].status.ticket, step.call, encoded) for peer in choice.mistaken}
         if await self.maker.dismiss(refusals) or await self._end(trees, choice.confused, "ambiguous"):

@@ -62,6 +62,9 @@ class Attendance:
             choices.add("no weight")
         if self.member not in self.plan.willing({self.member, *step.calls}):
             choices.add("policy")
+        own = (each.calls[self.member] for each in self.record.steps[: step.number] if self.member in each.calls)
+        if any((call.kind, call.round) == (step.call.kind, step.call.round) for call in own):
+            choices.add("added before")  # the others repeat their round, after a restart or a cancelled mean
         return choices
 
     # -- the start of an absence -------------------------------------------------------------------------------------
@@ -89,7 +92,7 @@ class Attendance:
 
     def _callers(self, step):
         """The others' calls for a step in their order, also those that add nothing."""
-        added = next(iter(step.calls.values()))
+        added = step.call
         alike = (call for call in self.record.calls if (call.kind, call.round) == (added.kind, added.round))
         calls = {call.process.member: call for call in alike if call.made <= step.began < call.process.left}
         calls.pop(self.member, None)
@@ -119,17 +122,17 @@ class Attendance:
             return True
         if len(step.attempts) > 1 and step.attempts[-2] <= absence.back:  # an attempt avoids who has failed in the last
             return False
-        if not self.plan.has_rounds and not step.is_mean and self._is_at_another_call(step):
+        if self._is_at_another_bare_call(step) and (not step.is_mean or absence.reason == "cancelled"):
             return False
-        round = max(call.round for call in step.calls.values())
+        round = step.call.round
         rounds = (each for process in self.record.processes_of(self.member) for each in process.rounds)
         begun = ((time, number) for time, number in rounds if absence.back <= time < step.began and number <= round)
         return any(self._is_reentry(time, number) for time, number in begun)
 
-    def _is_at_another_call(self, step):
-        """Bare calls have no order, so a script that begins again may skip a sum on its way to the others' call."""
+    def _is_at_another_bare_call(self, step):
+        """Bare calls have no order, so a script that begins again may skip a step on its way to the others' call."""
         made = [call for call in self.calls if call.made <= step.began]
-        return bool(made) and made[-1].kind != next(iter(step.calls.values())).kind
+        return not self.plan.has_rounds and bool(made) and made[-1].kind != step.call.kind
 
     def _is_reentry(self, time, round):
         """Whether a member that begins a round at this time is in the group's present one, with no step under way."""

@@ -47,8 +47,9 @@ def _read_means(plan, record):
             given = before[part].copy()
             given[member] += change[member] * len(inside)
             offers = (call for call in record.calls_of(member) if call.kind == "mean" and call.round == step.round)
-            step.calls[member] = next((call for call in offers if np.allclose(given, call.marks[part])), None)
-            assert step.calls[member], f"a stale value of member {member} in {step}"
+            fitting = [call for call in offers if call.made <= step.began and np.allclose(given, call.marks[part])]
+            assert fitting, f"a stale value of member {member} in {step}"
+            step.calls[member] = fitting[-1]  # with overlap, the tokens of earlier rounds may add up to the same
             assert plan.weight(member, step.round), f"member {member} has no weight, and is in {step}"
         if plan.has_matrices:  # each row has had the training of one mark, and the noise of the quantization
             rows = step.leaves[f"{part} matrix"][:MARKS].mean(axis=1)

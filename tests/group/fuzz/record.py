@@ -69,6 +69,11 @@ class Step:
     def began(self):
         return self.attempts[-1]
 
+    @property
+    def call(self):
+        """One of its calls, of the latest round among them."""
+        return max(self.calls.values(), key=lambda call: call.round)
+
     def __str__(self):
         what = f"the mean of round {self.round}" if self.is_mean else "a sum"
         return f"step {self.number} ({what}, of {sorted(self.calls)}, from {self.began:.2f} to {self.committed:.2f})"

@@ -1,11 +1,22 @@
-"""A few seeds of fuzz.py."""
+"""A few seeds of the fuzzer."""
 
 import pytest
 
 from tests.group.fuzz.trial import try_seed
 from tests.sweeps import full, slow
 
+IN_CI = (
+    67,  # kills with endless patience, and no masks
+    151,  # overlap, a long periodic evaluation, an unnamed periodic call, and a partition
+    216,  # a policy, weight=0, 8 bits, and a member that leaves
+    260,  # bare calls, a latecomer, a half-open link, and a restart of all
+    272,  # rounds of six hours, a lost folder, a dead leader, and `gone`
+    322,  # a member that becomes slower, a limited link, and a named periodic call through a helper
+    343,  # a lost mean with overlap, and a cancelled call
+    367,  # bare calls among seven, of which one is late
+)
 
-@pytest.mark.parametrize("seed", [*map(slow, range(8)), *map(full, range(8, 100))])
-async def test_no_result_is_wrong_nobody_is_accused_and_a_majority_goes_on(seed, tmp_path):
+
+@pytest.mark.parametrize("seed", [*map(slow, IN_CI), *(full(seed) for seed in range(100) if seed not in IN_CI)])
+async def test_each_mean_has_the_right_values_and_members_and_all_are_told_the_truth(seed, tmp_path):
     await try_seed(seed, tmp_path)

@@ -9,11 +9,12 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
-from p2pfl import SumLost
+from p2pfl import Policy, SumLost
 from p2pfl.errors import AggregationAborted
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.status.counts import MeansCounted
+from p2pfl.sums.masked.messages import Mask
 from tests.group.members import Hosts, once, until
 
 pytestmark = pytest.mark.usefixtures("one_thread")
@@ -64,7 +65,7 @@ async def test_the_last_call_of_a_dead_process_does_not_end_the_patience_for_its
             await asyncio.sleep(1 if number == 3 else 10)
             await round.average()
 
-    hosts = Hosts(4, tmp_path, latency=0.08, masked=False, patience=math.inf)
+    hosts = Hosts(5, tmp_path, latency=0.08, masked=False, patience=math.inf)
     start_all(hosts, program)
     await until(lambda: 3 in hosts.groups and hosts.groups[3].step == 1)
     await asyncio.sleep(9)
@@ -72,7 +73,7 @@ async def test_the_last_call_of_a_dead_process_does_not_end_the_patience_for_its
     await hosts.kill(3)
     await asyncio.sleep(3)
     hosts.start(3, program)
-    assert await hosts.outcomes() == [None] * 4
+    assert await hosts.outcomes() == [None] * 5
     assert not hosts.told(MeansCounted)
 
 
@@ -132,3 +133,20 @@ async def test_a_member_that_repeats_a_call_whose_only_sum_was_lost_has_no_other
     await hosts.kill(3)
     hosts.start(3, program)
     assert await hosts.outcomes() == [4] * 4
+
+
+async def test_a_death_during_the_masking_leaves_no_value_in_a_sum_that_its_policy_forbids(tmp_path, monkeypatch):
+    ask_stage = StepMaker._ask_stage
+
+    async def with_a_death(maker, requests, take):
+        if 4 in hosts.tasks and any(isinstance(request, Mask) for request in requests.values()):
+            await hosts.kill(4)
+        await ask_stage(maker, requests, take)
+
+    monkeypatch.setattr(StepMaker, "_ask_stage", with_a_death)
+    hosts = Hosts(9, tmp_path)
+    for number in range(9):
+        hosts.start(number, lambda group, n: group.sum(10**n), policy=Policy(min_cohort=8) if number == 3 else None)
+    await until(lambda: 4 not in hosts.tasks)
+    assert await hosts.outcomes() == [111100111] * 8
+    assert hosts.told(MeanMissed) == [MeanMissed("step 1", "policy")]

@@ -200,6 +200,8 @@ class GroupCaller(HoldingMember):
             return None
         if not self._has_entered:
             return "not running"
+        if self._commits.is_masked and state.newest is not None and self._fewest > len(state.newest.seats) + 1:
+            return "policy"
         lead = self._consensus.leadership
         leader = None if lead is None else self._peer_at(lead.seat)
         if leader is None or self._links.get(leader, leader.active) is not leader.active:
@@ -208,8 +210,6 @@ class GroupCaller(HoldingMember):
             return "catching up"
         if call is not None and call.is_used:
             return "spent"
-        if self._commits.is_masked and state.newest is not None and self._fewest > len(state.newest.seats) + 1:
-            return "policy"
         if call is not None and call.given_at is not None:
             return "failed"
         return "late" if self.timer.is_overdue(is_calling=call is not None) else self._setback

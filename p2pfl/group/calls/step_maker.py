@@ -241,6 +241,12 @@ class StepMaker:
         if self._worth_waiting_for().difference(senders):
             raise AggregationAborted("a member was lost, and the group has patience for it")
 
+    def _check_survivors(self, senders: Collection[str]) -> None:
+        """A member refuses to unmask a sum that has become too small for it, but the others could do that alone."""
+        self._check_attendance(senders)
+        if any(report.fewest > len(senders) for peer_id, report in self.reports.items() if peer_id in senders):
+            raise AggregationAborted(f"only {len(senders)} values are left, and a member's policy asks for more")
+
     async def _retry(self, step: GroupStep, number: int, error: P2pflError) -> None:
         available = self.retries.left_out.union(peer.id for peer in step.calls)
         self.retries.note(self._failures.keys() - self._worth_waiting_for(), available, FEWEST_MASKED)
@@ -252,7 +258,7 @@ class StepMaker:
         nonce = session_nonce(signer_of(self._node))
         tree_sum, session = self._session(step, nonce, step.calls)
         aggregator = session.aggregator
-        session.check_size = lambda _: self._check_attendance(aggregator.survivors)
+        session.check_size = lambda _: self._check_survivors(aggregator.survivors)
         nbytes = schema_bytes(words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))
         is_sliced = slicing.is_worth_slicing(len(step.calls), nbytes)
         self._has_long_transfers = is_sliced

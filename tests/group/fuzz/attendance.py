@@ -122,15 +122,19 @@ class Attendance:
             return True
         if len(step.attempts) > 1 and step.attempts[-2] <= absence.back:  # an attempt avoids who has failed in the last
             return False
-        if self._is_at_another_bare_call(step) and (not step.is_mean or absence.reason == "cancelled"):
+        if not step.is_mean and self._is_at_another_bare_call(step):
             return False
+        if absence.reason == "cancelled" and not self.plan.has_rounds:  # it finds its place again by the next mean
+            answered = (call for call in self.calls if call.kind == "mean" and call.counted is not None)
+            if not any(absence.back <= call.made < earlier[-1].began for call in answered):
+                return False
         round = step.call.round
         rounds = (each for process in self.record.processes_of(self.member) for each in process.rounds)
         begun = ((time, number) for time, number in rounds if absence.back <= time < step.began and number <= round)
         return any(self._is_reentry(time, number) for time, number in begun)
 
     def _is_at_another_bare_call(self, step):
-        """Bare calls have no order, so a script that begins again may skip a step on its way to the others' call."""
+        """Bare calls have no order, so a script that begins again may skip a sum on its way to the others' call."""
         made = [call for call in self.calls if call.made <= step.began]
         return not self.plan.has_rounds and bool(made) and made[-1].kind != step.call.kind
 

@@ -6,7 +6,7 @@ course, one kind of request. docs/explanation/waiting.md states the rule for use
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 __all__ = ["FIRST_SECONDS", "LEAST_SECONDS", "PATIENT_SECONDS", "CallPace", "MemberPace", "allowed_seconds"]
 
@@ -21,6 +21,7 @@ _MARGIN = 10  # a shared device can slow a member down several times
 _RARE_MARGIN = 2  # work that is rare, such as a long evaluation, need only fit again
 _RECENT = 20  # timings
 _WITH_THE_FIRST = 5  # timings; after so many, the first one with its downloads and compiling is dropped
+_NOTABLE_FACTOR = 1.5  # well within the margins, so a pace that is stored late still leaves enough time
 _MAX_CALLS = 64  # a name with a counter in it would make new calls for ever
 
 
@@ -52,6 +53,17 @@ class MemberPace:
         calls = dict(self.calls)
         calls[call] = calls.pop(call, CallPace()).after(seconds)
         return MemberPace(dict(list(calls.items())[-_MAX_CALLS:]))
+
+    @property
+    def summary(self) -> MemberPace:
+        """A short pace that allows the same times."""
+        calls = self.calls.items()
+        return MemberPace({call: replace(each, recent=(max(each.recent, default=0.0),)) for call, each in calls})
+
+    def is_like(self, earlier: MemberPace) -> bool:
+        """Whether the allowed times have changed too little to be worth a write to the disk."""
+        factors = (allowed_seconds(self, call, 0.0) / allowed_seconds(earlier, call, 0.0) for call in self.calls)
+        return all(1 / _NOTABLE_FACTOR < factor < _NOTABLE_FACTOR for factor in factors)
 
     @property
     def longest(self) -> float:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Literal
 
 from p2pfl.errors import ImpossibleValue, LinkFault, LinkSilent
@@ -41,7 +41,6 @@ _ROUNDS_TO_KNOW_PAUSES = 3
 _MAX_RECORDS = 1024
 _MAX_DOUBLINGS = 6
 _OVERDUE_MARGIN = 5  # over a peer's doubled time: it may have become a hundred times slower
-_NOTABLE_FACTOR = 1.5  # a limit that changes less is not worth a write to the disk
 _PROBATION_MARGIN = 2  # over a usual round
 _PROBATION_LEAST_SECONDS = 2.0
 _PROBATION_LASTS = 20  # times the wait that was in vain
@@ -89,11 +88,7 @@ class PaceSummary:
 
     def updated(self, pace: MemberPace, owed: str) -> PaceSummary:
         """A summary with only the longest recent time of each call; this very one, if that gives similar limits."""
-        factors = (allowed_seconds(pace, call, 0.0) / allowed_seconds(self.pace, call, 0.0) for call in pace.calls)
-        if owed == self.owed and all(1 / _NOTABLE_FACTOR < factor < _NOTABLE_FACTOR for factor in factors):
-            return self
-        calls = {call: replace(each, recent=(max(each.recent, default=0.0),)) for call, each in pace.calls.items()}
-        return PaceSummary(MemberPace(calls), owed)
+        return self if owed == self.owed and pace.is_like(self.pace) else PaceSummary(pace.summary, owed)
 
 
 class _RecentRounds:

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 
 import msgspec
 
 from p2pfl.errors import JournalError
 from p2pfl.group.calls.identity import CallId
 from p2pfl.journal.journal import Journal
-from p2pfl.node.lateness import FIRST_SECONDS, CallPace, MemberPace, allowed_seconds
+from p2pfl.node.lateness import FIRST_SECONDS, MemberPace, allowed_seconds
 
 __all__ = ["WorkTimer"]
 
 log = logging.getLogger(__name__)
 
 _KEPT = "own-pace"  # in the journal
-_NOTABLE = 0.2  # a smaller change of the time that a member has is not worth a write
 
 
 class WorkTimer:
@@ -42,9 +40,7 @@ class WorkTimer:
 
     @property
     def summary(self) -> MemberPace:
-        """A short pace that allows the same times."""
-        calls = self._pace.calls.items()
-        return MemberPace({call: CallPace(each.count, (max(each.recent),), each.longest) for call, each in calls})
+        return self._pace.summary
 
     def seconds(self, *, is_calling: bool) -> float:
         """The time since the open call began, or else the present work."""
@@ -73,8 +69,7 @@ class WorkTimer:
         self.worked_seconds = round(worked, 3)
         self._before_join = 0.0
         self._pace = self._pace.after(call.key, self.worked_seconds)
-        allowed, saved = (allowed_seconds(pace, call.key, 0) for pace in (self._pace, self._saved))
-        if not math.isclose(allowed, saved, rel_tol=_NOTABLE):
+        if not self._pace.is_like(self._saved):
             self._is_unsaved.set()
 
     async def keep_saved(self) -> None:

@@ -162,3 +162,16 @@ async def test_outside_a_terminal_only_a_death_without_a_restart_is_told(caplog)
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)
+
+
+async def test_outside_a_terminal_a_long_wait_is_told_only_until_it_is_usual(caplog):
+    log = log_of(is_member=True)
+    told = []
+    for length in (100, 10, 100, 300):
+        caplog.clear()
+        await asyncio.sleep(70)
+        for seconds in range(5, length + 1, 5):
+            await asyncio.sleep(5)
+            await push(log, Waiting("north", seconds))
+        told.append(caplog.messages)
+    assert told == [["waiting for north (60 s)"], [], [], ["waiting for north (210 s)"]]

@@ -14,6 +14,7 @@ from p2pfl.group.calls.downloads import StateDownloads
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import CallStatus, ReportStatus
 from p2pfl.group.calls.wait_rule import Activity, MemberActivity, deadlines
+from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.pace import LOOK_SECONDS, Pace
 from p2pfl.node.peer import Peer
@@ -36,8 +37,6 @@ class CallWait:
     """Leaves out a member that holds up the others, until it shows a sign of progress."""
 
     def __init__(self, node: Node, commits: Commits, maker: StepMaker, departures: Departures, pace: Pace) -> None:
-        self.next_look = math.inf
-        """The time at which `awaited` must be called again, on the event loop's clock."""
         self.downloads = StateDownloads(commits, maker)
         self._node = node
         self._commits = commits
@@ -45,6 +44,8 @@ class CallWait:
         self._departures = departures
         self._pace = pace
         self._clock = asyncio.get_running_loop().time
+        self._next_look = math.inf  # the next deadline, on the event loop's clock
+        self._suspects: Sequence[Peer] = ()  # the workers that lose their links if they are frozen
         self._version = -1  # of the state on which the calls build
         self._heard: dict[str, _Heard] = {}  # by id
         self._last: dict[Peer, MemberActivity] = {}  # as of the last look
@@ -88,13 +89,25 @@ class CallWait:
         ends = deadlines(self._last, _next_call(calls), needed, self._pace.patience)
         now = self._clock()
         awaited = {peer: self._last[peer].activity for peer, end in ends.items() if end > now}
-        self.next_look = min((ends[peer] for peer in awaited), default=math.inf)
+        self._next_look = min((ends[peer] for peer in awaited), default=math.inf)
         workers = [peer for peer, each in linked.items() if each.activity in ("works", "downloads")]
+        self._suspects = ()
         if not awaited:
             self._give_up(workers)
         elif workers:
             self._watch(workers, needed)
         return awaited
+
+    async def change_by(self, looked: int, last: float) -> None:
+        """Wait until `awaited` may give another answer, but at most until `last`; see `Node.change`."""
+        last = min(last, self._next_look)
+        while True:
+            for peer in self._suspects:
+                self._pace.hang_up_if_frozen(peer)
+            is_polling = self._suspects and not is_resting(self._node)
+            await change_by(self._node, looked, min(last, self._clock() + LOOK_SECONDS) if is_polling else last)
+            if self._node.changes != looked or self._clock() >= last:
+                return
 
     def _forget_outdated(self, members: Sequence[Peer]) -> None:
         if self._version != self._commits.state.version:
@@ -187,15 +200,12 @@ class CallWait:
         now = self._clock()
         slow_from = max(each.since + each.worked_seconds for each in callers) + _SLOW_SECONDS
         if now < slow_from:
-            self.next_look = min(self.next_look, slow_from)
+            self._next_look = min(self._next_look, slow_from)
         else:
             for peer in workers:
                 self._pace.judge(peer, self._version, "slow", now - self._last[peer].since)
         if len(callers) >= 2 * len(workers):  # with more of them silent, the fault may be here
-            for peer in workers:
-                self._pace.hang_up_if_frozen(peer)
-            if not is_resting(self._node):
-                self.next_look = min(self.next_look, now + LOOK_SECONDS)
+            self._suspects = workers
 
     def _give_up(self, workers: Sequence[Peer]) -> None:
         for peer in workers:

@@ -20,7 +20,6 @@ from p2pfl.group.calls.identity import MAX_NAME
 from p2pfl.group.calls.step_maker import GroupStep, StepFailed, StepMaker
 from p2pfl.group.calls.step_messages import EndCall, RefuseTree, ReportStatus, RunRound, Shortage, StateVersion
 from p2pfl.group.calls.wait_rule import Activity
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
@@ -125,7 +124,7 @@ class StepLeader:
                 await self._commits.propose(node, self._commits.state)
             elif awaited := await self._go_on(term):
                 with waiting_for_others() if awaited == _ANY_CALL else node.waiting(awaited):
-                    await change_by(node, looked, min(self._calls.next_look, self._grace.end))
+                    await self._calls.change_by(looked, self._grace.end)
 
     def _members(self) -> list[Peer]:
         """This node and the linked members, by seat."""

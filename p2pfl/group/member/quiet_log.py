@@ -28,7 +28,7 @@ __all__ = ["QuietLog"]
 log = logging.getLogger("p2pfl.events")
 _JOINING_SECONDS = 9.5  # after which a wait is a warning; the node reports every five seconds
 _STEP_SECONDS = 59.5  # the same for a member, which waits for the slowest one in every step
-_UNUSUAL_SECONDS = 9.5  # in a terminal, a member tells of a wait that is so much longer than twice the last one
+_UNUSUAL_SECONDS = 9.5  # a wait is unusual if it is so much longer than twice the longest recent one
 _RECENT_WAITS = 20  # a wait is forgotten after so many times its length
 _MAX_REFUSALS = 100
 
@@ -52,7 +52,8 @@ class QuietLog(Observer):
         self._waits: list[Waiting] = []  # those of one report, which share a line
         self._wait_seconds = 0.0  # the length of the present wait, as it was last reported
         self._reported_at = 0.0  # on the event loop's clock
-        self._usual_seconds = 0.0  # the length of the wait before, if that was recent
+        self._usual_seconds = 0.0  # the length of the longest recent wait before it
+        self._usual_until = 0.0  # the time at which that one is forgotten
         self._untold: dict[str, PeerUnreached] = {}  # by listed address: causes that are told with the next long wait
         self._gone: set[str] = set()  # the ids of the peers whose loss was a warning
         self._refusals: set[str] = set()
@@ -149,17 +150,18 @@ class QuietLog(Observer):
         now = asyncio.get_running_loop().time()
         began = now - seconds
         if began > self._reported_at:
-            is_recent = began - self._reported_at < _RECENT_WAITS * self._wait_seconds
-            self._usual_seconds = self._wait_seconds if is_recent else 0.0
+            if self._wait_seconds >= self._usual_seconds or began >= self._usual_until:
+                self._usual_seconds = self._wait_seconds
+                self._usual_until = self._reported_at + _RECENT_WAITS * self._wait_seconds
+            if began >= self._usual_until:
+                self._usual_seconds = 0.0
         self._wait_seconds = seconds
         self._reported_at = now
 
     def _is_warning(self, seconds: float) -> bool:
         if not self._is_member():
             return self._is_terminal or seconds >= _JOINING_SECONDS
-        if seconds >= _STEP_SECONDS:
-            return True
-        if not self._is_terminal:
+        if seconds < _STEP_SECONDS and not self._is_terminal:
             return False
         if seconds >= 2 * self._usual_seconds + _UNUSUAL_SECONDS:  # a member that is always slower is named once
             return True

@@ -62,18 +62,18 @@ async def test_with_patience_a_restart_costs_a_script_of_bare_calls_no_step(kill
 async def test_the_last_call_of_a_dead_process_does_not_end_the_patience_for_its_member(tmp_path):
     async def program(group, number):
         async for round in group.rounds({"w": np.zeros(2)}, 2):
-            await asyncio.sleep(1 if number == 3 else 10)
+            await asyncio.sleep(1 if number == 2 else 10)
             await round.average()
 
-    hosts = Hosts(5, tmp_path, latency=0.08, masked=False, patience=math.inf)
+    hosts = Hosts(3, tmp_path, latency=0.08, masked=False, patience=math.inf)
     start_all(hosts, program)
-    await until(lambda: 3 in hosts.groups and hosts.groups[3].step == 1)
+    await until(lambda: 2 in hosts.groups and hosts.groups[2].step == 1)
     await asyncio.sleep(9)
-    hosts.network.kill(hosts.identities[3].peer_id)
-    await hosts.kill(3)
+    hosts.network.kill(hosts.identities[2].peer_id)
+    await hosts.kill(2)
     await asyncio.sleep(3)
-    hosts.start(3, program)
-    assert await hosts.outcomes() == [None] * 5
+    hosts.start(2, program)
+    assert await hosts.outcomes() == [None] * 3
     assert not hosts.told(MeansCounted)
 
 

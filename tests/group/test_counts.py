@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import math
+from types import SimpleNamespace
 
 import pytest
 
 from p2pfl import Policy
 from p2pfl.app.status.stored_group import group_status
 from p2pfl.group.calls.misses import MeanMissed
+from p2pfl.group.status import watching
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.group.status.notices import RoundsAbandoned
 from p2pfl.group.status.watching import GROUP_STATUS
 from tests.group.members import Hosts
-from tests.group.sites import Sites, both_ways
+from tests.group.sites import Sites, both_ways, now
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
@@ -127,3 +129,17 @@ async def test_a_run_that_all_have_left_has_finished_and_says_when(tmp_path):
     for number in range(3):
         status = group_status(tmp_path / str(number))
         assert status.state == "finished" and "2 of 4 rounds" in sentence(status) and "early" in status.detail
+
+
+@pytest.mark.parametrize("fault", ["dead", "left"])
+async def test_the_status_names_a_member_for_which_the_others_have_patience(fault, tmp_path, monkeypatch):
+    monkeypatch.setattr(watching, "time", SimpleNamespace(monotonic=now))
+    sites = Sites(Hosts(4, tmp_path, patience=3000), 4)
+    sites.breaks = {3: 2}
+    await sites.reach(2)
+    if fault == "dead":
+        await sites.crash(3)
+    await asyncio.sleep(100)
+    statuses = [group_status(tmp_path / str(number)) for number in range(3)]
+    await sites.stop()
+    assert [(status.group.waits_for, status.ends) for status in statuses] == [(["host3"], None)] * 3

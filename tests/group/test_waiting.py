@@ -292,3 +292,13 @@ async def test_within_a_sum_a_member_has_as_long_as_for_its_training(monkeypatch
     once(monkeypatch, CallVector, "encoding", stall)
     await sites.hosts.outcomes(LONG)
     assert sites.members[3] == [0, 1, 2, 3]
+
+
+async def test_with_patience_the_first_round_waits_for_a_listed_host_that_only_dials():
+    sites = Sites(Hosts(4, patience=math.inf, peers=["host0", "host1", "host2", "nowhere"]), 1)
+    await sites.hosts.kill(3)
+    await asyncio.sleep(200)
+    sites.start(3)
+    assert await sites.hosts.outcomes() == [None] * 4
+    assert sites.members[0] == [0, 1, 2, 3]
+    assert not sites.hosts.told(MeansCounted)

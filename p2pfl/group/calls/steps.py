@@ -49,6 +49,8 @@ class StepLeader:
         commits.replica.before_download = self._calls.downloads.begin
         self.awaited_hosts: Callable[[], Sequence[str]] = tuple
         """Gives the addresses of the hosts that must join before the next step."""
+        self.missing: list[str] = []
+        """The ids of the members that are gone, and that this leader's open calls wait for."""
         self.is_leaving = False
         """Whether this member's program has ended. Call `notify_change` after a change."""
         self._node = node
@@ -148,6 +150,7 @@ class StepLeader:
         beyond = {peer: each for peer, each in reports.items() if each.status.position.stage > stage}
         calls = {peer: report for peer, report in reports.items() if report.status.ticket and peer not in beyond}
         awaited = self._calls.awaited(members, reports, beyond)
+        self.missing = [peer.id for peer, activity in awaited.items() if calls and activity == "is missing"]
         have_all_reported = all(peer in reports for peer, activity in awaited.items() if activity in _BUSY)
         if have_all_reported and await self._settle_revealed(reports):
             self._calls.restart()  # if that sum is lost, all train again
@@ -164,7 +167,7 @@ class StepLeader:
         if not calls:
             return _ANY_CALL
         if awaited:
-            return _words_for(awaited)
+            return _words_for(awaited, self.patience)
         self._calls.restart()
         return self._obstacle() or await self._serve(heeded, calls)
 
@@ -330,8 +333,9 @@ def _origin_of(callers: Reports) -> str:
     return min(report.origin[:MAX_NAME] for report in callers.values())
 
 
-def _words_for(awaited: Mapping[Peer, Activity]) -> str:
+def _words_for(awaited: Mapping[Peer, Activity], patience: float) -> str:
     missing = [peer.name for peer, activity in awaited.items() if activity == "is missing"]
     others = [peer.name for peer, activity in awaited.items() if activity != "is missing"]
-    waits = {"to return": missing, "to call the group": others}
+    returning = f"to return, with patience={patience:g}" if patience else "to return"
+    waits = {returning: missing, "to call the group": others}
     return ", and for ".join(f"{joined(names)} {purpose}" for purpose, names in waits.items() if names)

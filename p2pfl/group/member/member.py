@@ -193,7 +193,7 @@ class GroupMember:
         caller = self.caller
         spreader = commits.consensus.spreader
         roles = [commits.consensus, commits.replica, commits.slicer, caller, caller.steps, caller.departures]
-        roll_call = GroupRollCall(node, commits, caller.steps.maker)
+        roll_call = GroupRollCall(node, commits, caller.steps)
         roles += [spreader, SpreadSumMember(spreader, caller), roll_call]
         self.site.step = lambda: commits.state.step + 1
         node.add(*roles)
@@ -269,7 +269,9 @@ class GroupMember:
 
         steps.awaited_hosts = missing
         await wait_while(self.node, is_any_elsewhere, _LINGERING_SECONDS)
-        await self._wait_patiently(lambda: not self.state.version, _GATHERING_SECONDS)
+        await asyncio.sleep(_GATHERING_SECONDS)
+        # Patience goes by the number of hosts, since one that only dials never answers at its listed address.
+        await self._wait_patiently(lambda: not self.state.version and self.caller.departures.to_come, seconds=0)
         steps.awaited_hosts = tuple
         self.node.notify_change()
 

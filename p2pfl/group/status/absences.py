@@ -29,7 +29,11 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
     "outside": AbsenceWords(
         "has not joined", "it is linked, but has not joined this run", "give all hosts the same run and gone"
     ),
-    "elsewhere": AbsenceWords("another run", "it takes part in another run", "give all hosts the same run"),
+    "elsewhere": AbsenceWords(
+        "another run",
+        "it takes part in another run, or has another release of p2pfl",
+        "give all hosts the same run and release",
+    ),
     "settings": AbsenceWords(
         "other settings", "its settings or its folder do not fit this group", "give all hosts the same masked and run"
     ),

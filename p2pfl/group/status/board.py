@@ -246,12 +246,17 @@ class GroupBoard(Bystander, Observer):
         listed = [each for address in self._hosts.addresses if (each := self._hosts.id_at(address))]
         found: dict[str, MemberStatus] = {}
         expected = set(listed) if seated is None else set(listed) - seated.departures.left
+        expected.update(self._awaited)
         for peer_id in sorted(seats, key=seats.__getitem__):
             if census is not None and (seats[peer_id] in census.seats or peer_id in expected):
                 found[peer_id] = self._member(peer_id, seats[peer_id], census)
         strangers = [each for each in found if each not in self._links and found[each].state == "missing"]
         if len(strangers) <= sum(not host.id for host in absent):  # these are shown by their addresses
-            found = {each: member for each, member in found.items() if each not in strangers or each in listed}
+            found = {
+                each: member
+                for each, member in found.items()
+                if each not in strangers or each in listed or member.awaited
+            }
         is_joining = self._script.entered is None
         for peer_id in (node.id, *(listed if is_joining else ()), *(host.id for host in absent)):
             if peer_id and peer_id not in found:
@@ -309,9 +314,10 @@ class GroupBoard(Bystander, Observer):
         yield from (self._gone(member) for member in others if member.state == "missing")
         yield from map(self._left_out, absent)
         awaited = self._awaited
+        usual_seconds = self.record.usual_seconds if self.record.curve else _STALLED_SECONDS
         for member in others:
             since = awaited.get(member.id, status.time)
-            if status.time - since > self.record.usual_seconds + _HELD_UP_SECONDS:
+            if member.state != "missing" and status.time - since > usual_seconds + _HELD_UP_SECONDS:
                 yield TroubleRow(
                     key=f"awaited {member.seat}",
                     kind="warning",

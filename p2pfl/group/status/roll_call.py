@@ -14,8 +14,8 @@ from typing import Literal, NamedTuple
 
 from p2pfl.errors import P2pflError
 from p2pfl.group.calls.commits import Commits
-from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import ReportStatus
+from p2pfl.group.calls.steps import StepLeader
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
@@ -60,11 +60,12 @@ async def tell_quietly(peer: Peer, request: Request[AttendanceNoted]) -> None:
 class GroupRollCall:
     """The role that makes the roll while its node leads, and otherwise keeps the leader's."""
 
-    def __init__(self, node: Node, commits: Commits, maker: StepMaker) -> None:
+    def __init__(self, node: Node, commits: Commits, steps: StepLeader) -> None:
         self._node = node
         self._commits = commits
         self._consensus = commits.consensus
-        self._maker = maker
+        self._steps = steps
+        self._maker = steps.maker
         self._roll = NoteRoll()
         self._author: int | None = None  # the seat of the leader that has made it
         self._awaited_since: dict[str, float] = {}  # by id, in seconds since 1970
@@ -157,6 +158,7 @@ class GroupRollCall:
             awaited = [peer.id for peer in others if _owes_answer(peer)]
         elif len(silent) < len(staying):  # while all train, nobody is waited for
             awaited = [each for each in silent if each not in passed_over] or silent
+            awaited += self._steps.missing
         yield from (_Mark("awaited", each, state.version) for each in awaited)
 
     def _strict(self, reports: Mapping[str, ReportStatus | None], passed_over: set[str]) -> set[str]:

@@ -46,4 +46,7 @@ def silent(status: NodeStatus) -> NodeStatus:
     if status.group is not None:
         cause = "It was killed or is frozen, its program blocks its event loop, or its disk is full."
     detail = f"{cause} These values are from then."
-    return msgspec.structs.replace(status, state="stopped", sentence=sentence, detail=detail, troubles=[], ends=None)
+    lasting = [row for row in status.troubles if row.key == "counted"]
+    return msgspec.structs.replace(
+        status, state="stopped", sentence=sentence, detail=detail, troubles=lasting, ends=None
+    )

@@ -50,7 +50,7 @@ from p2pfl.consensus.messages import (
 from p2pfl.consensus.spread_votes import SpreadEndorse, SpreadFollow, may_spread, short_for
 from p2pfl.consensus.voter import Voter
 from p2pfl.consensus.voter_chain import VoterChain
-from p2pfl.errors import ConfigError, LinkClosed, P2pflError, RequestOutdated
+from p2pfl.errors import ConfigError, LinkClosed, P2pflError, RemoteError, RequestOutdated
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.journal.journal import Journal
 from p2pfl.node.deadlines import wait_while
@@ -396,7 +396,7 @@ class ConsensusDriver:
 
     @Follow.handler
     async def follow(self, request: Follow, peer: Peer) -> VoterState:
-        return await self._call(VoterState, self._machine.receive, await self._claim(peer), request)
+        return await self._follow(await self._claim(peer), request)
 
     @Stand.handler
     async def stand(self, request: Stand, peer: Peer) -> Promised:
@@ -409,7 +409,16 @@ class ConsensusDriver:
     @SpreadFollow.handler
     async def follow_spread(self, request: SpreadFollow, peer: Peer) -> VoterState:
         follow = await self.spreader.gather(Follow, request.notice, peer)
-        return await self._call(VoterState, self._machine.receive, Claim(peer.id, await self.asker(peer)), follow)
+        return await self._follow(Claim(peer.id, await self.asker(peer)), follow)
+
+    async def _follow(self, leader: Claim, request: Follow) -> VoterState:
+        """It is no failure of this node if the leader has a newer state by the time that this one is fetched."""
+        try:
+            return await self._call(VoterState, self._machine.receive, leader, request)
+        except RemoteError as error:
+            if error.reason.startswith(RequestOutdated.__name__):
+                raise RequestOutdated("the leader has gone on since it sent this") from error
+            raise
 
     @SpreadEndorse.handler
     async def endorse_spread(self, request: SpreadEndorse, peer: Peer) -> Endorsed:

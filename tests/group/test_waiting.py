@@ -8,7 +8,7 @@ import math
 import numpy as np
 import pytest
 
-from p2pfl import ConfigError, Group, MemoryNetwork, Node
+from p2pfl import ConfigError, Group, HandlerFailed, MemoryNetwork, Node
 from p2pfl.consensus.events import LeaderStalled
 from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
@@ -202,6 +202,7 @@ async def test_a_member_that_returns_costs_the_others_one_download(way, training
     await until(lambda: counted)
     for number in range(4):
         await hosts.kill(number)
+    assert not hosts.told(HandlerFailed)
     usual = ended[4] - ended[3]
     assert ended[6] - ended[4] < 2 * usual + 2, "they go on during its first download"
     assert ended[counted[0]] - ended[4] - (counted[0] - 4) * usual < download + training + 3

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Literal
 
 import numpy as np
 
@@ -27,9 +26,8 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.history import CallHistory, Outcome, ambiguous
 from p2pfl.group.calls.identity import NO_ROUND, CallId, Position
-from p2pfl.group.calls.misses import MissReason, MissWatch
+from p2pfl.group.calls.misses import MissWatch, ScriptStanding
 from p2pfl.group.calls.own_pace import WorkTimer
-from p2pfl.group.calls.results import StepResult
 from p2pfl.group.calls.step_messages import (
     AskLoop,
     BeginSum,
@@ -73,8 +71,6 @@ _RETRY_SECONDS = 0.5
 _MAX_SESSIONS = 16  # that a call remembers
 _MAX_QUOTED = 300  # characters of the leader's
 
-_LastCall = Literal["none", "ended", "watched"]
-
 
 class GroupCaller(HoldingMember):
     """The role that has a member's one open call."""
@@ -104,13 +100,10 @@ class GroupCaller(HoldingMember):
         commits.holder = self
         self._consensus = commits.consensus
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
-        self._misses = MissWatch(node.id)
+        self._misses = MissWatch(node, commits, timer, self._fewest)
         self._has_entered = False
-        self._has_had_weight = False  # in any mean
-        self._last_call: _LastCall = "none"
-        self._setback: MissReason = "catching up"  # what has put this member behind since it was last counted
+        self._has_called = False
         self._noted = -1  # the version of the last state that `_note_state` has seen
-        self._links: dict[Peer, object] = {}  # to the members, at that time
         self._call: GroupCall | None = None
         self._seen = 0  # the version of the newest result when the last call ended
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
@@ -143,7 +136,8 @@ class GroupCaller(HoldingMember):
         call.basis = call.basis or call.ticket
         self._note_state()
         self._call = call
-        self._has_had_weight |= call.id.is_mean and not call.is_watching
+        self._has_called = True
+        self._misses.note_call(call)
         self.timer.begin_call(call.id)
         call.made_at = self._commits.state.newest_version
         self.is_absent = False
@@ -157,9 +151,7 @@ class GroupCaller(HoldingMember):
             call.is_closed = True
             if call.id.operation != "finish":
                 self.timer.begin_work()
-                self._last_call = "watched" if call.is_watching else "ended"
-                if call.outcome is None:
-                    self._setback = "cancelled"
+                self._misses.note_end(call)
             self.is_absent = isinstance(call.outcome, InvalidTree | PolicyError | JournalError)
             self._has_dominated |= call.dominates
             self._node.notify_change()
@@ -181,38 +173,20 @@ class GroupCaller(HoldingMember):
         if state.version == self._noted or self._consensus.committed is None or not self._commits.is_current:
             return
         self.history.keep_own_round(state, self.position)
-        reason = self._miss_reason()
-        is_watching = self._open_call is not None and self._open_call.is_watching
-        if (missed := self._misses.look(state, reason, is_watching=is_watching)) is not None:
-            self._node.emit(missed)
-        if reason in ("cut off", "late"):
-            self._setback = reason
+        self._misses.look(self._standing, self._open_call)
         self._noted = state.version
-        self._links = {peer: peer.active for peer in self._consensus.members()}
 
-    def _miss_reason(self) -> MissReason | None:
-        """The reason if the newest sum lacks this member; None if its script knows."""
-        call = self._open_call
+    @property
+    def _standing(self) -> ScriptStanding:
         state = self._commits.state
-        is_watching = self._last_call == "watched" if call is None else call.is_watching
-        has_left = self.steps.is_leaving or (state.tally is not None and self.position.stage > state.tally.stage)
-        if (is_watching and not self._has_had_weight) or has_left or self.is_absent:
-            return None
+        has_left_loop = state.tally is not None and self.position.stage > state.tally.stage
+        if self.steps.is_leaving or has_left_loop or self.is_absent:
+            return "staying out"
         if not self._has_entered:
-            return "not running"
-        if self._commits.is_masked and state.newest is not None and self._fewest > len(state.newest.seats) + 1:
-            return "policy"
-        lead = self._consensus.leadership
-        leader = None if lead is None else self._peer_at(lead.seat)
-        if leader is None or self._links.get(leader, leader.active) is not leader.active:
-            return "cut off"
-        if (self._last_call == "none" and call is None) or (state.has_loops and self.position.round == NO_ROUND):
-            return "catching up"
-        if call is not None and call.is_used:
-            return "spent"
-        if call is not None and call.given_at is not None:
-            return "failed"
-        return "late" if self.timer.is_overdue(is_calling=call is not None) else self._setback
+            return "starting"
+        if not self._has_called or (state.has_loops and self.position.round == NO_ROUND):
+            return "joining"
+        return "taking part"
 
     def give_up_call(self, shortage: Shortage = "left") -> None:
         """End the open call, because too few members are there for it."""
@@ -237,8 +211,6 @@ class GroupCaller(HoldingMember):
 
     def _end(self, call: GroupCall, outcome: Outcome) -> None:
         call.outcome = outcome
-        if isinstance(outcome, StepResult) and call.is_in(outcome, self._node.seat):
-            self._setback = "catching up"
         if call.id.operation != "finish":
             self.timer.begin_work()
         self._seen = self._commits.state.newest_version
@@ -251,7 +223,7 @@ class GroupCaller(HoldingMember):
             return self.history.phase(call, state)
         if self.steps.is_leaving:
             return "leaving"
-        if self._last_call == "none" and self._call is None and not self.is_absent:
+        if not self._has_called and not self.is_absent:
             if not self._has_entered:
                 return "catching up"
             if self.history.entered == state.newest_version:

@@ -5,12 +5,20 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from p2pfl.group.calls.results import GroupState
+from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.own_pace import WorkTimer
+from p2pfl.group.calls.results import GroupState, StepResult
+from p2pfl.group.calls.tally import MeanTally
 from p2pfl.node.events import Trouble
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
 
-__all__ = ["MeanMissed", "MissReason", "MissWatch"]
+__all__ = ["MeanMissed", "MissReason", "MissWatch", "ScriptStanding"]
 
 MissReason = Literal["late", "cut off", "not running", "catching up", "cancelled", "policy", "spent", "failed"]
+ScriptStanding = Literal["starting", "joining", "taking part", "staying out"]
+"""A script that is `staying out` knows it: it has left the loop, or its last call has raised an error."""
 
 _PATIENCE = "pass patience=SECONDS to Group"
 _WORDS: dict[MissReason, str] = {
@@ -40,34 +48,80 @@ class MeanMissed(Trouble):
 
 
 class MissWatch:
-    """Compares each tally with the one before."""
+    """Compares each tally with the one before, and finds the reason for a miss."""
 
-    def __init__(self, own_id: str) -> None:
-        self._own_id = own_id
-        self._before: tuple[int, int, int] | None = None  # the tally's stage and total, and this member's count
+    def __init__(self, node: Node, commits: Commits, timer: WorkTimer, fewest: int) -> None:
+        """`fewest`: the members of the smallest sum that this member's policy accepts."""
+        self._node = node
+        self._commits = commits
+        self._timer = timer
+        self._fewest = fewest
+        self._tally: MeanTally | None = None  # at the last look, like the next one
+        self._links: dict[Peer, object] = {}
         self._is_told = False  # since this member was last counted
+        self._setback: MissReason = "catching up"  # the event that has put it behind since then
+        self._has_had_weight = False  # in any mean
+        self._is_spectator = False  # whether its last call had no weight, and neither had any mean
 
-    def look(self, state: GroupState, reason: MissReason | None, *, is_watching: bool) -> MeanMissed | None:
-        """The news in a state, if any.
+    def note_call(self, call: GroupCall) -> None:
+        self._has_had_weight |= call.id.is_mean and not call.is_watching
+        self._is_spectator = call.is_watching and not self._has_had_weight
 
-        `reason`: why this member would be missing; None if it means to be. `is_watching`: whether its open call has no
-        weight, which explains one miss.
-        """
-        if (tally := state.tally) is None:
-            return None
-        own = tally.count_of(self._own_id)
-        before = self._before
-        self._before = tally.stage, tally.total, own
-        if before is None:
-            return None
-        total_before, own_before = before[1:] if before[0] == tally.stage else (0, 0)
-        if own > own_before:
+    def note_end(self, call: GroupCall) -> None:
+        if call.outcome is None:
+            self._setback = "cancelled"
+        elif isinstance(call.outcome, StepResult) and call.is_in(call.outcome, self._node.seat):
+            self._setback = "catching up"
+
+    def look(self, standing: ScriptStanding, call: GroupCall | None) -> None:
+        """Warn if a new state was made without this member. `call`: its open one."""
+        state = self._commits.state
+        reason = None if standing == "staying out" or self._is_spectator else self._reason(standing, call)
+        if reason in ("cut off", "late"):
+            self._setback = reason
+        if state.tally is not None and self._tally is not None:
+            missed = self._count_misses(self._tally, state.tally)
+            if call is not None and call.is_watching:  # that explains one miss
+                missed -= 1
+            if missed > 0 and reason is not None and not self._is_told:
+                self._is_told = True
+                self._node.emit(MeanMissed(_latest(state, state.tally.stage, missed), reason))
+        self._tally = state.tally or MeanTally()
+        self._links = {peer: peer.active for peer in self._commits.consensus.members()}
+
+    def _count_misses(self, before: MeanTally, tally: MeanTally) -> int:
+        if before.stage != tally.stage:
+            before = MeanTally()
+        counted = tally.count_of(self._node.id) - before.count_of(self._node.id)
+        if counted > 0:
             self._is_told = False
-        missed = (tally.total - total_before) - (own - own_before) - is_watching
-        if missed <= 0 or reason is None or self._is_told:
-            return None
-        self._is_told = True
-        return MeanMissed(_latest(state, tally.stage, missed), reason)
+        return tally.total - before.total - counted
+
+    def _reason(self, standing: ScriptStanding, call: GroupCall | None) -> MissReason:
+        """The reason, in case the newest sum lacks this member."""
+        newest = self._commits.state.newest
+        if standing == "starting":
+            return "not running"
+        if self._commits.is_masked and newest is not None and self._fewest > len(newest.seats) + 1:
+            return "policy"
+        if self._was_cut_off:
+            return "cut off"
+        if standing == "joining":
+            return "catching up"
+        if call is not None and call.is_used:
+            return "spent"
+        if call is not None and call.given_at is not None:
+            return "failed"
+        return "late" if self._timer.is_overdue(is_calling=call is not None) else self._setback
+
+    @property
+    def _was_cut_off(self) -> bool:
+        """Whether the link to the present leader has ended since the last look."""
+        consensus = self._commits.consensus
+        if consensus.leads:
+            return False
+        leader = None if consensus.leadership is None else self._node.at(consensus.leadership.seat)
+        return leader is None or self._links.get(leader, leader.active) is not leader.active
 
 
 def _latest(state: GroupState, stage: int, count: int) -> str:

@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import LinkFault
 from p2pfl.group.calls.step_maker import FEWEST_MASKED
@@ -335,7 +337,8 @@ class GroupBoard(Bystander, Observer):
         meaning, advice = "It has had no link since this member began.", "See whether it runs."
         if loss is not None:
             meaning, advice = loss_words(loss.fault, loss.reason)
-        return gone_row(member, meaning, advice, (), ())
+        row = gone_row(member, meaning, advice, (), ())
+        return replace(row, command=f"{row.command} FOLDER") if row.command else row  # a group has no default folder
 
     def _left_out(self, host: AbsentHost) -> TroubleRow:
         words = ABSENCE_WORDS[host.reason]

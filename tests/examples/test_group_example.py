@@ -99,14 +99,19 @@ async def said(process):
     return json.loads(line)
 
 
-async def last_words(hosts):
+async def last_words(hosts, *, has_latecomer=False):
     """The last output of the hosts. It must be the same, and none may have warned of anything unusual."""
     (first, *others) = [await said(host) for host in hosts]
     assert others == [first] * len(others)
     for host in hosts:
         _, errors = await host.communicate()
         assert host.returncode == 0, errors.decode()
-        assert all(line.startswith(USUAL) for line in errors.decode().splitlines()), errors
+        unusual = [line for line in errors.decode().splitlines() if not line.startswith(USUAL)]
+        if has_latecomer:
+            assert unusual.pop().startswith("WARNING: not every member was counted"), errors
+        if has_latecomer and host is hosts[-1]:
+            unusual = [line for line in unusual if not line.startswith("WARNING: this member is not in")]
+        assert not unusual, errors
     return first
 
 
@@ -129,7 +134,7 @@ async def test_the_leader_is_killed_and_taken_back(tmp_path):
         (number,) = [number for number, host in enumerate(hosts) if await said(host)]
         hosts.pop(number).kill()
         assert [await said(host) for host in hosts] == [4] * 4
-        last, weights = await last_words([*hosts, await start(number)])
+        last, weights = await last_words([*hosts, await start(number)], has_latecomer=True)
     assert last > 9 and weights == [last + 1] * 3
 
 
@@ -153,7 +158,7 @@ async def test_a_large_tree_reaches_a_latecomer(masked, tmp_path, entries=2_000_
     async with processes(f"MASKED = {masked}; ENTRIES = {entries}\n{LARGE}", 4, tmp_path, 240) as start:
         hosts = [await start(number) for number in range(3)]
         assert [await said(host) for host in hosts] == [1] * 3
-        _, error = await last_words([*hosts, await start(3)])
+        _, error = await last_words([*hosts, await start(3)], has_latecomer=True)
     assert error < 1e-5
 
 

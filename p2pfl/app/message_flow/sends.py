@@ -22,7 +22,15 @@ from p2pfl.wire.message import Message
 __all__ = ["Sends", "Signature", "sends_of", "signature_of"]
 
 _VERBS = {"tell", "tell_all", "ask", "ask_all"}
-_SHARED = ("p2pfl.node.spread.", "p2pfl.group.", "p2pfl.sums.", "p2pfl.rounds.", "p2pfl.algorithms.", "p2pfl.tables.")
+_SHARED = (
+    "p2pfl.node.spread.",
+    "p2pfl.consensus.",
+    "p2pfl.group.",
+    "p2pfl.sums.",
+    "p2pfl.rounds.",
+    "p2pfl.algorithms.",
+    "p2pfl.tables.",
+)
 Resolve = Callable[[ast.expr | None], Any]
 
 

@@ -187,7 +187,7 @@ class Unmasked(SecretTrainer):
 
     @Mask.handler
     async def mask(self, ask: Mask, peer: Peer) -> Masked:
-        await super().mask(ask, peer)
+        self._pledged(ask.session).client.receive(ask.sharers, ask.sealed, ask.ranges)
         words = await (await self._pledged(ask.session).vector.encoding(ask.ranges)).finished()
         return Masked(tensors_of(words), self._pledged(ask.session).client.sign_masked(await digest(words)))
 

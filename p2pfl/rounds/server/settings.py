@@ -68,7 +68,7 @@ class FedAvgSettings(metaclass=KeepsPositions):
     """The share of the cohort whose updates are enough. The other requests of the round are then cancelled."""
     deadline_seconds: float = bounded(0.0, least=0)
     """Each training and each evaluation ends after this time, with what has arrived. 0: once half of the clients have
-    answered, the others have ten times the longest recent round, and at least five minutes; among peers, one minute.
+    answered, the others have ten times their own recent pace, and at least five minutes; among peers, one minute.
     """
     deadline: Literal["fixed", "adaptive"] = field(default="fixed", kw_only=True, repr=False)
     """`fixed`, or `adaptive`: begin with `deadline_seconds`, double it and repeat a round that has fewer updates than

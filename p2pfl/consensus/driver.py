@@ -416,9 +416,7 @@ class ConsensusDriver:
         try:
             return await self._call(VoterState, self._machine.receive, leader, request)
         except RemoteError as error:
-            if error.reason.startswith(RequestOutdated.__name__):
-                raise RequestOutdated("the leader has gone on since it sent this") from error
-            raise
+            raise RequestOutdated(f"the leader no longer gives that round: {error}") from error
 
     @SpreadEndorse.handler
     async def endorse_spread(self, request: SpreadEndorse, peer: Peer) -> Endorsed:

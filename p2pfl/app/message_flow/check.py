@@ -13,6 +13,7 @@ from p2pfl.app.message_flow.sends import Sends, sends_of, signature_of
 from p2pfl.errors import ConfigError, MessageError
 from p2pfl.node.membership import Membership
 from p2pfl.rounds.algorithm import Algorithm
+from p2pfl.rounds.messages import UpdateLate
 from p2pfl.wire.fields import check_fields
 from p2pfl.wire.message import Message, ReplyTypes, Request, answer_of, handled_by
 
@@ -166,16 +167,16 @@ def _handler_problems(part: _Part, method: str, kind: Kind) -> Iterator[str]:
 
 def _flow_problems(parts: Sequence[_Part], replies: set[Kind]) -> Iterator[str]:
     """Find messages without a handler, and handlers without a sender."""
-    built_in = {kind for _, kind in handled_by(Membership)}
+    optional = {kind for _, kind in handled_by(Membership)} | {UpdateLate}  # a user's own role need not know these
     for kind in _known(parts):
         makers = [part.name for part in parts if part.makes(kind, replies)]
         handlers = [part.name for part in parts if part.handles(kind)]
-        if makers and not handlers and kind not in built_in:
+        if makers and not handlers and kind not in optional:
             yield (
                 f"{kind.tag} is sent by {' and '.join(makers)}, but no role handles it; "
                 f"add a method with @{kind.__name__}.handler to a role"
             )
-        if handlers and not makers and kind not in built_in:
+        if handlers and not makers and kind not in optional:
             yield (
                 f"{kind.tag} is handled by {' and '.join(handlers)}, but no role sends it; "
                 f"send {kind.__name__}(...), or remove the handler"

@@ -11,6 +11,7 @@ from p2pfl.app.message_flow.check import check_course, check_module, check_roles
 from p2pfl.app.message_flow.diagram import MessageArrow
 from p2pfl.errors import ConfigError
 from p2pfl.node.membership import Roster
+from p2pfl.rounds.messages import UpdateLate
 from p2pfl.rounds.server.settings import FedAvgSettings
 
 
@@ -68,6 +69,7 @@ def test_flow_of_federated_averaging() -> None:
     assert flow.edges == (
         MessageArrow("Server", "Train", "Trainer", "Update"),
         MessageArrow("Server", "Evaluate", "Trainer", "Score"),
+        MessageArrow("Server", "UpdateLate", "Trainer", None),
         MessageArrow("Server", "Finish", "Trainer", "Finished"),
     )
     assert flow.senders == {"Train": ("Server",), "Evaluate": ("Server",), "Finish": ("Server",)}
@@ -108,6 +110,14 @@ def test_sent_and_not_handled() -> None:
     assert problem(Server, Deaf) == (
         "Finish is sent by Server, but no role handles it; add a method with @Finish.handler to a role"
     )
+
+
+def test_an_own_client_need_not_handle_the_notice_of_a_missed_round() -> None:
+    class Impatient:
+        async def run(self, node: Node) -> None:
+            await node.tell_all(node.peers, UpdateLate(1, 60.0))
+
+    assert check_roles("test", (Server, Impatient, Trainer)).problems == ()
 
 
 def test_handled_and_not_sent() -> None:

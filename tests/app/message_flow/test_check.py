@@ -72,7 +72,12 @@ def test_flow_of_federated_averaging() -> None:
         MessageArrow("Server", "UpdateLate", "Trainer", None),
         MessageArrow("Server", "Finish", "Trainer", "Finished"),
     )
-    assert flow.senders == {"Train": ("Server",), "Evaluate": ("Server",), "Finish": ("Server",)}
+    assert flow.senders == {
+        "Train": ("Server",),
+        "Evaluate": ("Server",),
+        "UpdateLate": ("Server",),
+        "Finish": ("Server",),
+    }
     assert flow.handlers == {"Train": ("Trainer",), "Evaluate": ("Trainer",), "Finish": ("Trainer",)}
 
 

@@ -78,7 +78,12 @@ def test_flow_of_federated_averaging() -> None:
         "UpdateLate": ("Server",),
         "Finish": ("Server",),
     }
-    assert flow.handlers == {"Train": ("Trainer",), "Evaluate": ("Trainer",), "Finish": ("Trainer",)}
+    assert flow.handlers == {
+        "Train": ("Trainer",),
+        "Evaluate": ("Trainer",),
+        "UpdateLate": ("Trainer",),
+        "Finish": ("Trainer",),
+    }
 
 
 @pytest.mark.slow

@@ -60,6 +60,7 @@ class SumClosing:
     confirmations: dict[str, str]
     revealed: dict[str, Revealed]  # the leader's own shares, if it is among the survivors
     share_digests: dict[str, bytes] = field(default_factory=dict)  # see Aggregator; none from leaders before 0.6.0
+    threshold: int = 0  # see Share
 
 
 class HoldAndReveal(Request[Seeds], tag="group/reveal", reveals=Reveals.MASKED_SUM, task="help to unmask the sum"):
@@ -144,6 +145,7 @@ class FinishableSum(MaskedSum):
         total = None
         if isinstance(closed, ClosedSum):
             total = words_of(closed.total, aggregator.session.terms.ring, aggregator.size)
+        aggregator.threshold = closing.threshold
         aggregator.take_over(
             closed.adverts, closing.commitments, closing.survivors, closing.hashes, total, closing.share_digests
         )
@@ -182,7 +184,13 @@ class FinishableSum(MaskedSum):
         hashes = [aggregator.masked[aggregator.roster.peers[index]] for index in self.survivors]
         revealed = dict(aggregator.revealed)
         closing = SumClosing(
-            self.survivors, hashes, aggregator.commitments, aggregator.confirmations, revealed, aggregator.share_digests
+            self.survivors,
+            hashes,
+            aggregator.commitments,
+            aggregator.confirmations,
+            revealed,
+            aggregator.share_digests,
+            aggregator.threshold,
         )
         if self.slicing is not None:
             return HoldAndReveal(self.nonce, closing, None, self.slicing.slices)

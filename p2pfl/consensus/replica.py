@@ -403,6 +403,9 @@ class Replica:
         if digest not in self._held:
             if peer is None:
                 raise LinkClosed("no linked node has the state of that round")
+            if (earlier := self._coming.get(digest)) is not None and not earlier.done():
+                await asyncio.wait([earlier])  # it may fail, as with a leader that has died; this peer is asked then
+        if digest not in self._held and peer is not None:
             self._coming = {wanted: task for wanted, task in self._coming.items() if not task.done()}
             if digest not in self._coming:
                 self._begin(digest, peer)

@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import AggregationAborted, require
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
 if TYPE_CHECKING:
+    from p2pfl.sums.known_hosts import KnownHosts
     from p2pfl.sums.secagg import SessionRoster
     from p2pfl.sums.sum_record import SumRecord
     from p2pfl.sums.thresholds import ThresholdPlan
@@ -26,7 +28,7 @@ class SiteMinimums:
     `admits` decides whether the node with an id may take part. A node that is not admitted could be the server itself.
     """
 
-    min_cohort: int = 3
+    min_cohort: int = FEWEST_MASKED
     min_threshold: float = 0.5
     """The share of the holders of a client's secrets that must not be enough to unmask it."""
     sessions_per_hour: int = 0
@@ -48,9 +50,16 @@ class SiteMinimums:
     """Whether every member gets the sum, as with an elected leader. Any of them then stands for the server."""
     forbids_unequal_sums: bool = False
     """Whether the site stays out of a sum in which it would have nearly all the weight."""
+    hosts: KnownHosts | None = None
+    """The hosts that count in this sum among peers; None under a fixed server."""
+    forbids_fallback: bool = False
+    """Whether the site stays out of a sum among peers in which it would have to trust the leader."""
 
     def __post_init__(self) -> None:
-        require(self.min_cohort >= 3, f"min_cohort is {self.min_cohort}; it must be at least 3, or a sum hides nothing")
+        require(
+            self.min_cohort >= FEWEST_MASKED,
+            f"min_cohort is {self.min_cohort}; it must be at least {FEWEST_MASKED}, or a sum hides nothing",
+        )
         require(0 <= self.min_threshold < 1, f"min_threshold is {self.min_threshold}; it must lie in [0, 1)")
         require(self.sessions_per_hour >= 0, f"sessions_per_hour is {self.sessions_per_hour}; it must not be negative")
 
@@ -81,6 +90,12 @@ class SiteMinimums:
             raise AggregationAborted("is on the list of clients, but is not admitted here", culprits=strangers)
         if (count := self.counted(peers)) < self.min_cohort:
             raise AggregationAborted(f"{count} clients are on the list, but this client asks for {self.min_cohort}")
+        self.admit_hosts(peers)
+
+    def admit_hosts(self, peers: Collection[str]) -> None:
+        """The part of `admit` that counts known hosts. It holds for the survivors of a list too."""
+        if self.hosts is not None:
+            self.hosts.check(peers, may_fall_back=not self.forbids_fallback)
 
     def admit_rows(self, rows: int) -> None:
         """The part of `admit` that a site can check before it knows the other members."""
@@ -91,6 +106,9 @@ class SiteMinimums:
         """`admit` for a session of secure aggregation, which has a threshold too."""
         self.admit(roster.peers)
         plan = roster.plan
+        least = 0 if self.hosts is None else self.hosts.threshold(roster.peers, roster.session.terms.resilience)
+        if plan.threshold < least:
+            raise AggregationAborted(f"{plan.threshold} shares could unmask this member, and this list needs {least}")
         if not self.accepts(plan, server_holds=self._has_reader(roster.peers)):
             raise AggregationAborted(
                 f"{plan.threshold} of {plan.degree + 1} clients could unmask this client, but its min_threshold asks "

@@ -194,9 +194,14 @@ class SessionRoster:
     """The complete, checked list of a session: the clients, their neighbours, and the threshold of shares."""
 
     def __init__(
-        self, session: AggregationSession, adverts: Iterable[AdvertisedKeys], verifies: Verifies | None
+        self,
+        session: AggregationSession,
+        adverts: Iterable[AdvertisedKeys],
+        verifies: Verifies | None,
+        threshold: int = 0,
     ) -> None:
-        """`verifies`: None only if each entry was already checked when it arrived.
+        """`verifies`: None only if each entry was already checked when it arrived. `threshold`: the leader may raise
+        that of the plan, but never lower it; see known_hosts.py.
 
         Raises AggregationAborted with the client whose entry is wrong, and if there is no valid plan for a list of this
         length.
@@ -221,15 +226,23 @@ class SessionRoster:
             self.plan: ThresholdPlan = plan(len(self.peers), session.terms.resilience)
         except ConfigError as error:  # the course was checked for lists of another length, so its advice is wrong here
             raise AggregationAborted(f"only {len(self.peers)} have trained, too few for a private sum") from error
+        self._is_raised = threshold > self.plan.threshold
+        if threshold > self.plan.degree + 1:
+            raise AggregationAborted(
+                f"the threshold is {threshold}, and a secret has only {self.plan.degree + 1} shares"
+            )
+        if self._is_raised:
+            self.plan = ThresholdPlan(self.plan.degree, threshold)
         self._index = {peer: index for index, peer in enumerate(self.peers)}
         self._neighbours: dict[str, tuple[str, ...]] = {}  # a cache
 
     @cached_property
     def sid(self) -> bytes:
-        """32 bytes that identify this list in this session."""
+        """32 bytes that identify this list and its threshold in this session."""
         signed = [(each.peer, each.keys, each.signature) for each in self.adverts]
         session = self.session
-        return hashlib.sha256(session.statement("list", session.model, session.terms.digest, signed)).digest()
+        raised = [self.plan.threshold] if self._is_raised else []  # so other lists have the hash that 0.6.0 expects
+        return hashlib.sha256(session.statement("list", session.model, session.terms.digest, signed, *raised)).digest()
 
     @property
     def sum_id(self) -> bytes:

@@ -17,11 +17,17 @@ from functools import lru_cache
 
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["Resilience", "ThresholdPlan", "hypergeometric_plan", "plan"]
+__all__ = [
+    "FEWEST_MASKED", "MOST_COMPLETE", "Resilience", "ThresholdPlan", "complete_threshold", "hypergeometric_plan",
+    "plan",
+]  # fmt: skip
 
+FEWEST_MASKED = 3
+"""The members of any masked sum. Of two, each could subtract its own value."""
+MOST_COMPLETE = 100
+"""Up to this many clients, all are neighbours of each other."""
 _SECURITY_BITS = 40
 _CORRECTNESS_BITS = 20
-_MAX_COMPLETE = 100  # up to this many clients, all are neighbours of each other
 _FEW = 20  # with fewer clients, a session may always try, whatever dropouts are expected
 _MAX_TROUBLE = 0.9  # largest sum of the shares of adversaries and dropouts
 
@@ -54,15 +60,23 @@ def plan(n: int, resilience: Resilience) -> ThresholdPlan:
     ThresholdPlan(degree=9, threshold=7)
     """
     require(n >= 2, f"a secure aggregation of {n} clients hides nothing; more must take part")
-    if n > _MAX_COMPLETE:
+    if n > MOST_COMPLETE:
         return hypergeometric_plan(n, replace(resilience, active=True))
     if n >= _FEW:
         hypergeometric_plan(n, resilience)  # raises if no graph can survive these faults
-    gamma, staying = resilience.adversaries, math.ceil((1 - resilience.dropouts) * n)
-    floor = math.ceil((n + gamma * n) / 2) if resilience.active else max(math.ceil(gamma * n), n // 2)
-    threshold = max(floor, min(2 * n // 3, staying - 1)) + 1
+    threshold = complete_threshold(n, resilience)
     require(threshold <= n, _infeasible(n, resilience))
     return ThresholdPlan(n - 1, threshold)
+
+
+def complete_threshold(n: int, resilience: Resilience) -> int:
+    """The threshold among `n` clients that are all neighbours.
+
+    By default it exceeds two thirds. Never lower that: a leader could unmask one by naming different survivors to each.
+    """
+    gamma, staying = resilience.adversaries, math.ceil((1 - resilience.dropouts) * n)
+    floor = math.ceil((n + gamma * n) / 2) if resilience.active else max(math.ceil(gamma * n), n // 2)
+    return max(floor, min(2 * n // 3, staying - 1)) + 1
 
 
 def hypergeometric_plan(n: int, resilience: Resilience) -> ThresholdPlan:

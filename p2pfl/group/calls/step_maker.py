@@ -51,6 +51,7 @@ from p2pfl.sums.retries import Retries
 from p2pfl.sums.secagg import AdvertisedKeys
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.recipe import Recipe
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.plain import plain_result, unequal_infinities
@@ -61,10 +62,9 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import schema_bytes
 from p2pfl.wire.transfer import LARGE_PACKET
 
-__all__ = ["FEWEST_MASKED", "GroupStep", "StepFailed", "StepMaker", "StepRetried"]
+__all__ = ["GroupStep", "StepFailed", "StepMaker", "StepRetried"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
-FEWEST_MASKED = 3
 _MAX_PAUSE_SECONDS = 8.0
 _PATIENT_ATTEMPTS = 3  # so a member that crashes in every sum cannot stretch a limited patience for ever
 _MAX_LOST = 64  # sessions that are remembered, for members that have been cut off since

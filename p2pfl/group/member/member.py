@@ -19,7 +19,6 @@ from p2pfl.group.calls.commits import FOUNDER, Commits
 from p2pfl.group.calls.departures import GRACE_SECONDS, Departures
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState, LoopEnd
-from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.calls.step_messages import AskLoop
 from p2pfl.group.member.admission import Admitter
 from p2pfl.group.member.runs import GroupSeat, ProgramEnd
@@ -32,6 +31,7 @@ from p2pfl.group.status.script import ScriptProgress
 from p2pfl.group.status.watching import watched
 from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.sums.masked.pledges import Pledges
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import joined
 
 __all__ = ["GroupMember", "become_member"]

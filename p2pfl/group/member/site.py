@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, P2pflError, UserError, require
-from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.member.dialling import MemberDialling, stored_addresses
 from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.group.member.quiet_log import QuietLog
@@ -31,6 +30,7 @@ from p2pfl.node.security import FolderIdentity
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.wire.codec import Body, Incoming
 from p2pfl.wire.reveals import Reveals
 

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import LinkFault
-from p2pfl.group.calls.step_maker import FEWEST_MASKED
 from p2pfl.group.status.absences import ABSENCE_WORDS
 from p2pfl.group.status.attendance import GroupAttendance, own_name
 from p2pfl.group.status.census import PeerCensus
@@ -34,6 +33,7 @@ from p2pfl.node.events import (
     UpdateMissing,
 )
 from p2pfl.node.naming import with_name
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import plain
 
 __all__ = ["GroupBoard"]

@@ -74,6 +74,7 @@ from p2pfl.rounds.server.wrappers.compressed import Coded
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sliced.slicing import Slicing, is_worth_slicing
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.sums.vectors import Vector, hash_in
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
@@ -82,7 +83,6 @@ from p2pfl.wire.tensor import Tensors, schema_bytes
 __all__ = ["ROLES", "TrainingPeer"]
 
 _VOTE = "vote"
-_FEWEST_IN_A_SUM = 3
 _MODELS_IN_A_TENSOR = 64  # the most that a peer's manifest can make this node accept
 _FLOAT_BYTES = 4
 _OPEN_MEMBERS = 8  # assumed for an open course, since its peers choose their way to add before they know each other
@@ -218,7 +218,7 @@ class TrainingPeer:
         rules, first, aggregation = settings.rules, int(not settings.server_trains), parts.aggregation
         if parts.secrecy is not None:  # with fewer, each round would fail at once
             with_noise = parts.secrecy.terms.encoding.least(0)
-            rules = replace(rules, min_clients=max(rules.min_clients, _FEWEST_IN_A_SUM, with_noise))
+            rules = replace(rules, min_clients=max(rules.min_clients, FEWEST_MASKED, with_noise))
         if self._exchange is not None:
             aggregation = ExchangedMean
         elif self._slicer is not None and parts.secrecy is None:
@@ -344,7 +344,7 @@ class TrainingPeer:
     @property
     def _fewest(self) -> int:
         """The peers without which no round can be made."""
-        return max(self._settings.min_clients, 0 if self._parts.secrecy is None else _FEWEST_IN_A_SUM)
+        return max(self._settings.min_clients, 0 if self._parts.secrecy is None else FEWEST_MASKED)
 
     def _keep_seats(self, node: Node) -> None:
         """Reserve the committed seats. Raises ConfigError if two leaders have given this node's --seat to two nodes."""
@@ -370,11 +370,11 @@ class TrainingPeer:
     def _awaited_peers(self, node: Node) -> str:
         """Words for the peers that a masked sum lacks; empty if it has enough."""
         members = self.consensus.members()
-        if len(members) >= _FEWEST_IN_A_SUM:  # with this node, even if one of them does not train
+        if len(members) >= FEWEST_MASKED:  # with this node, even if one of them does not train
             return ""
         first = int(not self._settings.server_trains)
         there = {node.seat, *(each.seat for each in members)}
-        lacking = _FEWEST_IN_A_SUM - len(there - set(range(first)))
+        lacking = FEWEST_MASKED - len(there - set(range(first)))
         away = [seat for seat in self.consensus.voters if seat >= first and seat not in there]
         return f"enough peers for a sum: {missing_seats(node, away, lacking)}" if lacking > 0 and away else ""
 

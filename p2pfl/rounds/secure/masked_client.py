@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
 from torch import Tensor
 
-from p2pfl.errors import AggregationAborted, SessionOutdated
+from p2pfl.errors import AggregationAborted
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.node.deadlines import wait_while
@@ -22,27 +21,22 @@ from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
+from p2pfl.rounds.secure.pledged_update import PledgedUpdate
 from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.session import (
     SecAggContext,
     SessionInput,
-    blurred,
-    blurred_with_norms,
-    grid_of,
-    narrow_grid_of,
 )
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.sums.encoding import Doubles, ScaledEncoding, WeightedVector
+from p2pfl.sums.encoding import ScaledEncoding, WeightedVector
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.narrow_encoding import NarrowEncoding
 from p2pfl.sums.protocols.enlisting import ListedClient
-from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_client import Client
-from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.secagg import AggregationSession
 from p2pfl.sums.vectors import chunks_hash
 
@@ -52,70 +46,6 @@ _MEETING_SECONDS = 5.0
 
 
 ClientT = TypeVar("ClientT", bound=ListedClient)
-
-
-@dataclass(slots=True, eq=False)
-class PledgedUpdate:
-    """An update as the vector of one session; see SecretVector."""
-
-    node: Node
-    context: SecAggContext
-    session: AggregationSession
-    given: SessionInput | None
-    """None once its round is over."""
-    cuts: CutWatch
-    minimums: SiteMinimums
-    reread: Callable[[], Awaitable[Tensor]] | None = None
-    """Reads the update from the journal. If it is set, the update leaves the memory when it is encoded."""
-    lasting: bytes = b""
-    """The secret of the blur that all norms of this site share."""
-    _extents: Doubles | None = None
-    _seed: bytes = b""  # of the last blur
-
-    async def extents(self) -> Doubles:
-        if self._extents is None:
-            given = await self._input()
-            self._seed = self._seed or given.seed
-            self._extents = await offload(self.context.work, self.context.extents, given)
-        return self._extents
-
-    async def measurement(self, members: Sequence[int]) -> Measurement:
-        extents = await self.extents()
-        self._seed = hashlib.sha256(self._seed).digest()
-        way = self.context.way
-        if isinstance(way, NarrowEncoding):
-            return blurred_with_norms(way, extents, self._seed, self.lasting)
-        assert isinstance(way, ScaledEncoding), "a sum with a public scale has no ranges"
-        return blurred(way, extents, self._seed)
-
-    async def encoding(self, ranges: bytes) -> EncodingPass:
-        context, round = self.context, self.session.round
-        given = await self._input()
-        if isinstance(context.way, ScaledEncoding):
-            grid = grid_of(context.way, ranges)
-            self.cuts.entries(self.node, round, grid, await self.extents())
-            self.cuts.weight(self.node, round, grid, given.weight, self.minimums)
-        if isinstance(context.way, NarrowEncoding):
-            await self._check_narrow(context.way, ranges, given)
-        words = context.terms.ring.empty(context.size)
-        if self.reread is not None and self.given is not None:
-            self.given = replace(given, update=given.update.new_empty(0))
-        return EncodingPass(words, await offload(context.work, context.encoding, words, given, self.session, ranges))
-
-    async def _check_narrow(self, way: NarrowEncoding, ranges: bytes, given: SessionInput) -> None:
-        grid = narrow_grid_of(way, ranges, self.session)
-        grid.check(await self.extents())
-        if way.whole.clip:  # norms do not show the largest entry
-            extents = await offload(self.context.work, way.whole.extents, given.addend)
-            self.cuts.clipping(self.node, self.session.round, grid.rest, extents)
-        self.cuts.weight(self.node, self.session.round, grid.rest, given.weight, self.minimums)
-
-    async def _input(self) -> SessionInput:
-        if (given := self.given) is None:
-            raise SessionOutdated("the round of this session is over")
-        if self.reread is None or len(given.update):
-            return given
-        return replace(given, update=await self.reread())
 
 
 async def _difference_hash(trained: Tensor, base: Tensor) -> str:

@@ -43,7 +43,7 @@ from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicing import Slicing
-from p2pfl.sums.thresholds import plan
+from p2pfl.sums.thresholds import FEWEST_MASKED, plan
 from p2pfl.text import some
 from p2pfl.wire.message import Request
 
@@ -80,7 +80,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
     adds the mean change to its own model. Whoever has seen both sums can compare them, like those of two rounds.
     """
 
-    fewest = 3
+    fewest = FEWEST_MASKED
 
     def __init__(self, secrecy: SecAggContext, clients: Clients) -> None:
         """A server that trains is a member of the sessions like any other client.

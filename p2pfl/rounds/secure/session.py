@@ -50,7 +50,7 @@ from p2pfl.sums.protocols.additive import MAX_CLIENTS
 from p2pfl.sums.protocols.ranges import Measurement, blur, norm_blur
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.secagg import AggregationSession, SessionTerms
-from p2pfl.sums.thresholds import Resilience, plan
+from p2pfl.sums.thresholds import FEWEST_MASKED, Resilience, plan
 from p2pfl.sums.vectors import words_of, words_schema
 from p2pfl.wire.tensor import Schema, Tensors
 
@@ -60,7 +60,6 @@ __all__ = [
 
 _MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message
 _MAX_OPEN = 256  # per session of an open course
-_LEAST_CLIENTS = 3
 _WIDE_BLUR_BITS = 3  # which words of 30 bits can spare, since a float32 has 24
 _FEW_CLIENTS = 16  # more of them hide each other's extents, and need those bits for their rounding errors
 
@@ -295,7 +294,7 @@ def distributed(settings: Any, spec: PrivacySpec, clients: int, numel: int, mult
     """
     rules, secagg = settings.rules, settings.secagg.with_fixed_bounds()
     least = min(rules.enough(clients), rules.asked(clients))
-    may_die = 1 / least if CommonSettings(settings).is_elected and least > _LEAST_CLIENTS else 0.0
+    may_die = 1 / least if CommonSettings(settings).is_elected and least > FEWEST_MASKED else 0.0
     kind = DistributedGradients if spec.per_example else Distributed
     return kind(numel, least, spec.clip, multiplier, secagg.bits, max(secagg.dropouts, may_die), secagg.adversaries)
 
@@ -305,8 +304,8 @@ def _evaluators(context: SeatContext, seats: tuple[int, ...]) -> tuple[int, ...]
     if context.settings.evaluate not in ("clients", "both"):
         return ()
     unseen = unseen_seats(seats, context.settings.rules, context.seed)
-    few = f"course.unseen gives {len(unseen)} clients, but a sum of their metrics needs {_LEAST_CLIENTS}; raise it"
-    require(not 0 < len(unseen) < _LEAST_CLIENTS, few)
+    few = f"course.unseen gives {len(unseen)} clients, but a sum of their metrics needs {FEWEST_MASKED}; raise it"
+    require(not 0 < len(unseen) < FEWEST_MASKED, few)
     many = f"course.evaluate asks {len(seats)} clients, but a masked sum has at most {_MAX_CLIENTS}; set it to 'server'"
     require(len(seats) <= _MAX_CLIENTS, many)
     return tuple(seat for seat in seats if (seat in unseen) == (context.seat in unseen))
@@ -336,8 +335,8 @@ def _check_size(rules: RoundRules, resilience: Resilience, most: int, setting: s
     enough, asked = min(rules.enough(clients), asked) // groups, -(-asked // groups)
     who = "a round" if groups == 1 else "a group"
     require(
-        enough >= _LEAST_CLIENTS,
-        f"{who} can finish with {enough} clients; secure aggregation needs at least {_LEAST_CLIENTS}; raise "
+        enough >= FEWEST_MASKED,
+        f"{who} can finish with {enough} clients; secure aggregation needs at least {FEWEST_MASKED}; raise "
         f"topology.{setting} (it counts the server too), course.fraction or course.quorum, or lower "
         "course.robust.groups; with course.server_trains, the server counts as a client",
     )

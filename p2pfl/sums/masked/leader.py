@@ -131,6 +131,11 @@ class MaskedSum(SumSession[Aggregator]):
 
     async def total(self) -> UnmaskedSum:
         """The sum, once the members' keys are in the aggregator. Raises AggregationAborted and RemoteProtocolError."""
+        await self.close()
+        return await self.unmasked()
+
+    async def close(self) -> None:
+        """The stages of `total` that reveal nothing, so that the same vectors may still enter another session."""
         summands = await self._share()
         await self._mask(summands)
         signatures = {} if self.slicing is None else await self._add_by_slices(self.slicing)
@@ -138,7 +143,6 @@ class MaskedSum(SumSession[Aggregator]):
         self.check_size(len(self.survivors))
         if self._needs_confirmations:
             await self._confirm(signatures)
-        return await self.unmasked()
 
     async def unmasked(self) -> UnmaskedSum:
         """The last stage of `total`, for a sum that is closed."""
@@ -190,9 +194,8 @@ class MaskedSum(SumSession[Aggregator]):
         if self.slicing is not None:
             seats = [self.seats[peer.id] for peer in members]
             plan = self.slicing.plan(self.node, self.nonce, seats, is_urgent=self._needs_confirmations)
-        request = Share(
-            self.nonce, [(each.peer, each.keys, each.signature) for each in adverts], plan, with_hashes=True
-        )
+        listed = [(each.peer, each.keys, each.signature) for each in adverts]
+        request = Share(self.nonce, listed, plan, with_hashes=True, threshold=self.aggregator.threshold)
         await self.ask(dict.fromkeys(members, request), take)
         return summands
 

@@ -16,6 +16,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import unhurried
 from p2pfl.sums.encoding import Words
+from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.masked.messages import (
     Confirm,
     Confirmation,
@@ -29,7 +30,7 @@ from p2pfl.sums.masked.messages import (
     Share,
     Shares,
 )
-from p2pfl.sums.masked.pledges import Pledges
+from p2pfl.sums.masked.pledges import MaskedFor, Pledges
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_client import Client
@@ -75,7 +76,7 @@ class SecretVector(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SessionPledge(Generic[ClientT]):
-    """A vector that is committed to one session. pledges.py explains `digest` and `basis`."""
+    """A vector that is committed to one session. pledges.py explains `digest`, `basis` and `step`."""
 
     client: ClientT
     vector: SecretVector
@@ -83,6 +84,7 @@ class SessionPledge(Generic[ClientT]):
     basis: str
     leader: str
     """The id of the node that runs the session. Its successor has to begin another one."""
+    step: int | None = None
 
     @property
     def round(self) -> int:
@@ -96,6 +98,7 @@ class SumMember(Generic[ClientT]):
     def __init__(self, pledges: Pledges) -> None:
         self._pledges = pledges
         self._pledge: SessionPledge[ClientT] | None = None
+        self._has_fallen_back = False
         self._last_alarm: AggregationLeft | None = None
 
     async def answer(self, request: Request[ReplyT], own: Peer) -> ReplyT:
@@ -144,6 +147,33 @@ class SumMember(Generic[ClientT]):
             raise SessionOutdated("this node does not take part in this session")
         return self._pledge
 
+    def _still(self, pledge: SessionPledge[ClientT]) -> ClientT:
+        """The client of a pledge, after a wait. Meanwhile, a leader may have begun a session with the same nonce."""
+        if self._pledge is None or self._pledge.client is not pledge.client:
+            raise SessionOutdated("this node has left this session")
+        return pledge.client
+
+    def _enter_list(self, node: Node, pledge: SessionPledge[ClientT]) -> None:
+        """Apply the rules that depend on earlier sessions to a list that is accepted. Raises AggregationAborted."""
+        client = pledge.client
+        members = client.roster.peers
+        if (hosts := client.hosts) is None:
+            return
+        if hosts.is_minority(members, client.session.terms.resilience):
+            self._pledges.enter_minority(pledge.basis)
+        if hosts.needs_trust(members) and not self._has_fallen_back:
+            node.emit(HostsUnverified(hosts.among(members), len(members)))
+        self._has_fallen_back = hosts.needs_trust(members)
+
+    async def _give(self, pledge: SessionPledge[ClientT]) -> None:
+        """Save that a vector is about to leave. Raises AggregationAborted."""
+        client = self._still(pledge)
+        if client.hosts is not None:
+            masked = MaskedFor(pledge.step, is_dispensable=client.roster.plan.threshold < len(client.roster))
+            is_named_at_random = pledge.basis == pledge.digest
+            self._pledges.note_masked(pledge.basis, masked, outlives_process=not is_named_at_random)
+        await self._pledges.give(pledge.digest)
+
     @contextmanager
     def _watched(self, node: Node, round: int) -> Iterator[None]:
         """Leave the session and report it if the protocol is broken."""
@@ -156,14 +186,14 @@ class SumMember(Generic[ClientT]):
             self._last_alarm = alarm
             raise
 
-    def _renew(self, basis: str) -> None:
+    def _renew(self, basis: str, step: int | None = None) -> None:
         """Leave the current session for a new one; see Pledges.begin.
 
         Attempts for which too few members have come show nothing, so they do not use up the sessions of an hour.
         """
         is_unused = self._pledge is not None and self._pledge.client.stage == SessionStage.ADVERTISED
         self._leave()
-        self._pledges.begin(basis, is_counted=is_unused)
+        self._pledges.begin(basis, step, is_counted=is_unused)
 
     def _leave(self) -> None:
         """Leave the current session and erase its secrets."""
@@ -189,14 +219,15 @@ class MaskingMember(SumMember[Client]):
             return self._shared[1]
         with self._watched(peer.node, pledge.round):
             adverts = [AdvertisedKeys(*each) for each in request.adverts]
-            dealt = pledge.client.share(adverts, with_hashes=request.with_hashes)
+            dealt = pledge.client.share(adverts, with_hashes=request.with_hashes, threshold=request.threshold)
+            self._enter_list(peer.node, pledge)
             if self.slicer is not None and request.plan is not None:
                 self.slicer.follow(peer.node, request.plan)
             if not self._finds_ranges:
                 return Shares(dealt.commitment, dict(dealt.sealed), dealt.signature)
             members = range(len(request.adverts))
             measurement = await pledge.vector.measurement(members)
-            summand = self._pledged(request.session).client.measure(members, *measurement)
+            summand = self._still(pledge).measure(members, *measurement)
         shares = MeasuredShares(dealt.commitment, dict(dealt.sealed), dealt.signature, summand)
         self._shared = request, shares
         return shares
@@ -211,8 +242,8 @@ class MaskingMember(SumMember[Client]):
             binding = pledge.client.roster.binding
             encoding = await pledge.vector.encoding(request.ranges)
             found = await _masked_hash(encoding, masks, binding)
-            await self._pledges.give(pledge.digest)
-            signature = self._pledged(request.session).client.sign_masked(found)
+            await self._give(pledge)
+            signature = self._still(pledge).sign_masked(found)
         sent = self._sent(encoding.words, found.hex())
         if isinstance(self.slicer, PieceSlicer) and encoding.again is not None:
             self.slicer.allow_overwriting(partial(_remade, encoding.again, masks, binding))
@@ -249,8 +280,8 @@ class MaskingMember(SumMember[Client]):
         pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
             self._pledges.revealed = pledge.client.decide(request.survivors, request.confirmations).hex()
-            await self._pledges.reveal(pledge.basis, request.session)
-            revealed = self._pledged(request.session).client.reveal()
+            await self._pledges.reveal(pledge.basis, request.session, pledge.step)
+            revealed = self._still(pledge).reveal()
         return Seeds(request.session, dict(revealed.own), dict(revealed.mask), revealed.signature)
 
     def _leave(self) -> None:

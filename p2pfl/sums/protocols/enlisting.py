@@ -9,6 +9,7 @@ from p2pfl.crypto.aead import aes_available
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
 from p2pfl.sums.encoding import Doubles
+from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.ranges import masked_extents
 from p2pfl.sums.secagg import (
@@ -52,6 +53,11 @@ class ListedClient(ABC):
             raise AggregationAborted("there is no list of clients yet")
         return self._roster
 
+    @property
+    def hosts(self) -> KnownHosts | None:
+        """See SiteMinimums."""
+        return self._floors.hosts
+
     def measure(
         self,
         members: Sequence[int],
@@ -71,6 +77,7 @@ class ListedClient(ABC):
         is_enough = self._floors.counted(chosen) >= self._floors.min_cohort
         if self.me not in chosen or not is_enough or len(partners) + 1 < roster.plan.threshold:
             raise AggregationAborted(f"the ranges are asked of {len(chosen)} clients, which is too few to hide ours")
+        self._floors.admit_hosts(chosen)
         secrets = {peer: self._agreed(peer) for peer in partners}
         scope = roster.sid + digest_of(chosen)
         factors = self._factors.setdefault(scope, factors)  # two blurs under the same masks would show the extents
@@ -96,9 +103,9 @@ class ListedClient(ABC):
         keys += bytes([aes_available()])
         self.advert = AdvertisedKeys(self.me, keys, self._signer.sign(self.session.advertised(keys)))
 
-    def _accept(self, adverts: Sequence[AdvertisedKeys]) -> SessionRoster:
+    def _accept(self, adverts: Sequence[AdvertisedKeys], threshold: int = 0) -> SessionRoster:
         """Check the whole list. Raises AggregationAborted."""
-        roster = SessionRoster(self.session, adverts, self._signer.verifies)
+        roster = SessionRoster(self.session, adverts, self._signer.verifies, threshold)
         if self.me not in roster or roster[self.me] != self.advert:
             raise AggregationAborted("the list of clients does not have our own entry as we signed it")
         self._floors.check(roster)
@@ -114,6 +121,8 @@ class ListKeeper:
 
     def __init__(self, session: AggregationSession, verifies: Verifies) -> None:
         self.session = session
+        self.threshold = 0
+        """The highest one that a member asks for. Set it before `close_list`."""
         self._verifies = verifies
         self._adverts: dict[str, AdvertisedKeys] = {}
         self._roster: SessionRoster | None = None
@@ -133,7 +142,8 @@ class ListKeeper:
 
     def close_list(self) -> tuple[AdvertisedKeys, ...]:
         """The whole list, sorted by id. Raises AggregationAborted if it is not valid."""
-        self._roster = SessionRoster(self.session, (self._adverts[peer] for peer in sorted(self._adverts)), None)
+        adverts = (self._adverts[peer] for peer in sorted(self._adverts))
+        self._roster = SessionRoster(self.session, adverts, None, self.threshold)
         return self._roster.adverts
 
     def _enough(self, peers: Sized, what: str) -> None:

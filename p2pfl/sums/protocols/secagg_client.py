@@ -29,6 +29,7 @@ from p2pfl.sums.secagg import (
     AggregationSession,
     Dealt,
     Revealed,
+    SessionRoster,
     SessionStage,
     digest_of,
     share_hash,
@@ -62,13 +63,14 @@ class Client(ListedClient):
 
     # -- the stages ------------------------------------------------------------------------------------------------
 
-    def share(self, adverts: Sequence[AdvertisedKeys], *, with_hashes: bool = True) -> Dealt:
+    def share(self, adverts: Sequence[AdvertisedKeys], *, with_hashes: bool = True, threshold: int = 0) -> Dealt:
         """Check the whole list, and make shares of our seeds. Raises AggregationAborted."""
-        asked = msgspec.json.encode([adverts, with_hashes])
-        return self._once(SessionStage.SHARED, asked, lambda: self._deal(adverts, with_hashes=with_hashes))
+        asked = msgspec.json.encode([adverts, with_hashes, threshold])
+        return self._once(
+            SessionStage.SHARED, asked, lambda: self._deal(self._accept(adverts, threshold), with_hashes=with_hashes)
+        )
 
-    def _deal(self, adverts: Sequence[AdvertisedKeys], *, with_hashes: bool) -> Dealt:
-        roster = self._accept(adverts)
+    def _deal(self, roster: SessionRoster, *, with_hashes: bool) -> Dealt:
         holders, threshold = roster.holders(self.me), roster.plan.threshold
         own, mask = (
             split(_number(seed), threshold, [*holders.values()], self._coefficient)
@@ -238,6 +240,7 @@ class Client(ListedClient):
         there, threshold = peers.intersection(self.roster.holders(self.me)), self.roster.plan.threshold
         if len(there) < threshold:
             raise AggregationAborted(f"only {len(there)} of our neighbours and us {what}; {threshold} are needed")
+        self._floors.admit_hosts(peers)
 
     def _coefficient(self) -> int:
         return field_element(self._signer.draw(_FIELD_BYTES))

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ALL_RUNS", "OWN_RUN", "TRIAL", "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay",
-    "Finishing", "Homebound", "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "OverSockets",
-    "Receiver", "Shareable", "Simulated", "Transport", "Tunnelling", "error_of_close", "random_name",
+    "Finishing", "HasAllowList", "Homebound", "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket",
+    "OverSockets", "Receiver", "Shareable", "Simulated", "Transport", "Tunnelling", "error_of_close", "random_name",
 ]  # fmt: skip
 
 TRIAL = "trial"  # in the caps of a link that only tests an address, and carries no messages
@@ -220,6 +220,14 @@ class ChecksAddresses(Protocol):
 
     def check_address(self, address: str) -> None:
         """Raise ConfigError, with the fix, for a malformed address."""
+
+
+@runtime_checkable
+class HasAllowList(Protocol):
+    """A transport whose trust policy may name its peers."""
+
+    def allowed_ids(self) -> frozenset[str] | None:
+        """The present id of each peer on the user's allow list; None without one."""
 
 
 @runtime_checkable

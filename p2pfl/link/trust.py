@@ -24,7 +24,17 @@ from p2pfl.link.address import is_loopback
 from p2pfl.link.successors import Successors
 from p2pfl.text import decode_text
 
-__all__ = ["AllOf", "AllowList", "HubTrust", "NetworkKeyTrust", "Open", "Tofu", "TrustPolicy", "parse_trust"]
+__all__ = [
+    "AllOf",
+    "AllowList",
+    "HubTrust",
+    "NetworkKeyTrust",
+    "Open",
+    "Tofu",
+    "TrustPolicy",
+    "allowed_ids",
+    "parse_trust",
+]
 
 log = logging.getLogger(__name__)
 _OTHER_TRUST = (
@@ -154,6 +164,11 @@ class AllowList(TrustPolicy):
         """The ids on the list and in the file."""
         return self._given | self._listed
 
+    @property
+    def present_ids(self) -> frozenset[str]:
+        """One id for each peer on the list: the newest, if it has renewed its key."""
+        return frozenset(self._successors.ids_of(each)[-1] for each in self.ids)
+
     def reload(self) -> None:
         """Read the file again if it has changed.
 
@@ -212,6 +227,14 @@ class AllowList(TrustPolicy):
 
     def __repr__(self) -> str:
         return f"<AllowList of {len(self.ids)} peers>"
+
+
+def allowed_ids(policy: TrustPolicy) -> frozenset[str] | None:
+    """The peers that all allow lists within a policy admit; None if it has no such list."""
+    if isinstance(policy, AllOf):
+        lists = [ids for ids in map(allowed_ids, policy.policies) if ids is not None]
+        return frozenset.intersection(*lists) if lists else None
+    return policy.present_ids if isinstance(policy, AllowList) else None
 
 
 class Tofu(TrustPolicy):

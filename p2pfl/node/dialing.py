@@ -134,6 +134,13 @@ class Dialler:
         """Try once to link to a member. A failure is reported as an event."""
         self._report(await self.reach(member.id))
 
+    async def identify(self, address: str) -> None:
+        """Try once to learn who answers at one of the user's addresses, even if another peer has answered before."""
+        link, _ = await self.race([address], None, heard=False)
+        if link is not None:
+            self.answered[address] = link.remote
+            self._node.notify_change()
+
     def _report(self, errors: dict[str, P2pflError]) -> None:
         for address, error in errors.items():
             self._node.emit(PeerUnreached.because(address, error, math.inf))

@@ -42,6 +42,11 @@ class Retries(Generic[MemberT]):
         """Avoid members that have cost a whole sum, also after the next ones have succeeded."""
         self._barred |= dict.fromkeys(members, _BARRED_SUMS)
 
+    def pardon(self, members: Iterable[MemberT]) -> None:
+        """Bar these members no longer, because the others will not go on without them."""
+        for member in members:
+            self._barred.pop(member, None)
+
     @property
     def avoided(self) -> frozenset[MemberT]:
         """The members that the next attempt does without, if the rest are enough."""

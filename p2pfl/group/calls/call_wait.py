@@ -147,7 +147,7 @@ class CallWait:
         if status.phase == "leaving":
             return "is missing"
         if status.phase == "catching up":
-            return "works" if self._is_in_step(member.id) else "enters"
+            return "works" if self._commits.is_in_step(member.id) else "enters"
         return "works" if status.phase == "working" else "stays out"
 
     def _activity_behind(self, member: Peer) -> Activity:
@@ -160,7 +160,7 @@ class CallWait:
         if status.phase == "away":
             return "stays out"
         keeps_up = status.phase != "catching up" and status.version + 1 >= self._version
-        if not (keeps_up or self._is_in_step(member.id) or self.downloads.is_outrun(member)):
+        if not (keeps_up or self._commits.is_in_step(member.id) or self.downloads.is_outrun(member)):
             return "catches up"
         return "downloads" if self.downloads.is_downloading(member) else "works"
 
@@ -177,18 +177,11 @@ class CallWait:
 
     def _missing(self) -> dict[Peer, MemberActivity]:
         found = {}
-        for peer_id, since in self._departures.missing(self._is_in_step).items():
+        for peer_id, since in self._departures.missing(self._commits.is_in_step).items():
             peer = self._node.peer(peer_id)
-            grace_end = self._pace.awaited_until(peer) if self._is_in_step(peer_id) else -math.inf
+            grace_end = self._pace.awaited_until(peer) if self._commits.is_in_step(peer_id) else -math.inf
             found[peer] = MemberActivity("is missing", since, grace_end=grace_end)
         return found
-
-    def _is_in_step(self, peer_id: str) -> bool:
-        """Whether a member is in the last sum. All are, until this run has made one since its last start."""
-        newest = self._commits.state.newest
-        if newest is None or newest.call.is_start or not newest.seats:
-            return True
-        return self._commits.consensus.seats.get(peer_id) in newest.seats
 
     # -- those that hold up the others -------------------------------------------------------------------------------
 

@@ -1,45 +1,40 @@
-"""A member's side of the steps. It tells the leader of its call, adds the value, and ends the call with a result."""
+"""A member's side of the steps. It tells the leader of its call, and ends the call with a result."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.consensus.held_sums import HoldAndReveal, HoldingMember
+from p2pfl.consensus.host_census import HostCensus
 from p2pfl.errors import (
-    AggregationAborted,
     InvalidTree,
     JournalError,
     LinkError,
     PolicyError,
     RemoteError,
-    RequestOutdated,
-    SessionsExceeded,
+    RemoteProtocolError,
     SumLost,
 )
-from p2pfl.group.calls.call import CallVector, GroupCall
+from p2pfl.group.calls.adder import CallAdder
+from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
-from p2pfl.group.calls.history import CallHistory, Outcome, ambiguous
-from p2pfl.group.calls.identity import NO_ROUND, CallId, Position
+from p2pfl.group.calls.history import Outcome, ambiguous
+from p2pfl.group.calls.identity import NO_ROUND
 from p2pfl.group.calls.misses import MissWatch, ScriptStanding
 from p2pfl.group.calls.own_pace import WorkTimer
+from p2pfl.group.calls.results import MAX_REASON
 from p2pfl.group.calls.step_messages import (
     AskLoop,
-    BeginSum,
     CallStatus,
     EndCall,
-    FetchTree,
-    FirstTree,
     GiveUpSums,
     LoopAnswer,
-    MemberKeys,
     Phase,
-    PlainTree,
     RefuseTree,
     ReportStatus,
     RunRound,
@@ -49,67 +44,42 @@ from p2pfl.group.calls.step_messages import (
 from p2pfl.group.calls.steps import StepLeader
 from p2pfl.link.base import random_name
 from p2pfl.node.deadlines import wait_while
-from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.sums.masked.member import SessionPledge, signer_of
-from p2pfl.sums.masked.messages import Mask, Masked, MeasuredShares, Reveal, Seeds, Share, Shares
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.named import named_bytes
-from p2pfl.sums.protocols.secagg_client import Client
-from p2pfl.sums.secagg import KEY_BYTES
-from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.layout import TreeLayout
-from p2pfl.sums.vectors import words_schema
 from p2pfl.text import plain
 
 __all__ = ["GroupCaller"]
 
-_MEETING_SECONDS = 5.0  # to learn the round that has admitted a member of a list
 _BREAK_SECONDS = 2.0  # members that leave a loop at the same line do so within this time
 _RETRY_SECONDS = 0.5
-_MAX_SESSIONS = 16  # that a call remembers
-_MAX_QUOTED = 300  # characters of the leader's
 
 
-class GroupCaller(HoldingMember):
+class GroupCaller(CallAdder):
     """The role that has a member's one open call."""
 
     def __init__(
         self,
-        node: Node,
         commits: Commits,
+        census: HostCensus,
         departures: Departures,
         timer: WorkTimer,
         pledges: Pledges,
         minimums: SiteMinimums,
         run: str,
     ) -> None:
-        """`run`: see CallHistory."""
-        super().__init__(pledges)
+        super().__init__(commits, census, timer, pledges, minimums, run)
         self.departures = departures
-        self.timer = timer
-        self.steps = StepLeader(node, commits, departures, self, is_masked=commits.is_masked)
-        self.history = CallHistory(run)
-        self.position = Position()
-        """That of the open call, or else of the next one. Call `notify_change` after a change."""
+        self.steps = StepLeader(self._node, commits, departures, self, is_masked=commits.is_masked)
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
-        self._node = node
-        self._commits = commits
-        commits.holder = self
-        self._consensus = commits.consensus
-        self._minimums = replace(minimums, admits=self._admits, all_read=True)
-        self._misses = MissWatch(node, commits, timer, self._fewest)
+        self._misses = MissWatch(self._node, commits, timer, self._fewest)
         self._has_entered = False
         self._has_called = False
         self._noted = -1  # the version of the last state that `_note_state` has seen
-        self._call: GroupCall | None = None
         self._seen = 0  # the version of the newest result when the last call ended
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
-        self._has_dominated = False
-        self._secret = b""  # see CallVector.lasting_secret
-        self._answered = ""  # the last session for which this member has given out its shares
         self._is_noted = False  # by another node that led, and knew no later result
 
     @property
@@ -141,7 +111,6 @@ class GroupCaller(HoldingMember):
         self.timer.begin_call(call.id)
         call.made_at = self._commits.state.newest_version
         self.is_absent = False
-        call.is_used = self._pledges.is_used(call.basis)
         self.settle()
         self._node.notify_change()
         try:
@@ -152,20 +121,45 @@ class GroupCaller(HoldingMember):
             if call.id.operation != "finish":
                 self.timer.begin_work()
                 self._misses.note_end(call)
-            self.is_absent = isinstance(call.outcome, InvalidTree | PolicyError | JournalError)
-            self._has_dominated |= call.dominates
+            self.is_absent = isinstance(call.outcome, InvalidTree | PolicyError | JournalError | RemoteProtocolError)
+            self._note_end(call)
             self._node.notify_change()
 
     def settle(self) -> None:
-        """End the open call, if the state has its outcome."""
         state = self._commits.state
         self._note_state()
         pledge = self._pledge
-        if pledge is not None and pledge.client.session.nonce == self._answered and pledge.round < state.step:
-            self._leave()  # frees the masked sum, which no leader needs any more
-        call = self._open_call
-        if call is not None and (outcome := self.history.outcome(call, state)) is not None:
+        if pledge is not None and pledge.step != state.sums:
+            nonce = pledge.client.session.nonce
+            if nonce == self._answered or state.loss_of([nonce]) is not None:
+                self._leave()  # frees the masked sum, which no leader needs any more
+        if (call := self._open_call) is None:
+            return
+        if not call.sessions:
+            call.is_used = self._pledges.is_spent(call.basis, state.sums)
+        if (outcome := self._forgery() or self.history.outcome(call, state) or self._loss(call)) is not None:
             self._end(call, outcome)
+
+    def _forgery(self) -> RemoteProtocolError | None:
+        if not self.history.models.contradict(self._commits.state):
+            return None
+        return RemoteProtocolError(
+            f"the leader {self._leader_name} has other weights for a result than this member was given, so a sum "
+            "could show its update; check the code on that host, and begin a new run with another name in run="
+        )
+
+    def _loss(self, call: GroupCall) -> Outcome | None:
+        """The end of a call whose value can enter no further sum, since a leader may have unmasked one with it."""
+        state = self._commits.state
+        if (loss := state.loss_of(call.sessions)) is not None:
+            return InvalidTree(plain(loss.reason)) if loss.is_invalid else _lost(state.step, plain(loss.reason))
+        is_being_revealed = self._pledges.revealed_step == state.sums
+        if call.given_at is None or is_being_revealed or not self._pledges.is_spent(call.basis, state.sums):
+            return None
+        result = state.results.get(call.id.key)
+        if result is not None and result.version > call.given_at:
+            return self.history.stored(call, state)
+        return _lost(state.step, "members that are missing may have unmasked it")
 
     def _note_state(self) -> None:
         """Keep what a late call needs of a new state, and tell the user if it was made without this member."""
@@ -198,16 +192,6 @@ class GroupCaller(HoldingMember):
             self._end(call, common)
         else:
             self._end(call, self.history.too_few(call, self._commits.state))
-
-    @property
-    def _open_call(self) -> GroupCall | None:
-        return self._call if self._call is not None and self._call.outcome is None else None
-
-    @property
-    def revealed_call(self) -> CallId | None:
-        """The open call, if this member has helped to reveal a sum with its value."""
-        call = self._open_call
-        return call.id if call is not None and self._answered in call.sessions else None
 
     def _end(self, call: GroupCall, outcome: Outcome) -> None:
         call.outcome = outcome
@@ -249,6 +233,7 @@ class GroupCaller(HoldingMember):
             has_jumped=history.has_jumped(call.id),
             has_ended=call.has_ended,
             has_abandoned=call.has_abandoned,
+            has_given=call.id in self._given_starts,
         )
 
     # -- reports -----------------------------------------------------------------------------------------------------
@@ -280,10 +265,6 @@ class GroupCaller(HoldingMember):
     def _peer_at(self, seat: int) -> Peer | None:
         return self.steps.maker.own if seat == self._node.seat else self._node.at(seat)
 
-    @property
-    def _fewest(self) -> int:
-        return self._minimums.min_cohort + (not self._minimums.counts_server)
-
     def _report_of(self, status: CallStatus, term: int) -> ReportStatus:
         report = ReportStatus(
             term,
@@ -292,6 +273,7 @@ class GroupCaller(HoldingMember):
             fewest=self._fewest,
             sessions=[],
             revealed=self._pledges.revealed_session,
+            revealed_step=self._pledges.revealed_step,
             seconds=self.timer.seconds(is_calling=self._open_call is not None),
             timings=self.timer.timings,
             worked_seconds=self.timer.worked_seconds,
@@ -327,65 +309,6 @@ class GroupCaller(HoldingMember):
         return LoopAnswer(self.position.stage == request.stage or self.history.shortage is not None)
 
     # -- requests of the leader --------------------------------------------------------------------------------------
-
-    async def obey(self, peer: Peer) -> None:
-        await self._consensus.obey(peer)
-
-    def _asked(self, peer: Peer, session: str) -> SessionPledge[Client]:
-        """A session passes to the next leader as soon as this member follows it, and so before it reports to it."""
-        if not self._consensus.is_leader(peer):
-            raise RequestOutdated("another node leads now")
-        self._pass_to(peer)
-        return super()._asked(peer, session)
-
-    async def _ready_call(self, peer: Peer, ticket: str) -> GroupCall | None:
-        """The open call, if it has this ticket and its value can be added. Raises unless the peer leads."""
-        await self._consensus.obey(peer)
-        self.settle()
-        call = self._open_call
-        if call is None or call.ticket != ticket or not call.id.has_tree or self._phase not in ("ready", "unsure"):
-            return None
-        return call
-
-    @BeginSum.handler
-    async def begin(self, request: BeginSum, peer: Peer) -> MemberKeys:
-        call = await self._ready_call(peer, request.ticket)
-        if call is None or call.id.is_start or request.version != self._commits.state.version:
-            return MemberKeys(b"", "")
-        if self._pledges.is_used(call.basis):  # the leader finishes that sum once it hears of it
-            self._report_again()
-            return MemberKeys(b"", "")
-        try:
-            self._renew(call.basis)
-        except SessionsExceeded as error:
-            self._end(call, PolicyError(str(error)))
-            return MemberKeys(b"", "")
-        tree_sum = self._commits.begin_sum(request.session, call.id, call.layout)
-        self.slicer = self._commits.slicer if request.is_sliced else None
-        self._node.expect(*words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))  # from a later leader
-        client = Client(tree_sum.session, signer_of(self._node), self._minimums)
-        self._secret = self._secret or signer_of(self._node).draw(KEY_BYTES)
-        warns = not self._has_dominated
-        vector = CallVector(self._node, call, tree_sum, client, self._minimums, self._secret, warns=warns)
-        self._pledge = SessionPledge(client, vector, call.ticket, call.basis, peer.id)
-        call.given_at = request.version
-        call.sessions = [*call.sessions, request.session][-_MAX_SESSIONS:]
-        return MemberKeys(client.advert.keys, client.advert.signature)
-
-    @FetchTree.handler
-    async def give(self, request: FetchTree, peer: Peer) -> PlainTree | FirstTree:
-        call = await self._ready_call(peer, request.ticket)
-        if call is None:
-            raise RequestOutdated("that call has ended")
-        call.given_at = self._commits.state.version
-        if self._commits.is_masked and not call.id.is_start:
-            raise AggregationAborted("the leader asked for this member's value without a mask")
-        flat = call.layout.joined(call.addend.content)
-        if call.id.is_start:
-            return FirstTree(named_bytes(flat.data, call.ticket))
-        fragment = TreeFragment(call.layout, self._commits.state.fragment_in(call.id))
-        content = named_bytes(flat[fragment.places].data, f"{call.ticket}/{fragment.number}")
-        return PlainTree(content, call.addend.weight)
 
     @EndCall.handler
     async def end_call(self, request: EndCall, peer: Peer) -> StateVersion:
@@ -428,12 +351,8 @@ class GroupCaller(HoldingMember):
     @GiveUpSums.handler
     async def give_up(self, request: GiveUpSums, peer: Peer) -> StateVersion:
         await self._consensus.obey(peer)
-        if (call := self._open_call) is not None and not {call.ticket, *call.sessions}.isdisjoint(request.sessions):
-            self._leave()
-            reason = plain(request.reason[:_MAX_QUOTED])
-            cause = f"step {self._commits.state.step + 1} is lost ({reason})"
-            lost = SumLost(f"{cause}; go on with new values, since the same ones could be subtracted")
-            self._end(call, InvalidTree(reason) if request.is_invalid else lost)
+        if not self._commits.is_masked and (call := self._open_call) is not None and call.ticket in request.sessions:
+            self._end(call, InvalidTree(plain(request.reason[:MAX_REASON])))
         self._report_again()
         return StateVersion(self._commits.state.version)
 
@@ -445,50 +364,8 @@ class GroupCaller(HoldingMember):
         call = self._open_call
         return call if call is not None and call.ticket == ticket else None
 
-    # -- within a session --------------------------------------------------------------------------------------------
 
-    @Share.handler
-    async def share(self, request: Share, peer: Peer) -> Shares | MeasuredShares:
-        await self._follow_again(peer)
-        return await super().share(request, peer)
-
-    @Mask.handler
-    async def mask(self, request: Mask, peer: Peer) -> Masked:
-        await self._follow_again(peer)
-        return await super().mask(request, peer)
-
-    @HoldAndReveal.handler
-    async def hold_and_reveal(self, request: HoldAndReveal, peer: Peer) -> Seeds:
-        await self._follow_again(peer)
-        return await super().hold_and_reveal(request, peer)
-
-    async def _follow_again(self, peer: Peer) -> None:
-        """After a broken link, a repeated request may come before the news that its sender still leads."""
-        if self._consensus.leadership is None:
-            await self._consensus.obey(peer)
-
-    @Reveal.handler
-    async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
-        seeds = await super().reveal(request, peer)
-        self._answered = request.session
-        if self._call is not None and self._pledges.is_used(self._call.basis):
-            self._call.spend()
-        return seeds
-
-    def _admits(self, peer_id: str) -> bool:
-        return peer_id == self._node.id or (peer_id in self._consensus.seats and self._node.transport.admits(peer_id))
-
-    async def _meet(self, node: Node, members: Sequence[str]) -> None:
-        await wait_while(node, lambda: not all(map(self._admits, members)), _MEETING_SECONDS)
-
-    @contextmanager
-    def _watched(self, node: Node, round: int) -> Iterator[None]:
-        """A member that cannot save its record would spoil every further session, so its call fails."""
-        try:
-            with super()._watched(node, round):
-                yield
-        except AggregationAborted as error:
-            if isinstance(error.__cause__, JournalError) and (call := self._open_call) is not None:
-                call.outcome = error.__cause__
-            node.notify_change()
-            raise
+def _lost(steps: int, reason: str) -> SumLost:
+    return SumLost(
+        f"step {steps + 1} is lost ({reason}); go on with new values, since the same ones could be subtracted"
+    )

@@ -105,11 +105,14 @@ class CallChoice:
     def _willing(
         self, call: CallId, phases: tuple[Phase, ...], avoided: frozenset[str] | set[str] = frozenset()
     ) -> list[Peer]:
-        """As many members as accept a sum of that size, by seat. A start takes the lowest seat."""
+        """As many members as accept a sum of that size, by seat.
+
+        A start takes the lowest seat, unless another has given its weights to an earlier leader.
+        """
         reports = self._callers[call]
         able = [peer for peer, report in reports.items() if report.status.phase in phases and peer.id not in avoided]
         if call.is_start:
-            return able[:1]
+            return sorted(able, key=lambda peer: not reports[peer].status.has_given)[:1]
         if self.fewest == 1:
             return able
         willing = sorted(able, key=lambda peer: reports[peer].fewest)[:MOST_MEMBERS]

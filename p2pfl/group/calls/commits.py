@@ -96,13 +96,13 @@ class Commits:
     def __init__(self, run: str, seat: int, journal: Journal | None, first: GroupState, *, is_masked: bool) -> None:
         """`first`: the state before the run's first round. Raises JournalError if the saved vote is damaged."""
         self.run_name = run
-        self.state = first
         self.holder: SumHolder | None = None
         """It needs this object, and so comes later."""
         self.is_masked = is_masked
         self._journal = journal
         self._sum: TreeSum | None = None
         snapshot = Snapshot.of(ByteArrays(), first.held())
+        self.state = first.with_digests(snapshot.manifest)
         self._hash = snapshot.manifest.hash
         vote = self._vote()
         self.replica = Replica(journal, ByteArrays(), self, _models_in(run, vote))
@@ -140,7 +140,7 @@ class Commits:
             with suppress(P2pflError):
                 snapshot = await self.replica.obtain(committed.state, peer)
                 if committed is self.consensus.committed:
-                    self.state = GroupState.of(snapshot.state)
+                    self.state = GroupState.of(snapshot.state).with_digests(snapshot.manifest)
                     self._hash = committed.state
                     self._sum = None  # it has the result before this one
                     self.replica.settle(is_anyone_behind=not self._have_all_added)
@@ -198,21 +198,29 @@ class Commits:
             step = RoundStep(self._hash, self.state.step, snapshot.mean, count, 0, count, recipe=recipe)
             snapshot = replace(snapshot, step=step)
             self.replica.offer(node, snapshot)
-            witnesses = await self.replica.witnesses(node, snapshot, self._hash, self._ids_in(state.newest))
+            witnesses = await self.replica.witnesses(node, snapshot, self._hash, self.ids_in(state.newest))
         manifest = snapshot.manifest
         await self.consensus.propose(node, manifest.tensors["params"].hash, manifest.hash, witnesses=witnesses)
         await self.catch_up(node)
 
     def state_after(self, result: StepResult) -> GroupState:
         """The state to propose for a new result."""
-        return self.state.after(result).counting(result.call, self._ids_in(result))
+        return self.state.after(result).counting(result.call, self.ids_in(result))
 
     def is_superseded(self, digest: str) -> bool:
         """Whether the state with this hash is neither the committed one nor proposed."""
         voted = (each.state for each in (self.consensus.committed, self.consensus.endorsed) if each is not None)
         return digest not in (*voted, self.replica.offered)
 
-    def _ids_in(self, result: StepResult) -> set[str]:
+    def is_in_step(self, peer_id: str) -> bool:
+        """Whether a member is in the last sum. All are, until this run has made one since its last start."""
+        newest = self.state.newest
+        if newest is None or newest.call.is_start or not newest.seats:
+            return True
+        return self.consensus.seats.get(peer_id) in newest.seats
+
+    def ids_in(self, result: StepResult) -> set[str]:
+        """The ids of the members whose values are in a result."""
         seats = set(result.seats)
         return {peer_id for peer_id, seat in self.consensus.seats.items() if seat in seats}
 
@@ -264,7 +272,7 @@ class Commits:
         wrong = [] if result is None else wrong_in_facts(before, result, self.run_name, manifest.tensors["params"].hash)
         if wrong:
             return wrong
-        honest = successor(before, state, () if result is None else self._ids_in(result))
+        honest = successor(before, state, () if result is None else self.ids_in(result))
         if (await self.replica.snapshot(honest.held())).manifest != manifest:
             return ["the step or the stored results"]
         if result is None:
@@ -274,7 +282,7 @@ class Commits:
     async def _wrong_in_result(
         self, result: StepResult, proposed: ProposedState, certificate: Certificate | None
     ) -> list[str]:
-        members = self._ids_in(result)
+        members = self.ids_in(result)
         derivation = proposed.derivation
         if len(members) != len(result.seats) or (derivation.members and derivation.members != members):
             return ["the members"]

@@ -96,6 +96,11 @@ class Departures:
         expected = [each for each in unlinked if each in self._missing_since or is_in_step(each)]
         return {each: self._missing_since.get(each, self._began) for each in expected if not self._is_replaced(each)}
 
+    def unreached_since(self, peer_id: str | None) -> float | None:
+        """See HostPresence."""
+        self.look()
+        return None if peer_id in self._present else self._missing_since.get(peer_id or "", self._began)
+
     def _is_replaced(self, peer_id: str) -> bool:
         seats = self._consensus.seats
         later = (each for each in self._present if seats.get(each, -1) > seats[peer_id])

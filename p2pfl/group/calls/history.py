@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from p2pfl.errors import InvalidTree, P2pflError, SumLost, TooFewMembers, UserError
 from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.given_models import GivenModels
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import GroupState, LoopEnd, LoopTerms, StepResult
 from p2pfl.group.calls.round_calls import latest_result_of, may_be_result_of
@@ -40,7 +41,7 @@ SHORTAGE_WORDS: dict[Shortage, _ShortageWords] = {
 class CallHistory:
     """Decides which result a call gets, and whether its value may be added."""
 
-    def __init__(self, run: str) -> None:
+    def __init__(self, run: str, *, is_masked: bool = True) -> None:
         """`run`: the words for the run in an error, with its folder."""
         self.step = 0
         """The step number of the last result."""
@@ -50,7 +51,11 @@ class CallHistory:
         """The reason why too few members are left in the present loop, if they are."""
         self.is_mean_lost = False
         """Whether the mean of the present round is lost, so that the model is the same as after the round before."""
+        self.ended_at = 0
+        """The version at which the program has come to its end before a restart; 0 if it has not."""
+        self.models = GivenModels()
         self._run = run
+        self._is_masked = is_masked
         self._rounds = 0  # that have led to the common state in this member's model
         self._outdated_finish: LoopEnd | None = None  # an earlier end of the loop, beyond which this program goes on
         self._is_round_void = False
@@ -116,7 +121,8 @@ class CallHistory:
         """The phase of an open call."""
         if call.is_watching:
             return "watching"
-        if call.is_used:
+        is_behind = call.id.is_sum and self._is_masked and self.models.are_behind(state, call.id.position.stage)
+        if call.is_used or is_behind:
             return "stale"
         if call.id.is_in_round:
             common = state.common(call.id.position.stage)
@@ -168,6 +174,25 @@ class CallHistory:
         if result is None or result.call.position.round < call.id.position.round:
             return _no_result(call.id)
         return self._unless_ambiguous(call, result)
+
+    def repeated(self, call: CallId, state: GroupState) -> StepResult | None:
+        """The result of a call that a restart makes again with the same values: before a loop, or after the last."""
+        result = state.results.get(call.key)
+        if result is None or call.is_in_round or result.call.is_start:
+            return None
+        model = state.common(call.position.stage - 1)
+        if model is not None and model.version > result.version:  # the loop before it has got further rounds
+            return None
+        if state.common(call.position.stage + 1) is not None:
+            return result
+        return result if model is not None and result.version <= self.ended_at and self.is_unseen(call, state) else None
+
+    def once_more(self, call: GroupCall, state: GroupState) -> Outcome:
+        """The end of such a call among other members. Of several unnamed ones, only the last has its result kept."""
+        is_model = state.results[call.id.key].start is not None
+        if not (call.id.name or is_model or self.is_unseen(call.id, state)):
+            return ambiguous(call.id)
+        return self.stored(call, state)
 
     def too_few(self, call: GroupCall, state: GroupState) -> Outcome:
         """The end of a call that too few members can still make."""
@@ -282,6 +307,7 @@ class CallHistory:
         else:
             self._note_outside_rounds(call, result, state)
         self.step = result.step
+        self.models.note(result, is_start=call.id.is_start and not call.id.is_in_round)
         self._given = {key: version for key, version in self._given.items() if key in state.results}
         self._given[call.id.key] = result.version
 

@@ -70,6 +70,11 @@ class CallId:
         return self.operation in ("average", "round.average")
 
     @property
+    def is_sum(self) -> bool:
+        """Whether it adds the members' values."""
+        return self.has_tree and not self.is_start
+
+    @property
     def has_tree(self) -> bool:
         return self.operation not in ("join", "finish")
 

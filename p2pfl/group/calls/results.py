@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, fields, replace
 
 import msgspec
 import numpy as np
 
-from p2pfl.consensus.replica import HeldState
+from p2pfl.consensus.replica import HeldState, Manifest
 from p2pfl.errors import ImpossibleValue, RemoteProtocolError
 from p2pfl.group.calls.identity import CallId, loop_key
 from p2pfl.group.calls.momentum import OuterMomentum
@@ -17,11 +17,25 @@ from p2pfl.sums.trees.fragments import FRAGMENTS
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["KEPT_RESULTS", "GroupState", "Loop", "LoopEnd", "LoopTerms", "StepResult", "velocity_name"]
+__all__ = [
+    "KEPT_RESULTS",
+    "KEPT_STARTS",
+    "MAX_REASON",
+    "GroupState",
+    "Loop",
+    "LoopEnd",
+    "LoopTerms",
+    "LostSum",
+    "StepResult",
+    "velocity_name",
+]
 
 KEPT_RESULTS = 64
 """Of so many different calls. A name with a counter in it would make the state grow for ever."""
-_KEPT_STARTS = 16  # besides those; each of them is a model
+KEPT_STARTS = 16  # besides those; each of them is a model
+MAX_REASON = 300
+"""The characters of a reason that a peer gives."""
+_KEPT_LOSSES = 8  # for members that were cut off; one that has missed more still sees that its step has passed
 _FORMAT = 7
 
 
@@ -88,6 +102,8 @@ class StepResult(_Facts):
     """See `TreeLayout.encoded`."""
     content: Vector
     velocity: Vector | None = None
+    digest: str = ""
+    """The hash of `content`, once it is committed."""
 
     @property
     def rounds(self) -> int:
@@ -103,11 +119,27 @@ class StepResult(_Facts):
 
 
 @dataclass(frozen=True, slots=True)
+class LostSum:
+    """A sum that has failed after its masks had begun to come off."""
+
+    session: str
+    call: CallId | None
+    """None if no member makes it any more, as after a restart of all."""
+    reason: str
+    is_invalid: bool = False
+    """Whether the values are at fault, so that repeating them cannot help."""
+
+    def __post_init__(self) -> None:
+        if max(len(self.reason), len(self.session)) > MAX_REASON:
+            raise ImpossibleValue("a lost sum has an overlong reason or session")
+
+
+@dataclass(frozen=True, slots=True)
 class GroupState:
     """A program may average a model and add up metrics in turn. A member that returns needs the latest of each."""
 
     step: int = 0
-    """The number of sums."""
+    """The number of sums with a result."""
     version: int = 0
     """The number of changes: sums, starts and calls of `finish`."""
     results: dict[str, StepResult] = field(default_factory=dict)
@@ -116,6 +148,18 @@ class GroupState:
     """The number of results that have made room for those of other calls."""
     tally: MeanTally | None = field(default_factory=MeanTally)
     """None in a state of an earlier format, until its next result."""
+    losses: int = 0
+    """The number of sums without a result."""
+    lost: tuple[LostSum, ...] = ()
+    """The latest of those, until their calls have results again."""
+
+    @property
+    def sums(self) -> int:
+        """The number of all sums. It names the next one in the members' pledges."""
+        return self.step + self.losses
+
+    def loss_of(self, sessions: Collection[str]) -> LostSum | None:
+        return next((each for each in self.lost if each.session in sessions), None)
 
     @property
     def newest(self) -> StepResult | None:
@@ -159,9 +203,23 @@ class GroupState:
         results[call.key] = result
         starts = [key for key, each in results.items() if each.start is not None]
         others = [key for key, each in results.items() if each.start is None]
-        oldest = [*starts[:-_KEPT_STARTS], *others[:-KEPT_RESULTS]]
+        oldest = [*starts[:-KEPT_STARTS], *others[:-KEPT_RESULTS]]
         kept = {key: each for key, each in results.items() if key not in oldest}
-        return GroupState(step, result.version, kept, self.forgotten + len(oldest), self.tally)
+        lost = tuple(each for each in self.lost if each.call is not None and each.call.key != call.key)
+        return GroupState(step, result.version, kept, self.forgotten + len(oldest), self.tally, self.losses, lost)
+
+    def losing(self, loss: LostSum) -> GroupState:
+        """The state after a sum without a result. Members that have revealed for it can then add again."""
+        lost = (*self.lost, loss)[-_KEPT_LOSSES:]
+        return replace(
+            self, version=self.version + 1, tally=self.tally or MeanTally(), losses=self.losses + 1, lost=lost
+        )
+
+    def with_digests(self, manifest: Manifest) -> GroupState:
+        """The state whose results know their hashes, from the manifest of `held`."""
+        tensors = manifest.tensors
+        digests = {key: tensors.get(f"content/{key}", tensors["params"]).hash for key in self.results}
+        return replace(self, results={key: replace(each, digest=digests[key]) for key, each in self.results.items()})
 
     def counting(self, call: CallId, members: Iterable[str]) -> GroupState:
         """The state whose tally has a new result of this call. `members`: the ids of those that are in it."""
@@ -196,6 +254,9 @@ class GroupState:
         }
         if self.tally is not None:
             state["tally"] = msgspec.json.encode(self.tally).decode()
+        if self.losses:
+            state["losses"] = self.losses
+            state["lost"] = msgspec.json.encode(self.lost).decode()
         for key, result in self.results.items():
             facts = {each.name: getattr(result, each.name) for each in fields(_Facts)}
             if not result.origin:
@@ -215,7 +276,9 @@ class GroupState:
             version = max((result.version for result in results.values()), default=0)
             tally = msgspec.json.decode(state["tally"], type=MeanTally) if "tally" in state else None
             forgotten = int(state.get("forgotten", 0))
-            return cls(int(state["step"]), int(state.get("version", version)), results, forgotten, tally)
+            lost = msgspec.json.decode(state.get("lost", "[]"), type=tuple[LostSum, ...])
+            losses = int(state.get("losses", 0))
+            return cls(int(state["step"]), int(state.get("version", version)), results, forgotten, tally, losses, lost)
         except (AttributeError, KeyError, TypeError, ValueError, msgspec.DecodeError) as error:
             raise RemoteProtocolError("received a state that no group can have") from error
 

@@ -1,17 +1,16 @@
 """Makes one step for the leader: has the values of some calls added, and commits the result.
 
-A sum that fails before anything is revealed is tried again, with new keys. One that cannot be finished later is given
-up, and its values enter no other sum: the difference of two sums could be one member's value.
+A sum that fails before anything is revealed is tried again, with new keys. One that cannot be finished later is
+committed as lost, and its values enter no other sum: the difference of two sums could be one member's value.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
@@ -22,13 +21,16 @@ from p2pfl.consensus.witnesses import TooFewWitnesses
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteError, RemoteProtocolError, SumOverflow
 from p2pfl.group.calls.commits import Commits, TreeSum, outer_step
 from p2pfl.group.calls.identity import CallId
-from p2pfl.group.calls.results import GroupState, Loop, LoopTerms, StepResult
+from p2pfl.group.calls.results import MAX_REASON, GroupState, Loop, LoopTerms, LostSum, StepResult
 from p2pfl.group.calls.step_messages import (
     BeginSum,
+    CheckMembers,
     FetchTree,
     FirstTree,
     GiveUpSums,
     MemberKeys,
+    MembersChecked,
+    Objection,
     PlainTree,
     ReportStatus,
     StateVersion,
@@ -40,6 +42,7 @@ from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.node.relinking import RelinkedReplies
 from p2pfl.node.replies import Replies
+from p2pfl.node.spread.grid import runs_of
 from p2pfl.node.stragglers import StragglerWatch
 from p2pfl.offload import offload
 from p2pfl.sums.masked.leader import WrongShares
@@ -51,13 +54,13 @@ from p2pfl.sums.retries import Retries
 from p2pfl.sums.secagg import AdvertisedKeys
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.recipe import Recipe
-from p2pfl.sums.thresholds import FEWEST_MASKED
+from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE
 from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.plain import plain_result, unequal_infinities
 from p2pfl.sums.trees.values import TreeAddend, unequal_infinity
 from p2pfl.sums.vectors import Vector, hash_of, words_schema
-from p2pfl.text import some
+from p2pfl.text import plain, some
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import schema_bytes
 from p2pfl.wire.transfer import LARGE_PACKET
@@ -67,7 +70,6 @@ __all__ = ["GroupStep", "StepFailed", "StepMaker", "StepRetried"]
 ReplyT = TypeVar("ReplyT", bound=Message)
 _MAX_PAUSE_SECONDS = 8.0
 _PATIENT_ATTEMPTS = 3  # so a member that crashes in every sum cannot stretch a limited patience for ever
-_MAX_LOST = 64  # sessions that are remembered, for members that have been cut off since
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +114,10 @@ class _Outcome:
     recipe: Recipe | None = None
 
 
+class _HeldBack(AggregationAborted):
+    """A member objects to the members of an attempt. The text says what it waits for."""
+
+
 class StepMaker:
     """Asks the members. The one on this node is asked like any other."""
 
@@ -124,10 +130,6 @@ class StepMaker:
         """Whether a step is under way."""
         self.reports: dict[str, ReportStatus] = {}
         """The last report of each member, by id. It is dropped when the member's call is ended."""
-        self.lost: dict[str, GiveUpSums] = {}
-        """The sessions that this node has given up, with the request that says so."""
-        self.lost_calls: deque[CallId] = deque(maxlen=_MAX_LOST)
-        """The calls of those sessions. They are part of the program, although the state may have no result of them."""
         self._node = node
         self._commits = commits
         self._member = member
@@ -190,6 +192,10 @@ class StepMaker:
             await self._propose(step, after, outcome.recipe)
         except SumOverflow:  # its callers have been told
             pass
+        except _HeldBack as awaited:
+            self.retries.note(set(), set(), FEWEST_MASKED)
+            with self._node.waiting(str(awaited)):
+                await asyncio.sleep(self.retries.pause)
         except (AggregationAborted, RemoteProtocolError) as error:
             await self._retry(step, state.step + 1, error)
         else:
@@ -209,10 +215,11 @@ class StepMaker:
             raise
 
     async def _give_up(self, step: GroupStep, nonce: str, error: P2pflError) -> None:
-        request = GiveUpSums([nonce], str(error), isinstance(error, SumOverflow))
-        self.lost = dict([*self.lost.items(), (nonce, request)][-_MAX_LOST:])
-        self.lost_calls.append(step.call)
-        await self.dismiss(dict.fromkeys(step.calls, request))
+        await self.lose(LostSum(nonce, step.call, str(error)[:MAX_REASON], isinstance(error, SumOverflow)))
+
+    async def lose(self, loss: LostSum) -> None:
+        """Commit a sum without a result. Raises Deposed and JournalError."""
+        await self._commits.propose(self._node, self._commits.state.losing(loss))
 
     async def _result(self, step: GroupStep, outcome: _Outcome) -> StepResult:
         loop = None
@@ -264,18 +271,60 @@ class StepMaker:
         self._has_long_transfers = is_sliced
         if is_sliced:
             session.slicing = self._slicing
+        listed = await self._enlist(step, session)
+        async with self._given_up_on_failure(step, session):
+            await session.close()
+            if len(aggregator.survivors) < len(listed):
+                await self._check_members(session, session.of(aggregator.survivors))
+            await session.recover_masks()
+            return await self._outcome(tree_sum, session)
+
+    async def _enlist(self, step: GroupStep, session: FinishableSum) -> Collection[Peer]:
+        """Collect the members' keys and thresholds. Returns those that have joined."""
+        thresholds: dict[Peer, int] = {}
+        objections: dict[Peer, Objection] = {}
 
         async def take(peer: Peer, keys: MemberKeys) -> None:
-            if not keys.keys:
+            if keys.objection is not None:
+                objections[peer] = keys.objection
+            elif not keys.keys:
                 raise AggregationAborted("its call has ended")
-            aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
+            else:
+                session.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
+                thresholds[peer] = keys.threshold
 
         version = self._commits.state.version
-        requests = {peer: BeginSum(nonce, ticket, version, is_sliced) for peer, ticket in step.calls.items()}
-        await self._ask(requests, take)
-        async with self._given_up_on_failure(step, session):
-            await session.total()
-            return await self._outcome(tree_sum, session)
+        seats = runs_of(map(self.seat_of, step.calls))
+        begin = BeginSum(session.nonce, "", version, session.slicing is not None, seats)
+        await self._ask({peer: replace(begin, ticket=ticket) for peer, ticket in step.calls.items()}, take)
+        # A newcomer with an outdated list of hosts waits alone.
+        if len(thresholds) < FEWEST_MASKED or any(self._commits.is_in_step(peer.id) for peer in objections):
+            self._heed(objections.values())
+        threshold = max(thresholds.values(), default=0)
+        if FEWEST_MASKED <= len(thresholds) < len(step.calls):
+            threshold = await self._check_members(session, thresholds)
+        if len(thresholds) <= MOST_COMPLETE:
+            session.aggregator.threshold = min(threshold, len(thresholds))
+        return thresholds.keys()
+
+    async def _check_members(self, session: FinishableSum, members: Collection[Peer]) -> int:
+        """Ask the members that are left whether they go on. Returns the threshold for a list of them."""
+        answers: list[MembersChecked] = []
+
+        async def take(peer: Peer, checked: MembersChecked) -> None:
+            answers.append(checked)
+
+        request = CheckMembers(session.nonce, runs_of(map(self.seat_of, members)))
+        await self._ask(dict.fromkeys(members, request), take)
+        self._heed([each.objection for each in answers if each.objection is not None])
+        if len(answers) < len(members):
+            raise AggregationAborted("a further member was lost")
+        return max(each.threshold for each in answers)
+
+    def _heed(self, objections: Collection[Objection]) -> None:
+        self.retries.pardon(caller for each in objections for caller in each.callers)
+        if objections:
+            raise _HeldBack(plain(min(each.awaited for each in objections)[:MAX_REASON]))
 
     async def _finished(self, step: GroupStep, nonce: str, holders: Sequence[Peer]) -> _Outcome:
         others = (self._node.peer(peer_id) for peer_id in self._commits.consensus.seats if peer_id != self.own.id)
@@ -369,9 +418,7 @@ class StepMaker:
 
     async def _refuse(self, step: GroupStep, errors: Mapping[Peer, P2pflError]) -> None:
         """End calls without masks, whose values would fail again."""
-        await self.dismiss(
-            {peer: GiveUpSums([step.calls[peer]], str(error), is_invalid=True) for peer, error in errors.items()}
-        )
+        await self.dismiss({peer: GiveUpSums([step.calls[peer]], str(error)) for peer, error in errors.items()})
 
     async def _ask_stage(
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]

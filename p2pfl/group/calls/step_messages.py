@@ -10,14 +10,16 @@ import numpy as np
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopEnd, LoopTerms
 from p2pfl.node.lateness import MemberPace
+from p2pfl.node.spread.grid import Runs, check_runs
 from p2pfl.wire.arrays import UNNAMED
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = [
-    "AskLoop", "BeginSum", "CallStatus", "EndCall", "FetchTree", "FirstTree", "GiveUpSums", "LoopAnswer", "MemberKeys",
-    "Phase", "PlainTree", "RefuseTree", "ReportStatus", "RunRound", "Shortage", "StateVersion", "bytes_spec",
+    "AskLoop", "BeginSum", "CallStatus", "CheckMembers", "EndCall", "FetchTree", "FirstTree", "GiveUpSums",
+    "LoopAnswer", "MemberKeys", "MembersChecked", "Objection", "Phase", "PlainTree", "RefuseTree", "ReportStatus",
+    "RunRound", "Shortage", "StateVersion", "bytes_spec",
 ]  # fmt: skip
 
 FlatBytes = np.ndarray[tuple[int], np.dtype[np.uint8]]  # the wire refuses other dtypes and dimensions
@@ -58,6 +60,8 @@ class CallStatus:
     """Whether the member has left this loop in order before its restart, in the present round."""
     has_abandoned: bool = False
     """Whether it had to end the loop there instead, because too few members were left."""
+    has_given: bool = False
+    """Whether a leader has got its first weights for this start."""
 
     @property
     def is_joining(self) -> bool:
@@ -100,6 +104,8 @@ class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.CA
     """For these three, see WorkTimer."""
     patience: float | None = 0.0
     """The largest that the sender knows of; None for no limit, which JSON cannot express."""
+    revealed_step: int = -1
+    """That of `revealed`; see `GroupState.sums`."""
 
 
 class LoopAnswer(Message, tag="group/looping", reveals=Reveals.NODE):
@@ -114,11 +120,41 @@ class AskLoop(Request[LoopAnswer], tag="group/loop", reveals=Reveals.NODE):
     stage: int
 
 
+@dataclass(frozen=True, slots=True)
+class Objection:
+    """The reason why a member does not add to a sum of certain members yet."""
+
+    awaited: str
+    """Words for what it waits for."""
+    callers: list[str] = field(default_factory=list)
+    """The ids of the hosts that make the call and were never invited. It does not go on without them."""
+
+
+class MembersChecked(Message, tag="group/checked", reveals=Reveals.NOTHING):
+    """The answer to CheckMembers. `threshold`: the least that the sender accepts for such a list."""
+
+    threshold: int
+    objection: Objection | None
+
+
+class CheckMembers(Request[MembersChecked], tag="group/check", reveals=Reveals.NOTHING, task="check who is in the sum"):
+    """Only these seats are left in a session. An objection now costs an attempt, and a later one the whole sum."""
+
+    session: str
+    seats: Runs
+
+    def __post_init__(self) -> None:
+        check_runs(self.seats)
+
+
 class MemberKeys(Message, tag="group/keys", reveals=Reveals.NOTHING):
-    """The answer to BeginSum: signed keys for the session; empty if the call has ended meanwhile."""
+    """The answer to BeginSum: signed keys for the session; empty if the call has ended, or its member objects."""
 
     keys: bytes
     signature: str
+    threshold: int = 0
+    objection: Objection | None = None
+    """For these two, see MembersChecked."""
 
 
 class BeginSum(Request[MemberKeys], tag="group/begin", reveals=Reveals.NOTHING, task="join the sum"):
@@ -129,6 +165,11 @@ class BeginSum(Request[MemberKeys], tag="group/begin", reveals=Reveals.NOTHING, 
     version: int
     is_sliced: bool = False
     """Whether the members add the sum by slices."""
+    seats: Runs = field(default_factory=list)
+    """Those of all members that are invited."""
+
+    def __post_init__(self) -> None:
+        check_runs(self.seats)
 
 
 class PlainTree(Message, tag="group/plain", reveals=Reveals.UPDATE):
@@ -178,15 +219,12 @@ class RefuseTree(Request[StateVersion], tag="group/refuse", reveals=Reveals.CALL
 
 
 class GiveUpSums(Request[StateVersion], tag="group/lost", reveals=Reveals.NOTHING):
-    """These sessions have failed while they were being revealed. End a call whose value is in one of them.
-
-    Without masks, a call's ticket stands for a session.
-    """
+    """The values of these calls without masks cannot be added. A masked sum is given up by a commit; see LostSum."""
 
     sessions: list[str]
+    """The tickets of the calls."""
     reason: str
-    is_invalid: bool = False
-    """Whether the values are at fault, so that repeating them cannot help."""
+    is_invalid: bool = True
 
 
 def bytes_spec(size: int) -> TensorSpec:

@@ -17,6 +17,7 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures, Grace
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME
+from p2pfl.group.calls.results import LostSum
 from p2pfl.group.calls.step_maker import GroupStep, StepFailed, StepMaker
 from p2pfl.group.calls.step_messages import EndCall, RefuseTree, ReportStatus, RunRound, Shortage, StateVersion
 from p2pfl.group.calls.wait_rule import Activity
@@ -202,10 +203,6 @@ class StepLeader:
 
     async def _settle_revealed(self, reports: Reports) -> bool:
         """Finish or give up a sum whose masks had begun to come off. Returns whether there was one."""
-        lost = self.maker.lost
-        spent = {peer: sessions for peer, each in reports.items() if (sessions := [*lost.keys() & each.sessions])}
-        if await self.maker.dismiss({peer: replace(lost[each[0]], sessions=each) for peer, each in spent.items()}):
-            return True
         for session in sorted({report.revealed for report in reports.values()}):
             callers = {peer: each for peer, each in reports.items() if session in each.sessions and each.status.call}
             if callers:
@@ -213,6 +210,9 @@ class StepLeader:
                 if (step := self._step_of(callers, list(callers))) is not None:
                     await self.maker.finish(step, session, holders)
                 return True
+        if any(report.revealed_step >= self._commits.state.sums for report in reports.values()):
+            await self.maker.lose(LostSum("", None, "its calls have ended"))
+            return True
         return False
 
     def _shortage(self, calls: Reports, beyond: Reports) -> Shortage | None:
@@ -281,7 +281,8 @@ class StepLeader:
         choice = CallChoice(trees, state, self.maker.fewest)
         if (step := self._step_of(choice.callers, choice.contributors(self.maker.retries.avoided))) is None:
             return ""
-        repeating = [peer for peer in choice.mistaken if trees[peer].status.call in self.maker.lost_calls]
+        lost = {each.call for each in state.lost}  # they are part of the program, although they have no result
+        repeating = [peer for peer in choice.mistaken if trees[peer].status.call in lost]
         if await self._end(trees, repeating, "passed"):
             return ""
         encoded = step.layout.encoded

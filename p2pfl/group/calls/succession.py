@@ -19,7 +19,7 @@ def new_result(base: GroupState, state: GroupState) -> StepResult | None:
 
 
 def successor(base: GroupState, state: GroupState, members: Iterable[str] = ()) -> GroupState:
-    """The state that an honest leader proposes for the change that `state` claims: a result, a loop's end, or none.
+    """The state that an honest leader proposes for the change that `state` claims, if any.
 
     `members`: the ids of those in the result.
     """
@@ -32,6 +32,8 @@ def successor(base: GroupState, state: GroupState, members: Iterable[str] = ()) 
         return after.counting(result.call, members)
     if state.version == base.version:
         return base
+    if state.losses > base.losses and state.lost:
+        return base.losing(state.lost[-1])
     ends = [
         base.finished(result.call.position.stage, result.loop.finish)
         for key, result in state.results.items()

@@ -251,6 +251,7 @@ class GroupRounds(Generic[ModelT]):
         self._taken = common
         self._put(common.content)
         self._calls.program.history.note_model(common.rounds)
+        self._calls.program.history.models.note(common)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pfl.consensus.ending import tell_end
 from p2pfl.consensus.founding import SETTLE_SECONDS
+from p2pfl.consensus.host_census import HostCensus
 from p2pfl.consensus.host_list import HostList
 from p2pfl.consensus.spread_sums import SpreadSumMember
 from p2pfl.errors import ConfigError, JournalError, UserError
@@ -30,6 +31,7 @@ from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.group.status.script import ScriptProgress
 from p2pfl.group.status.watching import watched
 from p2pfl.node.deadlines import change_by, wait_while
+from p2pfl.node.naming import short_address
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import joined
@@ -128,7 +130,11 @@ class GroupMember:
         pledges = Pledges(run.journal_of_pledges(seat.run), site.minimums, is_endless=True, reads_given=False)
         departures = Departures(hosts, self.commits.consensus, FEWEST_MASKED if is_masked else 1, site.addresses)
         timer = WorkTimer(run.journal_of_pledges(seat.run))
-        self.caller = GroupCaller(self.node, self.commits, departures, timer, pledges, site.minimums, str(run))
+        lost_addresses = set(map(short_address, run.gone))
+        gone = {owner for owner, address in site.addresses.items() if address in lost_addresses}
+        census = HostCensus(hosts, departures, run.journal(seat.run), gone)
+        self.caller = GroupCaller(self.commits, census, departures, timer, pledges, site.minimums, str(run))
+        self.caller.history.ended_at = 0 if self.program_end is None else self.program_end.version
         self.caller.steps.hear_patience(site.patience)
         self._admitter = admitter
         self._seat = seat
@@ -164,6 +170,8 @@ class GroupMember:
 
     def awaited_words(self, what: str) -> str:
         """Describe a call's wait for `what`. A follower names those that hold it up, as its leader has told it."""
+        if (objection := self.caller.objection) is not None:
+            return objection.awaited
         seated = self.attendance.seated
         if seated is None or self.commits.consensus.leads:  # a leader reports its own wait for them
             return what + self.advice()

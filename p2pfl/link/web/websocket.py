@@ -57,7 +57,7 @@ from p2pfl.link.tcp.endpoints import Endpoints
 from p2pfl.link.tcp.listener import Door
 from p2pfl.link.tcp.peer_addresses import heard_address, why_not_own
 from p2pfl.link.tcp.port_signs import put_up_signs
-from p2pfl.link.trust import TrustPolicy
+from p2pfl.link.trust import TrustPolicy, allowed_ids
 from p2pfl.link.tunnel import TunnelSocket
 from p2pfl.link.ways import way
 from p2pfl.link.web.asgi import AsgiDoor, AsgiSocket
@@ -120,6 +120,10 @@ class WebSocketTransport:
         self._revocation = Revocation(trust, lambda: self._links)
         self._doorkeeper: Doorkeeper | None = None  # made on first use, because it needs the loop's clock
         self._openings: deque[bytes] = deque(maxlen=_RECENT_DIALS)  # to know a visitor that is this node itself
+
+    def allowed_ids(self) -> frozenset[str] | None:
+        """See HasAllowList."""
+        return allowed_ids(self._security.trust)
 
     def admits(self, peer_id: str) -> bool:
         """Whether the trust policy admits a peer that dials this node; see Transport."""

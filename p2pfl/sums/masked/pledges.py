@@ -184,7 +184,7 @@ class Pledges:
         if self._has_second_file and added - self._moved >= _BATCH:  # synced before the first file drops them
             await self._journal.keep(_EARLIER, {"models": " ".join(self._used)})
             self._moved = added
-        kept = {
+        kept: dict[str, str | int] = {
             "given": " ".join([*self.given][self._saved]),
             "revealed": self.revealed,
             "session": self.revealed_session,

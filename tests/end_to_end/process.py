@@ -12,12 +12,12 @@ import socket
 import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, chdir, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, chdir, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Self
 
-__all__ = ["Running", "Start", "execute", "free_port", "launch", "limited", "node", "places"]
+__all__ = ["PortPool", "Running", "Start", "execute", "free_port", "launch", "limited", "node", "places"]
 
 Row = dict[str, Any]
 _MAX_BYTES = 1 << 20  # of a row
@@ -166,11 +166,48 @@ class Running:
             self._more.notify_all()
 
 
+class PortPool:
+    """Hands out each port once. It claims a block by keeping its first port bound, so other workers skip that block."""
+
+    def __init__(self, blocks: range) -> None:
+        self._blocks = list(blocks)
+        self._size = blocks.step
+        self._ports: list[int] = []
+        self._claims = ExitStack()
+
+    def take(self) -> int:
+        while True:
+            with suppress(OSError):  # the block or the port is in use
+                if not self._ports:
+                    self._claim_block()
+                with _bound(port := self._ports.pop()):
+                    return port
+
+    def close(self) -> None:
+        self._claims.close()
+
+    def _claim_block(self) -> None:
+        assert self._blocks, "all ports for tests are in use"
+        first = self._blocks.pop()
+        self._claims.enter_context(_bound(first))
+        self._ports = list(range(first + 1, first + self._size))
+
+
+@contextmanager
+def _bound(port: int) -> Iterator[None]:
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", port))
+        yield
+
+
+# Below the ephemeral ports, which any connection may get before a test listens, and below torchrun's 29400 and 29500.
+_PORTS = PortPool(range(20_000, 29_000, 250))
+atexit.register(_PORTS.close)
+
+
 def free_port() -> int:
-    """A port of 127.0.0.1 that nobody listens on."""
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port: int = taken.getsockname()[1]
-    return port
+    """A port of 127.0.0.1 that nobody listens on, and that no other test gets."""
+    return _PORTS.take()
 
 
 def places(home: Path) -> list[str]:

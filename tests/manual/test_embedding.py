@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import random
 import re
 import signal
-import socket
 import sys
 import urllib.request
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
 
 from p2pfl import NetworkKey, Node
+from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
 from tests.preloaded import NODE
 
@@ -167,14 +166,6 @@ async def test_a_web_application_takes_part_in_the_chat(name: str, tmp_path: Pat
             await site.ends()
             ada.types("nobody hears this")
             await ada.ends()
-
-
-def free_port() -> int:
-    """One below those that the system gives to connections: no other program gets it before the application does."""
-    while True:
-        port = random.randrange(20_000, 32_000)
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
 
 
 async def fetch(port: int, query: str = "", method: str = "GET") -> str:

@@ -296,6 +296,7 @@ MOVED = {
     "rounds.server.duties:Duties": "rounds.server.allowed_requests:AllowedRequests",
     "rounds.sums.contributor:SumDesk": "rounds.sums.contributor:SumRouter",
     "rounds.sums.method:Told": "rounds.sums.method:UnmaskedAnswer",
+    "sums.protocols.exact:MIN_MASKED": "sums.thresholds:FEWEST_MASKED",
 }
 """The new path of each old one, as `module` or `module:name`. Paths begin below p2pfl, so `:Setup` is `p2pfl.Setup`.
 

@@ -16,7 +16,7 @@ from p2pfl.studies.standing_aside import (
     successor_of,
 )
 from p2pfl.studies.store import JobRecord, JobStore
-from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import one_line
 
 __all__ = ["JobViews"]
@@ -60,7 +60,7 @@ class JobViews:
     def _cures_of_absence(self, offline: set[str], sites: set[str]) -> Iterator[str]:
         if left_out := offline - sites:
             yield f"An answer without {', '.join(sorted(map(self._federation.name_of, left_out)))} needs consent there."
-        can_choose = not left_out and len(sites - offline) >= MIN_MASKED
+        can_choose = not left_out and len(sites - offline) >= FEWEST_MASKED
         yield f"Wait until the offline sites are back{', or choose the others with `at`' * can_choose}."
         yield "If one is gone for good, the founder or its successor runs `p2pfl remove`, and you ask again."
 

@@ -16,7 +16,8 @@ from p2pfl.errors import CourseError
 from p2pfl.node.node import Node
 from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.sums.exact.contributor import Contributor
-from p2pfl.sums.protocols.exact import MIN_MASKED, Summand
+from p2pfl.sums.protocols.exact import Summand
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.tables.methods.questions import MAX_CATEGORIES, SiteNames
 from p2pfl.tables.methods.subset_levels import open_levels
 from p2pfl.text import name_key
@@ -73,7 +74,7 @@ class CountingAdder(SumAdder):
         notes = await super().collect(question)
         if doubtful := self._doubtful(notes.values()):
             holders = (await self._counter.total(msgspec.msgpack.encode(doubtful))).counts
-            self.lone_columns = [name for name in doubtful if any(0 < each < MIN_MASKED for each in holders[name])]
+            self.lone_columns = [name for name in doubtful if any(0 < each < FEWEST_MASKED for each in holders[name])]
             if self.lone_columns:
                 await self._consent()
         return notes
@@ -91,7 +92,7 @@ class CountingAdder(SumAdder):
         for column in columns:
             key = name_key(column.name)
             for value in column.values:
-                if namers[key, value_key(value)] < MIN_MASKED or key in self._listed:
+                if namers[key, value_key(value)] < FEWEST_MASKED or key in self._listed:
                     doubtful.setdefault(spelling[key], {}).setdefault(value_key(value), value)
         for name, unnamed in open_levels(sites).items():  # the next sum shows their totals
             doubtful.setdefault(spelling.get(name_key(name), name), {}).update({value_key(v): v for v in unnamed})

@@ -23,7 +23,7 @@ from p2pfl.studies.control import SiteClient
 from p2pfl.studies.jobs import DataOffer, JobView, SiteView
 from p2pfl.studies.proposing import StudyScope, scope_of
 from p2pfl.studies.submission import chosen_of
-from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import name_key
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class Study:
         tables = self._frames or self._offers()
         names = [str(name) for each in tables for name in each.columns]
         holders = Counter(map(name_key, names))
-        fewest = len(tables) if self._frames else min(MIN_MASKED, len(tables))
+        fewest = len(tables) if self._frames else min(FEWEST_MASKED, len(tables))
         shared: dict[str, str] = {}
         for name in names:
             if holders[name_key(name)] >= fewest:
@@ -227,7 +227,7 @@ def _rehearsed(settings: dict[str, Any], frames: Sequence[Any]) -> bytes:
     """Simulate a question, on a thread because a notebook has an event loop."""
     from p2pfl.app.simulation.api import simulate  # noqa: PLC0415 - real sites need no simulator
 
-    masks = {"course.privacy": "masked" if len(frames) >= MIN_MASKED else "plain"}
+    masks = {"course.privacy": "masked" if len(frames) >= FEWEST_MASKED else "plain"}
     sites = {"course.server_trains": True, "topology.n": len(frames), "partition.scheme": "own"}
     whole = with_settings({}, masks | settings | sites)
     with ThreadPoolExecutor(1) as thread:

@@ -18,7 +18,7 @@ from p2pfl.studies.federation import Federation
 from p2pfl.studies.jobs import DataOffer, LeftOut
 from p2pfl.studies.runner import JobRunner
 from p2pfl.studies.standing_aside import too_few_left
-from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["chosen_of", "completed_course", "offers_of", "planned_job"]
 
@@ -54,7 +54,7 @@ def chosen_of(names: Sequence[str], sites: Mapping[str, str]) -> list[str]:
         known = name in sites or name in sites.values()
         require(known, f"{name!r} is no site with these data; choose among {', '.join(sites.values())}")
     chosen = [site for site, name in sites.items() if not names or name in names or site in names]
-    require(len(chosen) > 1 or not names, f"a sum needs more than one site; choose {MIN_MASKED} or more, for masks")
+    require(len(chosen) > 1 or not names, f"a sum needs more than one site; choose {FEWEST_MASKED} or more, for masks")
     return chosen
 
 

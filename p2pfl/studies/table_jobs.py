@@ -31,7 +31,7 @@ from p2pfl.studies.store import JobStore
 from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.sums.exact.contributor import SumRouter
 from p2pfl.sums.exact.messages import SumRequest
-from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.tables.methods.rare_cells import RareCells
 from p2pfl.tables.results.origin import ResultOrigin
 from p2pfl.tables.sums.engine import TableNode
@@ -73,13 +73,13 @@ class TableJobs(SumRouter):
 
     def fewest_sites(self, shape: CourseShape, chosen: int) -> int:
         """See JobRunner."""
-        return 2 if shape.settings.privacy == "plain" else MIN_MASKED
+        return 2 if shape.settings.privacy == "plain" else FEWEST_MASKED
 
     def check(self, config: Config[Any], sites: Sequence[str]) -> None:
         """See JobRunner."""
         require(
             len(sites) >= self.fewest_sites(config.shape, len(sites)),
-            f"course.privacy is 'masked', which needs {MIN_MASKED} sites, but the job has only {', '.join(sites)}; "
+            f"course.privacy is 'masked', which needs {FEWEST_MASKED} sites, but the job has only {', '.join(sites)}; "
             "choose or wait for one more, or set it to 'plain', which a person must approve",
         )
         if not config.privacy.plain:

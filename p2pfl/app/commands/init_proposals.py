@@ -21,7 +21,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.secure_settings import CONSISTENT
-from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = [
     "ALL_TRAIN",
@@ -163,7 +163,7 @@ def _of_data_and_algorithm(options: InitOptions) -> Settings:
         settings["data.source"] = Decision("data.source", files[0], "The data of this host. Others name their own.")
         proposed = [*_OF_SITES, *_of_table(Path(files[0]), given, options)]
     known = {f"course.{each.name}" for each in fields(algorithm)}
-    are_few = (options.nodes or (len(files) if len(files) > 1 else SITES)) < MIN_MASKED
+    are_few = (options.nodes or (len(files) if len(files) > 1 else SITES)) < FEWEST_MASKED
     if not trains:
         require(bool(files), f"--algorithm is {options.algorithm}, which works on tables; name yours with --data")
         if are_few:
@@ -239,7 +239,7 @@ def _opened(settings: Settings, nodes: int | None) -> Settings:
     is_gossip = traits is not None and not traits.server
     switch, least = _OF_OPEN
     if MASKED in settings.values():
-        least = replace(least, value=nodes or MIN_MASKED)
+        least = replace(least, value=nodes or FEWEST_MASKED)
     if ENDLESS.field not in settings:
         switch = replace(switch, reason=f"{switch.reason}\n{_SOON_OVER}")
     if is_gossip or ELECTED.field in settings:

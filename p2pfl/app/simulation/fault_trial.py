@@ -74,9 +74,9 @@ from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.process import wall_clocks
 from p2pfl.sim.world import World
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sum_record import SumRecord
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.topology.families import AnySchedule
 from p2pfl.topology.graph import OPEN
 from p2pfl.topology.mixing import keeps_mean
@@ -354,7 +354,7 @@ class Trial:
             return clients
         fewest = max(1, settings.min_clients)
         if CommonSettings(settings).has_secure_sums:
-            fewest = max(fewest, MIN_MASKED)
+            fewest = max(fewest, FEWEST_MASKED)
         if self._budgets is not None and self.privacy.mode == "ddp":
             noise = distributed(settings, self.privacy, clients, self.numel, self._budgets.plan(0).multiplier)
             fewest = max(fewest, noise.least(0))

@@ -13,6 +13,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.host.status.status import PrivacyAnswer, Viewpoint
 from p2pfl.host.status.words import as_sentence
 from p2pfl.privacy.policy import MIN_ROWS
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["who_can_read"]
 
@@ -87,7 +88,8 @@ def _sums_seen(terms: Terms, who: str) -> str:
     is_elected, colluders = terms.settings.is_elected, _colluders(terms.settings.secagg_colluders)
     trains = terms.settings.server_trains or is_elected
     cheating = _CHOSEN * (terms.noise_mode != "ddp") if is_elected else _LISTED
-    seen = _SUMS[terms.sums].format(who=who, least=3 - trains, colluders=colluders, cheating=cheating).rstrip()
+    least = FEWEST_MASKED - trains
+    seen = _SUMS[terms.sums].format(who=who, least=least, colluders=colluders, cheating=cheating).rstrip()
     seen = seen.replace("clients", "peers") if is_elected else seen
     own = " It trains too and knows its own update: with three sites, it knows the sum of the other two."
     return seen + own * trains + f" {_INVITED}" * is_elected

@@ -15,7 +15,7 @@ from p2pfl.learn.training.per_seat import HostTrain, SeatTables
 from p2pfl.privacy.spec import LARGE_DELTA
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY, SECAGG, SecAggSpec
-from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["WEAK_EPSILON", "Terms"]
 
@@ -132,7 +132,7 @@ class Terms(CourseShape):
         if self.is_open:  # the sites are not known in advance
             return "masked"
         sites = self.seats - (self.family in ("server", "personal", "own") and not self.settings.server_trains)
-        return "masked" if sites >= MIN_MASKED else "" if self.sums else "plain"
+        return "masked" if sites >= FEWEST_MASKED else "" if self.sums else "plain"
 
     @property
     def merges_held_out(self) -> bool:

@@ -35,7 +35,8 @@ from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.protocols.exact import MIN_MASKED, Summand
+from p2pfl.sums.protocols.exact import Summand
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.tables.columns.small_cells import outlying
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -171,7 +172,7 @@ class MetricsPool:
                     elif consensus.leadership is not None:
                         await node.change()
                     else:
-                        has_sites = len(self._sites()) >= MIN_MASKED
+                        has_sites = len(self._sites()) >= FEWEST_MASKED
                         await wait_while(node, lacks_leader, _ELECTION_SECONDS if has_sites else _AWAY_SECONDS)
                         if lacks_leader():
                             return
@@ -281,7 +282,7 @@ class MetricsPool:
         from p2pfl.sums.exact.adder import SumAdder  # noqa: PLC0415 - as in __init__
 
         try:
-            if len(sites) < (MIN_MASKED if self._may_lack_sites else len(self._seats)):
+            if len(sites) < (FEWEST_MASKED if self._may_lack_sites else len(self._seats)):
                 raise CourseError("too few sites are there")
             async with self._while_there(sites, end):
                 total = await SumAdder(self._node, self._journal.run, _TOPIC, sites, masked=self._masked).total(b"")
@@ -327,7 +328,7 @@ class MetricsPool:
         """Whether a sum has the right sites: all, or if some may have gone, enough that have seats."""
         if not self._may_lack_sites:
             return sites == self._sites()
-        return len(sites) >= MIN_MASKED and all(self._node.members.seat_of(site) in self._seats for site in sites)
+        return len(sites) >= FEWEST_MASKED and all(self._node.members.seat_of(site) in self._seats for site in sites)
 
     @asynccontextmanager
     async def _while_there(self, ids: Iterable[str], end: float) -> AsyncIterator[None]:

@@ -13,7 +13,8 @@ from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import AddMetrics, EvaluateHidden
 from p2pfl.rounds.secure.scores import mean_rating
 from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
-from p2pfl.sums.protocols.exact import MIN_MASKED, SignedKey
+from p2pfl.sums.protocols.exact import SignedKey
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.wire.message import Request
 
 __all__ = ["MaskedScores", "MetricsMissing"]
@@ -65,5 +66,5 @@ class MaskedScores:
 
 
 def _require_enough(clients: int) -> None:
-    if clients < MIN_MASKED:
-        raise AggregationAborted(f"their masked sum needs {MIN_MASKED} clients, and only {clients} can take part")
+    if clients < FEWEST_MASKED:
+        raise AggregationAborted(f"their masked sum needs {FEWEST_MASKED} clients, and only {clients} can take part")

@@ -34,10 +34,9 @@ from p2pfl.sim.faults.tracer import traces
 from p2pfl.sim.register import seat_of
 from p2pfl.sim.report import Departed
 from p2pfl.sums.masked.messages import Masked
-from p2pfl.sums.protocols.exact import MIN_MASKED
 from p2pfl.sums.protocols.exposure import view
 from p2pfl.sums.sliced.messages import PlainSlice
-from p2pfl.sums.thresholds import plan
+from p2pfl.sums.thresholds import FEWEST_MASKED, plan
 
 __all__ = ["CHECKERS", "Evidence", "Violation", "check"]
 
@@ -309,7 +308,7 @@ def progress(evidence: Evidence) -> Iterator[Violation]:
     last = max(commits, key=lambda event: event.round, default=None)
     voters = set(map(seat_of, voters_after(evidence, last.certificate if last else None)))
     living = voters - history.gone
-    lacks_summands = history.gone and evidence.outside_sums and len(living - evidence.outside_sums) < MIN_MASKED
+    lacks_summands = history.gone and evidence.outside_sums and len(living - evidence.outside_sums) < FEWEST_MASKED
     shares_noise = evidence.planned and evidence.resilience is not None and not evidence.in_steps
     lacks_noise = history.gone and shares_noise and len(living & evidence.trainers) < evidence.fewest
     lacks_voters = len(living - history.abstaining) < majority(len(voters))

@@ -39,7 +39,8 @@ from p2pfl.sums.exact.messages import (
     TellOwn,
     bytes_of,
 )
-from p2pfl.sums.protocols.exact import MIN_MASKED, SignedKey, SiteList, SumWords, Total, is_signed
+from p2pfl.sums.protocols.exact import SignedKey, SiteList, SumWords, Total, is_signed
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.wire.message import Message
 from p2pfl.wire.tensor import Tensors
 
@@ -55,7 +56,7 @@ class SumAdder:
     def __init__(self, node: Node, run: str, topic: str, sites: Iterable[str], *, masked: bool) -> None:
         """`sites`: the peer ids of the contributors. Raises ConfigError if they are too few."""
         self.sites = tuple(sorted(set(sites)))
-        least = MIN_MASKED if masked else 1
+        least = FEWEST_MASKED if masked else 1
         require(len(self.sites) >= least, f"this sum needs at least {least} sites, but it has {len(self.sites)}")
         self._node, self._run, self._topic, self._masked = node, run, topic, masked
         self._scope = scope_of(run, topic)

@@ -26,11 +26,9 @@ from p2pfl.crypto.aead import KEY_BYTES
 from p2pfl.crypto.masks import Binding, agree, draw, public_of
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, CourseError, RemoteProtocolError
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
-__all__ = ["MIN_MASKED", "PairMasks", "SignedKey", "SiteList", "SumWords", "Summand", "Total", "exact_sum", "is_signed"]
-
-MIN_MASKED = 3
-"""The fewest sites of a masked sum. Each of two could subtract its own share."""
+__all__ = ["PairMasks", "SignedKey", "SiteList", "SumWords", "Summand", "Total", "exact_sum", "is_signed"]
 
 _TAG = b"p2pfl exact sums v1\0"
 _POINT, _REAL_BITS, _COUNT_BITS = 64, 192, 64
@@ -274,8 +272,8 @@ class PairMasks:
             raise AggregationAborted("the list of sites is not sorted by id, or has an id twice")
         if self.advert not in listed.adverts:
             raise AggregationAborted("the list of sites does not have our own entry as we signed it")
-        if len(listed.sites) < MIN_MASKED:
-            raise AggregationAborted(f"a masked sum needs {MIN_MASKED} sites, but the list has {len(listed.sites)}")
+        if len(listed.sites) < FEWEST_MASKED:
+            raise AggregationAborted(f"a masked sum needs {FEWEST_MASKED} sites, but the list has {len(listed.sites)}")
         if len({advert.key for advert in listed.adverts}) < len(listed.adverts):
             raise AggregationAborted("two sites of the list have the same key")
         others = (advert for advert in listed.adverts if advert != self.advert)

@@ -26,13 +26,13 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.errors import require
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["Exposure", "View", "audit", "mixed", "refuse_exposure", "sums", "view", "without"]
 
 Weights = npt.NDArray[np.float64]
 """Mixing weights (n, n): row i has the weights with which node i mixes all vectors."""
 _NEGLIGIBLE = 1e-9
-_LEAST_NEIGHBOURS = 3
 _MAX_COALITIONS = 50_000
 
 
@@ -125,8 +125,8 @@ def refuse_exposure(plan: Sequence[Weights], colluding: int, rounds: int = 1) ->
         for node, row in enumerate(weights):
             others = int(np.count_nonzero(row)) - int(row[node] != 0)
             require(
-                others >= _LEAST_NEIGHBOURS,
-                f"node {node} has {others} neighbours in round {round}, but a sum needs at least {_LEAST_NEIGHBOURS} "
+                others >= FEWEST_MASKED,
+                f"node {node} has {others} neighbours in round {round}, but a sum needs at least {FEWEST_MASKED} "
                 "to hide anything; choose a topology with more links",
             )
     windows = len(plan) - min(rounds, len(plan)) + 1

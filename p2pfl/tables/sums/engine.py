@@ -40,7 +40,8 @@ from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.sums.exact.contributor import Contributor, SumRouter, SumRules
 from p2pfl.sums.exact.messages import ResultTaken, TakeResult, bulk, bytes_of
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.protocols.exact import MIN_MASKED, Summand, Total
+from p2pfl.sums.protocols.exact import Summand, Total
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.tables.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.tables.sums.method import Question, TableMethod, TableSettings, UnmaskedAnswer
 from p2pfl.tables.sums.noisy import BoundedMethod, NoisyAnswers, NoisyMethod
@@ -322,9 +323,10 @@ def table_algorithm(
 
     def check(context: SeatContext) -> None:
         given: TableSettings = context.settings
+        sites = len(holders(context))
         require(
-            given.privacy == "plain" or len(holders(context)) >= MIN_MASKED,
-            f"course.privacy is 'masked', which needs {MIN_MASKED} sites, but the course has {len(holders(context))}; "
+            given.privacy == "plain" or sites >= FEWEST_MASKED,
+            f"course.privacy is 'masked', which needs {FEWEST_MASKED} sites, but the course has {sites}; "
             "raise topology.n, or set course.privacy to 'plain', with which whoever adds sees each site's sums",
         )
         made = chosen(context)

@@ -22,7 +22,7 @@ from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import takes_edges, with_channels
 from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["dealt_graphs", "own_graphs", "uses_graph", "whole_batches"]
 
@@ -80,8 +80,10 @@ def own_graphs(
 ) -> dict[int, Dataset]:
     """The graphs in the seats' own files. Unless those of all holders are here, FedGCN's sums are still to come."""
     found = {seat: each if each.edges is None else linked(each) for seat, each in datasets.items()}
-    few = f"partition.edges is {config.partition.edges}, whose masked sums need {MIN_MASKED} sites, but {len(holders)}"
-    require(config.partition.edges == "own" or len(holders) >= MIN_MASKED, f"{few} train; raise topology.n")
+    few = (
+        f"partition.edges is {config.partition.edges}, whose masked sums need {FEWEST_MASKED} sites, but {len(holders)}"
+    )
+    require(config.partition.edges == "own" or len(holders) >= FEWEST_MASKED, f"{few} train; raise topology.n")
     for seat, dataset in found.items():
         store, whose = _store(dataset), f"the graph of seat {seat}"
         numbered = not store.nodes or (store.listed and store.pairs is not None)

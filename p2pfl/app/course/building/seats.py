@@ -15,7 +15,7 @@ from p2pfl.data.schema import DataSchema, ImageScale, level_of
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.rounds.open_seats import OpenSeats
-from p2pfl.sums.protocols.exact import MIN_MASKED
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.topology.families import build
 from p2pfl.topology.file import loads
 from p2pfl.topology.graph import OPEN, Topology
@@ -142,7 +142,7 @@ def may_pool(config: Config[Any], sites: int) -> bool:
     """Whether so many sites prepare their data together, if the data need it. A hidden sum needs enough of them."""
     data = config.data
     own = config.partition.scheme == "own" and kind_of_algorithm(ALGORITHMS[config.course.name]).trains
-    possible = config.privacy.plain and (sites >= MIN_MASKED or not hides_statistics(config))
+    possible = config.privacy.plain and (sites >= FEWEST_MASKED or not hides_statistics(config))
     own = own and not seat_tables(config).with_data
     return own and possible and data.prepare == "together" and data.source not in BUILT_IN_DATA and not data.ranges
 

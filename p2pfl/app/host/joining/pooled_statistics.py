@@ -19,7 +19,8 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.protocols.exact import MIN_MASKED, Summand
+from p2pfl.sums.protocols.exact import Summand
+from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 
@@ -145,12 +146,12 @@ class JointPreparation:
         sites = {offer.peer: offer.kind for offer in offers if offer.kind is not None}
         if self.draft.only_classes:
             return await asyncio.to_thread(agreed_classes, outline, [kind.classes for kind in sites.values()])
-        if self.is_masked and len(sites) < MIN_MASKED:
+        if self.is_masked and len(sites) < FEWEST_MASKED:
             raise CourseError(
                 f"only {len(sites)} sites offer data, too few to hide their statistics; start with --fresh"
             )
         if sites:
-            masked = len(sites) >= MIN_MASKED and self.node.transport.signer is not None
+            masked = len(sites) >= FEWEST_MASKED and self.node.transport.signer is not None
             total: Sums = (await SumAdder(self.node, self.draft.run, _TOPIC, sites, masked=masked).total(b"")).reals
         else:
             assert own is not None, "a hub without data has the outline from a site with data"
@@ -166,7 +167,7 @@ class JointPreparation:
         holders = len(collected.drafts.holders)
         first = holders - spec.n + spec.least if spec.open else least or holders  # a server may not train
         has_hidden_sum = self.is_masked and not self.draft.only_classes
-        least = max(first, least, MIN_MASKED if has_hidden_sum else 1)
+        least = max(first, least, FEWEST_MASKED if has_hidden_sum else 1)
         least = least if spec.open else min(holders, least)
         with node.waiting("sites") as reword:
             while True:

@@ -22,8 +22,8 @@ async def all_of(*works: Coroutine[Any, Any, Any], seconds: float = 60) -> list[
     return [task.result() for task in tasks]
 
 
-async def until(condition):
-    async with asyncio.timeout(300):
+async def until(condition, seconds=300):
+    async with asyncio.timeout(seconds):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 

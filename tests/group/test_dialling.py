@@ -9,6 +9,7 @@ import pytest
 
 from p2pfl import SumLost
 from p2pfl.group.member.dialling import ABSENCE_SECONDS
+from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified
 from tests.group.members import Hosts, until
 from tests.group.test_guests import counted_dials
 
@@ -28,9 +29,9 @@ class Steps:
                 self.totals[number] = await group.sum(1)
             await asyncio.sleep(self._pause)
 
-    async def among(self, *numbers):
+    async def among(self, *numbers, seconds=300):
         self.totals.clear()
-        await until(lambda: all(self.totals.get(number) == len(numbers) for number in numbers))
+        await until(lambda: all(self.totals.get(number) == len(numbers) for number in numbers), seconds)
 
 
 @pytest.mark.parametrize("run", ["", "first"])
@@ -44,13 +45,14 @@ async def test_members_restart_when_no_founder_is_left(run, tmp_path):
         await steps.among(*hosts.tasks)
         await asyncio.sleep(5)
         await hosts.kill(founder)
-        await steps.among(*hosts.tasks)
+        await steps.among(*hosts.tasks, seconds=UNREACHED_SECONDS + 30)
         await asyncio.sleep(5)
     for number in (3, 4, 5):
         await hosts.kill(number)
     for number in (3, 4, 5):
         hosts.start(number, steps, peers=f"host{number - 3}")
     await steps.among(3, 4, 5)
+    assert hosts.told(HostsUnverified)
     for number in (3, 4, 5):
         await hosts.kill(number)
 

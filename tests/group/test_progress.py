@@ -10,6 +10,7 @@ import pytest
 
 from p2pfl import Node
 from p2pfl.consensus.events import LeaderElected, LeaderStalled
+from p2pfl.group.calls.absentees import HostNotAwaited
 from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.misses import MeanMissed
@@ -63,7 +64,8 @@ async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_resu
     assert 60 < program.gaps[2] < 62
     assert sum(program.gaps[3:]) < 20
     assert [event.pace for event in hosts.told(PeerPaceChanged)] == ["slow", "not awaited", "in time"]
-    assert hosts.troubles == [MeanMissed("step 4", "late")]
+    assert [type(each) for each in hosts.troubles[:3]] == [HostNotAwaited] * 3
+    assert hosts.troubles[3:] == [MeanMissed("step 4", "late")]
 
 
 @pytest.mark.parametrize("leads", [True, slow(False)])

@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Literal
 
+from p2pfl.errors import P2pflError
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.node.events import Trouble
@@ -23,15 +23,16 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = ["Absentees", "AskIntent", "CallIgnored", "HostNotAwaited", "Intent", "IntentAnswer"]
 
-Intent = Literal["calls", "works", "is hindered", "stays out", "cannot add", "has given"]
+Intent = Literal["calls", "works", "is hindered", "stays out", "cannot add", "has given", "is silent"]
 """A host `calls`, or `works` towards the call. It `is hindered` if it calls, but has failed in a sum or has no leader.
 
 It `stays out` of this one sum. It `cannot add` if it has the weight 0, or has left the group or this loop.
-It `has given` its first weights, if the call is a start.
+It `has given` its first weights, if the call is a start. It `is silent` if no answer comes in time.
 """
 
-_ANSWER_SECONDS = 3.0
-_HINDERED_SECONDS = 30.0  # enough for a few more attempts, and for the link of a silent host to end
+_ANSWER_SECONDS = 2.0
+_BRIEF_SECONDS = 0.5  # for a host that was not in the last sum either; a download may fill its link
+_HINDERED_SECONDS = 30.0  # enough for several attempts
 
 
 class IntentAnswer(Message, tag="group/intends", reveals=Reveals.CALL):
@@ -87,8 +88,11 @@ class Absentees:
         self._excused: set[str] = set()  # for this session; an objection after others have revealed would lose the sum
         self._unable: set[str] = set()  # by their answers in this session
         self._hung: set[str] = set()  # they have worked beyond the deadline, and were in no sum since
-        self._hindered_since: dict[str, float] = {}
-        self._given_up: set[str] = set()  # until they are in a sum again, so that only one step waits for them
+        self._expected: set[str] | None = None  # the members of this one's last sum; at first, all are expected
+        self._warned: set[str] = set()  # since that sum
+        self._work_began = self._clock()
+        self._first_attempt = math.inf
+        self._questions: dict[Peer, asyncio.Task[IntentAnswer]] = {}  # unanswered ones, which no later step waits for
 
     @property
     def unable(self) -> set[str]:
@@ -98,12 +102,16 @@ class Absentees:
     def begin_session(self) -> None:
         self._unable = set()
         self._excused = set()
+        self._first_attempt = min(self._first_attempt, self._clock())
 
-    def note_counted(self, members: Collection[str]) -> None:
-        """Record the members of a result."""
-        self._given_up.difference_update(members)
-        self._hung.difference_update(members)
-        self._hindered_since.clear()
+    def note_result(self, members: set[str] | None) -> None:
+        """Begin the next wait. `members`: those of the last result, if that is a sum with this member."""
+        self._work_began = self._clock()
+        self._first_attempt = math.inf
+        if members is not None:
+            self._expected = members
+            self._warned.clear()
+            self._hung -= members
 
     async def awaited(
         self, request: AskIntent, absent: Collection[str], linked: Collection[Peer]
@@ -117,33 +125,45 @@ class Absentees:
         if awaited := {peer: willing[peer].intent for peer, end in ends.items() if self._clock() < end}:
             return awaited
         for peer, answer in willing.items():
-            if peer.id not in self._given_up:
+            if self._is_expected(peer):
                 self._give_up(peer, answer.intent)
         excused.update(absent)
         return {}
 
-    def _give_up(self, host: Peer, intent: Intent) -> None:
-        self._given_up.add(host.id)
-        if intent == "works":
-            self._hung.add(host.id)
-        self._node.emit(HostNotAwaited(host.name))
-
     async def ask(self, hosts: Collection[Peer], request: AskIntent) -> dict[Peer, IntentAnswer]:
-        """The answers of the hosts that are still linked afterwards. A silent one is hindered."""
-        answers = dict.fromkeys(hosts, IntentAnswer("is hindered"))
-        if hosts:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_ANSWER_SECONDS), self._node.ask_all(hosts, request) as replies:
-                    async for peer, answer in replies:
-                        answers[peer] = answer
-        return {peer: answer for peer, answer in answers.items() if peer.connected}
+        """The answers of the hosts that are still linked afterwards."""
+        self._questions = {host: task for host, task in self._questions.items() if not task.done()}
+        asked = [host for host in hosts if self._is_expected(host) or host not in self._questions]
+        tasks = {host: self._node.spawn(_answer_of(host, request)) for host in asked}
+        if tasks:
+            is_urgent = request.call.is_start or any(map(self._is_expected, tasks))
+            await asyncio.wait(tasks.values(), timeout=_ANSWER_SECONDS if is_urgent else _BRIEF_SECONDS)
+        self._questions |= tasks
+        answers = {host: task.result() for host, task in tasks.items() if task.done()}
+        return {host: answers.get(host, IntentAnswer("is silent")) for host in hosts if host.connected}
+
+    def _is_expected(self, host: Peer) -> bool:
+        """Only the first sum without a host is waited out. Further ones show nothing new."""
+        return host.id not in self._warned and (self._expected is None or host.id in self._expected)
 
     def _deadline(self, host: Peer, answer: IntentAnswer, call: CallId) -> float:
         if answer.intent == "calls":
             return math.inf
-        if host.id in self._given_up:
+        if answer.intent == "is silent" or not self._is_expected(host):
             return -math.inf
         if answer.intent == "works":  # from the start of the work, so it ends before the wait of an honest leader
-            began = self._clock() - self._timer.seconds(is_calling=False)
-            return began + allowed_seconds(answer.pace, call.key, self._timer.worked_seconds)
-        return self._hindered_since.setdefault(host.id, self._clock()) + _HINDERED_SECONDS
+            return self._work_began + allowed_seconds(answer.pace, call.key, self._timer.worked_seconds)
+        return self._first_attempt + _HINDERED_SECONDS
+
+    def _give_up(self, host: Peer, intent: Intent) -> None:
+        self._warned.add(host.id)
+        if intent == "works":
+            self._hung.add(host.id)
+        self._node.emit(HostNotAwaited(host.name))
+
+
+async def _answer_of(host: Peer, request: AskIntent) -> IntentAnswer:
+    try:
+        return await host.ask(request)
+    except P2pflError:
+        return IntentAnswer("is silent")

@@ -123,9 +123,11 @@ class CallAdder(HoldingMember):
         self._has_dominated |= call.dominates
         if not isinstance(call.outcome, StepResult):
             del self._given_starts[call.id]
-        elif call.is_in(call.outcome, self._node.seat):
+        elif call.id.is_sum and call.is_in(call.outcome, self._node.seat):
             self._was_invited = False
-            self._absentees.note_counted(self._commits.ids_in(call.outcome))
+            self._absentees.note_result(self._commits.ids_in(call.outcome))
+        else:
+            self._absentees.note_result(None)
 
     # -- the leader asks for the value -------------------------------------------------------------------------------
 

@@ -271,16 +271,14 @@ class StepMaker:
         self._has_long_transfers = is_sliced
         if is_sliced:
             session.slicing = self._slicing
-        listed = await self._enlist(step, session)
+        session.check_survivors = partial(self._check_members, session)
+        await self._enlist(step, session)
         async with self._given_up_on_failure(step, session):
-            await session.close()
-            if len(aggregator.survivors) < len(listed):
-                await self._check_members(session, session.of(aggregator.survivors))
-            await session.recover_masks()
+            await session.total()
             return await self._outcome(tree_sum, session)
 
-    async def _enlist(self, step: GroupStep, session: FinishableSum) -> Collection[Peer]:
-        """Collect the members' keys and thresholds. Returns those that have joined."""
+    async def _enlist(self, step: GroupStep, session: FinishableSum) -> None:
+        """Collect the members' keys and thresholds."""
         thresholds: dict[Peer, int] = {}
         objections: dict[Peer, Objection] = {}
 
@@ -305,7 +303,6 @@ class StepMaker:
             threshold = await self._check_members(session, thresholds)
         if len(thresholds) <= MOST_COMPLETE:
             session.aggregator.threshold = min(threshold, len(thresholds))
-        return thresholds.keys()
 
     async def _check_members(self, session: FinishableSum, members: Collection[Peer]) -> int:
         """Ask the members that are left whether they go on. Returns the threshold for a list of them."""

@@ -64,6 +64,10 @@ class CallStatus:
     """Whether a leader has got its first weights for this start."""
 
     @property
+    def is_adding(self) -> bool:
+        return self.call is not None and self.call.is_sum and self.phase in ("ready", "unsure")
+
+    @property
     def is_joining(self) -> bool:
         return self.call is not None and self.call.operation == "join"
 

@@ -210,7 +210,8 @@ class StepLeader:
                 if (step := self._step_of(callers, list(callers))) is not None:
                     await self.maker.finish(step, session, holders)
                 return True
-        if any(report.revealed_step >= self._commits.state.sums for report in reports.values()):
+        adding = (each for each in reports.values() if each.status.is_adding)
+        if any(report.revealed_step >= self._commits.state.sums for report in adding):  # it needs the next step
             await self.maker.lose(LostSum("", None, "its calls have ended"))
             return True
         return False

@@ -126,23 +126,23 @@ class MaskedSum(SumSession[Aggregator]):
     """
 
     slicing: Slicing | None = None
+    check_survivors: Callable[[Collection[Peer]], Awaitable[object]] | None = None
+    """Is awaited if members were lost, before anything is revealed. It may raise AggregationAborted."""
     is_spoilt = False
     """Whether the sum is lost, and the aggregator's `culprits` have a part in that."""
 
     async def total(self) -> UnmaskedSum:
         """The sum, once the members' keys are in the aggregator. Raises AggregationAborted and RemoteProtocolError."""
-        await self.close()
-        return await self.unmasked()
-
-    async def close(self) -> None:
-        """The stages of `total` that reveal nothing, so that the same vectors may still enter another session."""
         summands = await self._share()
         await self._mask(summands)
         signatures = {} if self.slicing is None else await self._add_by_slices(self.slicing)
         self.survivors = self.aggregator.close_sum()
         self.check_size(len(self.survivors))
+        if self.check_survivors is not None and len(self.survivors) < len(self.aggregator.roster):
+            await self.check_survivors(self.of(self.aggregator.survivors))
         if self._needs_confirmations:
             await self._confirm(signatures)
+        return await self.unmasked()
 
     async def unmasked(self) -> UnmaskedSum:
         """The last stage of `total`, for a sum that is closed."""

@@ -41,7 +41,7 @@ class HostCensus:
         journal: Journal | None,
         gone: Collection[str] = (),
     ) -> None:
-        """`gone`: the ids of the hosts that the user has declared lost."""
+        """`gone`: the ids of the hosts that the user has declared lost, or their first characters."""
         self._hosts = hosts
         self.node = hosts.node
         self._unreached_since = presence.unreached_since
@@ -62,8 +62,14 @@ class HostCensus:
     def _listed(self) -> dict[str, str | None]:
         """The id of each host, by its entry in the user's list."""
         if (allowed := self._allowed) is not None:
-            return {each: each for each in sorted(allowed.difference(self._gone) | {self.node.id})}
+            present = {each for each in allowed if not each.startswith(tuple(self._gone))}
+            return {each: each for each in sorted(present | {self.node.id})}
         return {address: self._hosts.id_at(address) for address in self._hosts.addresses}
+
+    @property
+    def has_list(self) -> bool:
+        """False if the user has only named a place to meet."""
+        return len(self._listed()) > 1
 
     @property
     def ids(self) -> frozenset[str]:
@@ -72,7 +78,7 @@ class HostCensus:
 
     async def identify(self, members: Collection[str]) -> None:
         """Look for unknown members at the listed addresses. They may have dialled first, or have a new identity."""
-        unknown = set(members) - self.ids
+        unknown = set(members) - self.ids if self.has_list else set()
         is_short = len(members) - len(unknown) < FEWEST_MASKED
         if self._allowed is not None or not unknown or (unknown <= self._sought and not (is_short and self.awaited)):
             return
@@ -86,8 +92,8 @@ class HostCensus:
     async def known(self, unable: Collection[str]) -> KnownHosts:
         """The present view. `unable`: the ids of the hosts that have themselves said that they will not add."""
         listed = self._listed()
-        count = len({owner or entry for entry, owner in listed.items()})
-        if len(listed) <= 1:  # the list only names a place to meet
+        count = max(len({owner or entry for entry, owner in listed.items()}), len(self.ids))  # it may not list itself
+        if not self.has_list:
             return KnownHosts(self.ids, count, remaining=frozenset())
         await self._keep_lost({entry for entry, owner in listed.items() if self._is_lost(entry, owner)})
         unable = {*unable, *self._presence.left}

@@ -20,6 +20,7 @@ from p2pfl.app.course.compute_options import device_lines, device_usage
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.joining.driver import OwnCode
+from p2pfl.app.host.joining.listed_seats import users_host_list
 from p2pfl.app.host.new_data import NewData
 from p2pfl.app.host.running import RunResult, report, run_roles
 from p2pfl.app.host.seat_run import SeatRun
@@ -170,6 +171,8 @@ class ModelRun(SeatRun):
 
         roles = self.setup.roles(self.seat, Watched(compute, note), journal=self.kept.journal, floors=self.floors)
         peer = next(role for role in roles if isinstance(role, TrainingPeer))
+        if peer.hosts is not None:
+            peer.hosts.use_list(users_host_list(self.node, self.options), self.options.gone)
         meter = self._local = LocalMeter(self.node, peer, self._local_learner(), self.setup.config.course)
         return *roles, meter
 

@@ -55,6 +55,7 @@ from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.course_consensus import CourseConsensus
+from p2pfl.rounds.election.course_hosts import CourseHosts
 from p2pfl.rounds.election.exchange import ExchangedMean, UpdateExchange, is_cheaper_than_slices
 from p2pfl.rounds.election.finishing import PeerMasks
 from p2pfl.rounds.election.peer_events import LeaderCannotSave
@@ -71,6 +72,7 @@ from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.pace_store import PaceStore
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.wrappers.compressed import Coded
+from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sliced.slicing import Slicing, is_worth_slicing
@@ -125,6 +127,8 @@ class TrainingPeer:
             self._run, context.seat, voters, self._keep_vote, self.replica.hold, self._vote(), is_open=is_open,
             seats_early=True, journal=context.journal,
         )  # fmt: skip
+        self.hosts = None if parts.secrecy is None or client is None else CourseHosts(context)
+        """None unless this peer adds to masked sums."""
         spreader = self.consensus.spreader
         spreader.deadline_seconds = self._settings.deadline_seconds
         self._spread_sums = SpreadSumMember.beside(client, spreader)
@@ -517,6 +521,9 @@ class TrainingPeer:
     def withhold(self, vector: Vector, digest: str) -> Tensors:
         assert self._slicer is not None, "only sums by slices leave an update at its client"
         return self._slicer.withhold(vector, digest)
+
+    async def known_hosts(self, node: Node, round: int) -> KnownHosts | None:
+        return None if self.hosts is None else await self.hosts.known(node, round)
 
     def has_met(self, node: Node, peer_id: str) -> bool:
         seat, end = node.members.seat_of(peer_id), math.inf if self._parts.opening else self._context.topology.n

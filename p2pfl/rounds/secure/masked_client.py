@@ -19,6 +19,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload, on_thread_if
 from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
+from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
 from p2pfl.rounds.secure.pledged_update import PledgedUpdate
@@ -31,6 +32,7 @@ from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.sums.encoding import ScaledEncoding, WeightedVector
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
+from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
@@ -132,12 +134,17 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
     async def measure(self, request: EvaluateHidden, peer: Peer) -> SumKey:
         await self.obey(peer)
         self._duties.check_evaluation(request.round)
-        return await self._scores.measure(request, self._secrecy, peer, self._floors_with(peer, peer.node.id))
+        return await self._scores.measure(request, self._secrecy, peer, await self._floors_with(peer, request.round))
 
     @AddMetrics.handler
     async def add_metrics(self, request: AddMetrics, peer: Peer) -> MaskedSummand:
         await self.obey(peer)
-        return self._scores.masked(request.adverts)
+        summand = self._scores.masked(request.adverts)
+        members, hosts = [advert.peer for advert in request.adverts], self._scores.minimums.hosts
+        if hosts is not None and hosts.needs_trust(members) and not self._has_fallen_back:
+            peer.node.emit(HostsUnverified(hosts.among(members), len(members)))
+            self._has_fallen_back = True
+        return summand
 
     # -- the stages of a session -----------------------------------------------------------------------------------
 
@@ -157,18 +164,19 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         self._free_pledge(request.round)
         update = await self.made_update(node, request.round, params, request.counted, self._salt(session))
         self._last_request = Train(request.round, params) if self._duties.endless else None
+        floors = await self._floors_with(peer, request.round)
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
                 trained, base = await self.outbox.vector(update), strategy.base(received)
                 name = f"{request.round}/{model}/{await _difference_hash(trained, base)}"
                 if await self._must_keep_back(session, name, trained, base):
                     return Keys(b"", "", ignores_model=isinstance(session.terms.encoding, ScaledEncoding))
-                self._begin(peer, session, update, (trained, base), name)
+                self._begin(peer, session, update, (trained, base), name, floors)
             pledge = self._pledged(request.session)
-        floors = self._floors_with(peer, node.id)
         fewest = 0 if self.elected is None else floors.min_cohort + (not floors.counts_server)
         advert = pledge.client.advert
-        return Keys(advert.keys, advert.signature, fewest, is_repeat=pledge.digest in self._pledges.given)
+        hosts = None if pledge.client.hosts is None else HostSeats.of(pledge.client.hosts, node)
+        return Keys(advert.keys, advert.signature, fewest, is_repeat=pledge.digest in self._pledges.given, hosts=hosts)
 
     def _salt(self, session: AggregationSession) -> str:
         """Lets a second update of a round train on other batches. Otherwise the two would be nearly equal."""
@@ -192,14 +200,19 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         return is_repeated and await offload(len(trained), _has_changes, trained, base)  # zeros have hidden nobody
 
     def _begin(
-        self, server: Peer, session: AggregationSession, update: Update, vectors: tuple[Tensor, Tensor], found: str
+        self,
+        server: Peer,
+        session: AggregationSession,
+        update: Update,
+        vectors: tuple[Tensor, Tensor],
+        found: str,
+        floors: SiteMinimums,
     ) -> None:
         """Join a session, and leave any earlier one. `vectors`: the update, and the base to subtract from it."""
         if self._secrecy.run and session.run != self._secrecy.run:
             raise AggregationAborted("the session belongs to another run")
         self._renew(session.model)
         signer = signer_of(server.node)
-        floors = self._floors_with(server, signer.peer_id)
         client, weight = self.client_type(session, signer, floors), self._secrecy.weight(update.num_examples)
         trained, base = vectors
         given = SessionInput(trained, weight, update.loss, self._secrecy.seed(signer), base)
@@ -236,14 +249,16 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             pledge.vector.given = None
             pledge.vector.reread = None
 
-    def _floors_with(self, server: Peer, me: str) -> SiteMinimums:
+    async def _floors_with(self, server: Peer, round: int) -> SiteMinimums:
         """This client's requirements in a session of this server, which is a member only if the course says so."""
+        me = server.node.id
         trains, trusts = self._secrecy.server_trains, server.node.transport.admits
         if (elected := self.elected) is not None:  # every member sees the sum
             met = partial(elected.has_met, server.node)
             floors = replace(self._floors, admits=lambda peer: peer == me or (met(peer) and trusts(peer)))
             fewest = elected.fewest_in_a_sum - (not floors.counts_server)
-            return replace(floors, min_cohort=max(floors.min_cohort, fewest), all_read=True)
+            hosts = await elected.known_hosts(server.node, round)
+            return replace(floors, min_cohort=max(floors.min_cohort, fewest), all_read=True, hosts=hosts)
         return replace(
             self._floors,
             admits=lambda peer: peer == me or (trains if peer == server.id else trusts(peer)),

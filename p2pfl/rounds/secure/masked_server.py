@@ -7,6 +7,7 @@ new keys; see server/attempts.py. There is no other way to get an update.
 from __future__ import annotations
 
 import asyncio
+import weakref
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -31,7 +32,7 @@ from p2pfl.rounds.secure.messages import Enlist, Keys
 from p2pfl.rounds.secure.scores_server import MaskedScores
 from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.aggregation import Aggregation
-from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
+from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT, group_numbers
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.update_similarity import Diagnosis
@@ -43,7 +44,7 @@ from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.sums.sliced.recipe import Recipe
 from p2pfl.sums.sliced.slicing import Slicing
-from p2pfl.sums.thresholds import FEWEST_MASKED, plan
+from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE, plan
 from p2pfl.text import some
 from p2pfl.wire.message import Request
 
@@ -157,10 +158,13 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         """Whether a round with so many updates has lost the clients that `min_clients` asks for."""
         return count < self._rules.enough(self._clients.total) and self._clients.absences.below_minimum(node, count)
 
-    def _check_size(self, node: Node, count: int) -> None:
+    def _check_size(self, state: SumSession[AggregatorT], fewest: Mapping[str, int], count: int) -> None:
         """See SumSession.check_size. Groups are counted together, once all are added."""
-        if not self._rules.robust.groups and self._is_short(node, count):
+        if not self._rules.robust.groups and self._is_short(state.node, count):
             raise AggregationAborted(_below_minimum(count, self._rules))
+        needed = max(fewest[each] for each in state.aggregator.roster.chosen(state.survivors))
+        if count < needed:  # that peer would refuse, but the others could unmask its update without it
+            raise AggregationAborted(f"{count} updates are left, and one of their peers asks for {needed}")
 
     async def _all_summed(self, node: Node, cohort: Cohort, request: Train, sent: Train) -> Collected:
         """Run the session of the cohort, or those of its groups. `sent`: what the clients train from."""
@@ -202,8 +206,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         dealt = (
             self._clients.trainers if self._rules.asked(self._clients.total) == self._clients.total else (*own, *asked)
         )
-        drawn = sorted(dealt, key=lambda seat: seed_of(self._learner.seed, "group", seat))
-        group = {seat: place % many for place, seat in enumerate(drawn)}
+        group = group_numbers(dealt, self._rules, self._learner.seed)
         return [
             Cohort(
                 tuple(peer for peer, seat in zip(cohort.peers, asked, strict=True) if group.get(seat) == number),
@@ -283,8 +286,8 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         return 1
 
     async def _advertise(self, state: SumSession[AggregatorT], request: Train) -> None:
-        needs: list[int] = []
-        repeats: list[bool] = []
+        """Collect the keys, and set the threshold and the size that the clients need."""
+        joined: dict[str, Keys] = {}
         refusals: list[Peer] = []
 
         async def take(peer: Peer, keys: Keys) -> None:
@@ -296,8 +299,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
                     self._repeaters[seat_of(peer)] = state.name_of(peer.id)
                 return
             state.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
-            needs.append(keys.fewest)
-            repeats.append(keys.is_repeat)
+            joined[peer.id] = keys
 
         enlist = Enlist(state.nonce, self._secrecy.run, request.round, self._clients.as_sent(request.params))
         enough = self._rules.enough(self._clients.total)
@@ -306,14 +308,21 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         requests = self._clients.to_each(state.peers.values(), enlist)
         await self._ask(state.node, state.round, requests, take, min(enough, len(state.peers)))
         have_all_repeated = all(seat_of(peer) in self._repeaters for peer in refusals)
-        if refusals and (any(repeats) or not needs):  # the others' updates may be in that sum too
+        has_repeats = any(keys.is_repeat for keys in joined.values())
+        if refusals and (has_repeats or not joined):  # the others' updates may be in that sum too
             if have_all_repeated:
                 raise AggregationAborted("clients have made the same updates as from an earlier model")
             raise AggregationAborted("a sum from this model has been revealed before")
         for peer in refusals:
             reason = _IGNORES_MODEL if seat_of(peer) in self._repeaters else _HAS_REVEALED
             self._clients.missed(state.node, state.round, peer, AggregationAborted(reason), 0.0)
-        self._check_list(state.node, needs)
+        self._check_list(state.node, [keys.fewest for keys in joined.values()])
+        if len(joined) <= MOST_COMPLETE:
+            seats, resilience = {each: state.seats[each] for each in joined}, self._secrecy.terms.resilience
+            needed = (keys.hosts.threshold(seats, resilience) for keys in joined.values() if keys.hosts is not None)
+            state.aggregator.threshold = max(needed, default=0)
+        fewest = {each: keys.fewest for each, keys in joined.items()}
+        state.check_size = partial(self._check_size, weakref.proxy(state), fewest)  # no reference cycle
 
     def _check_list(self, node: Node, needs: list[int]) -> None:
         """Raise AggregationAborted if these clients are too few, before any of them sends its update."""
@@ -375,7 +384,6 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         members = self._members(node, cohort)
         state = self.session_type(node, aggregator, members, partial(self._ask, node, request.round))
         state.slicing = self._slicing
-        state.check_size = partial(self._check_size, node)
         await self._advertise(state, request)
         try:
             total = await state.total()

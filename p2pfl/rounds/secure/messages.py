@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.protocols.exact import SignedKey
 from p2pfl.wire.message import Message, Request
@@ -25,6 +26,8 @@ class Keys(Message, reveals=Reveals.NOTHING):
     """Whether the client has sent this update to an earlier session, which it has not helped to reveal."""
     ignores_model: bool = False
     """Whether the keys are empty because the client has sent the very same update before, from another model."""
+    hosts: HostSeats | None = None
+    """Only among peers."""
 
 
 class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL, task="finish training"):

@@ -77,7 +77,7 @@ class HiddenScores:
         self._record = record
         self._rating: HiddenRating | None = None  # of the model that was evaluated last
         self._model = ""  # identifies that model in the record
-        self._minimums = minimums  # for its sum
+        self.minimums = minimums  # for its sum
 
     async def measure(
         self, request: EvaluateHidden, context: SecAggContext, server: Peer, minimums: SiteMinimums
@@ -99,7 +99,7 @@ class HiddenScores:
             score.rating, self._learner.metrics.names, signer_of(server.node), scope, len(seats)
         )
         self._model = f"metrics {model}"
-        self._minimums = minimums
+        self.minimums = minimums
         return SumKey(self._rating.advert.key, self._rating.advert.signature)
 
     async def _personal_digest(self) -> str:
@@ -113,7 +113,7 @@ class HiddenScores:
         """The totals of the last evaluation, for the sum of this list. Raises AggregationAborted."""
         if self._rating is None:
             raise AggregationAborted("this client has not evaluated the model")
-        summand = self._rating.masked(adverts, self._minimums)
+        summand = self._rating.masked(adverts, self.minimums)
         members = hashlib.sha256(" ".join(advert.peer for advert in adverts).encode()).hexdigest()
         if self._record.use(self._model):
             self._record.use(f"{self._model} {members}")

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import unhurried
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.shares_server import AddShares, Split, SplitShares, agreed, packed
-from p2pfl.sums.masked.messages import Masked
+from p2pfl.sums.masked.member import SessionPledge
+from p2pfl.sums.masked.messages import Masked, MaskedExtents, MeasureExtents
 from p2pfl.sums.protocols.additive import Splitter
 from p2pfl.sums.protocols.threshold_shares import Sharer
 from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
@@ -28,15 +28,27 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
         node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
         await super().run(node)
 
-    def _join(self, client: Splitter, adverts: Sequence[tuple[str, bytes, str]]) -> None:
-        if client.stage == SessionStage.ADVERTISED:
-            client.join([AdvertisedKeys(*each) for each in adverts])
+    async def _joined(self, request: MeasureExtents | Split, peer: Peer) -> SessionPledge[Splitter]:
+        """The pledge for a request. Accepts its list, unless an earlier stage has brought one."""
+        pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
+        if pledge.client.stage == SessionStage.ADVERTISED:
+            with self._watched(peer.node, pledge.round):
+                pledge.client.join(
+                    [AdvertisedKeys(*each) for each in request.adverts], getattr(request, "threshold", 0)
+                )
+                self._enter_list(peer.node, pledge)
+        return pledge
+
+    @MeasureExtents.handler
+    async def measure_extents(self, request: MeasureExtents, peer: Peer) -> MaskedExtents:
+        if self._finds_ranges:
+            await self._joined(request, peer)
+        return await super().measure_extents(request, peer)
 
     @Split.handler
     async def split(self, request: Split, peer: Peer) -> SplitShares:
-        pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
+        pledge = await self._joined(request, peer)
         with self._watched(peer.node, pledge.round):
-            self._join(pledge.client, request.adverts)
             pledge.client.fix_ranges(request.ranges)
             sealed: list[memoryview] = []
             encoding = await pledge.vector.encoding(request.ranges)
@@ -44,8 +56,8 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
                 if share:
                     sealed.append(memoryview(share))
                 await asyncio.sleep(0)
-            await self._pledges.give(pledge.digest)
-            self._pledged(request.session)
+            await self._give(pledge)
+            self._still(pledge)
         return SplitShares(packed(sealed))
 
     @AddShares.handler
@@ -53,10 +65,10 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
         pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
             await unhurried(pledge.client.adding(request.sealed.buffers, request.dealers))
-            words = self._pledged(request.session).client.total()
+            words = self._still(pledge).total()
             found = await digest(words)
             await self._pledges.reveal(pledge.basis, request.session)
-            self._pledged(request.session)
+            self._still(pledge)
         return Masked(tensors_of(words), pledge.client.sign(found))
 
 

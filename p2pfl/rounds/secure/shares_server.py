@@ -42,6 +42,8 @@ class Split(Request[SplitShares], reveals=Reveals.RANGES):
     session: str
     adverts: list[tuple[str, bytes, str]]
     ranges: bytes = b""
+    threshold: int = 0
+    """As in Share."""
 
 
 class AddShares(Request[Masked], reveals=Reveals.OTHER_SHARES):
@@ -79,7 +81,7 @@ class ShareAggregation(SecureAggregation[Adder]):
         state = SumSession(node, adder, self._members(node, cohort), partial(self._ask, node, request.round))
         await self._advertise(state, request)
         await self._split(state)
-        self._check_size(node, len(state.survivors))
+        state.check_size(len(state.survivors))
         await self._add(state)
         for peer in state.of(state.aggregator.added):
             self._clients.welcome(node, peer, request.round)
@@ -94,7 +96,7 @@ class ShareAggregation(SecureAggregation[Adder]):
 
         adverts = [(each.peer, each.keys, each.signature) for each in state.aggregator.close_list()]
         members = await state.find_ranges(state.aggregator.roster.peers, adverts)
-        request = Split(state.nonce, adverts, state.aggregator.roster.ranges)
+        request = Split(state.nonce, adverts, state.aggregator.roster.ranges, state.aggregator.threshold)
         await state.ask(dict.fromkeys(members, request), take)
         state.survivors = state.aggregator.close_shares()
 

@@ -28,6 +28,7 @@ from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
 from p2pfl.rounds.server.summed_state import SummedState
 from p2pfl.rounds.server.update_cache import UpdateCache
+from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.wire.memory import release_idle
 from p2pfl.wire.tensor import Tensors
 
@@ -186,6 +187,9 @@ class ElectedServer(Protocol):
 
     def withhold(self, vector: npt.NDArray[Any], digest: str) -> Tensors:
         """Keep an update for the peers that add it up. Returns the tensors that the leader gets in its place."""
+
+    async def known_hosts(self, node: Node, round: int) -> KnownHosts | None:
+        """The hosts that this peer counts in a masked sum of this round."""
 
     def has_met(self, node: Node, peer_id: str) -> bool:
         """Whether this peer trains in the course, and has proved its identity on a link with this node."""

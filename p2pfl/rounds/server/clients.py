@@ -40,7 +40,7 @@ from p2pfl.rounds.server.summed_state import Contributors
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["AT_ONCE", "LATE", "Clients", "Cohort", "unseen_seats"]
+__all__ = ["AT_ONCE", "LATE", "Clients", "Cohort", "group_numbers", "unseen_seats"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 RequestT = TypeVar("RequestT", bound=Request[Any])
@@ -247,7 +247,9 @@ class Clients:
         self.missing = {}
         await self._attend(node)
         there = self._there(node)
-        rng = Random(seed_of(self.learner.seed, "cohort", "again", attempt, round))
+        is_derived = self._is_among_peers and self.masked_rating is not None  # see secure/cohort_hosts.py
+        salt = () if is_derived else ("again", attempt)
+        rng = Random(seed_of(self.learner.seed, "cohort", *salt, round))
         wanted = self.rules.asked(self.total)
         drawn = self.sampler.draw(self.trainers, lambda seat: there(seat) and seat not in but, wanted, rng)
         return await self._call(node, drawn) or await self.cohort(node, round)
@@ -630,6 +632,12 @@ def unseen_seats(seats: Sequence[int], rules: RoundRules, seed: int) -> frozense
     """The clients that never train, among all in the order of their seats."""
     count = rules.unseen_of(len(seats))
     return frozenset(Random(seed_of(seed, "unseen")).sample(seats, count) if count else ())
+
+
+def group_numbers(seats: Iterable[int], rules: RoundRules, seed: int) -> dict[int, int]:
+    """The group of each seat, under a robust rule over the sums of groups."""
+    drawn = sorted(seats, key=lambda seat: seed_of(seed, "group", seat))
+    return {seat: place % rules.robust.groups for place, seat in enumerate(drawn)}
 
 
 def _once(score: Score) -> Score:

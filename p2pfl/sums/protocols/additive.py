@@ -46,11 +46,11 @@ class Splitter(Party):
         super().__init__(session, signer, floors)
         self._held: Words | None = None  # our own share, later the sum of our shares
 
-    def join(self, adverts: Sequence[AdvertisedKeys]) -> None:
+    def join(self, adverts: Sequence[AdvertisedKeys], threshold: int = 0) -> None:
         if len(adverts) > MAX_CLIENTS:
             count = len(adverts)
             raise AggregationAborted(f"the list has {count} clients; additive sharing allows at most {MAX_CLIENTS}")
-        super().join(adverts)
+        super().join(adverts, threshold)
 
     def splitting(self, words: Words) -> Iterator[bytes]:
         """Encrypt one share for each of `others`, one in each step.

@@ -36,10 +36,10 @@ class Party(ListedClient):
         """All clients of the list except this one, sorted by id."""
         return tuple(peer for peer in self.roster.peers if peer != self.me)
 
-    def join(self, adverts: Sequence[AdvertisedKeys]) -> None:
+    def join(self, adverts: Sequence[AdvertisedKeys], threshold: int = 0) -> None:
         """Check the whole list. Raises AggregationAborted."""
         self._advance(SessionStage.ADVERTISED, SessionStage.SHARED)
-        self._accept(adverts)
+        self._accept(adverts, threshold)
 
     def fix_ranges(self, ranges: bytes) -> None:
         """Accept the packed ranges of the sum. Raises AggregationAborted if we have accepted others."""

@@ -9,9 +9,10 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.consensus.founding import SETTLE_SECONDS, Founding
 from p2pfl.consensus.host_list import HostList
+from p2pfl.node.invitation import network_secret
 from p2pfl.node.node import Node
 
-__all__ = ["ListedSeats", "host_list"]
+__all__ = ["ListedSeats", "host_list", "users_host_list"]
 
 
 def host_list(node: Node, options: ProcessOptions) -> HostList:
@@ -20,6 +21,13 @@ def host_list(node: Node, options: ProcessOptions) -> HostList:
         if isinstance(role, Founding):
             return role.hosts
     return HostList(node, (address for address in options.peers if address not in options.relays))
+
+
+def users_host_list(node: Node, options: ProcessOptions) -> HostList:
+    """`host_list`, but empty if it is that of an invitation, whose addresses may all belong to the inviter."""
+    invitation = network_secret(options.network_key)[1]
+    is_invitations = invitation is not None and set(options.peers) <= set(invitation.addresses)
+    return HostList(node, ()) if is_invitations else host_list(node, options)
 
 
 class ListedSeats:

@@ -134,7 +134,8 @@ async def test_a_frozen_member_has_one_and_a_half_rounds_more(way, monkeypatch):
     sites.hosts.network.partition("host3", ["host0", "host1", "host2"])
     await sites.reach(5)
     await sites.stop()
-    assert 1 + 15 < sites.length(4) < 10 + 15 + 5 + 10 / 4 + 1
+    asking = 2  # the others ask it themselves
+    assert 1 + 15 < sites.length(4) < 10 + 15 + 5 + 10 / 4 + 1 + asking
 
 
 @both_ways
@@ -205,7 +206,8 @@ async def test_a_member_that_returns_costs_the_others_one_download(way, training
     assert not hosts.told(HandlerFailed)
     usual = ended[4] - ended[3]
     assert ended[6] - ended[4] < 2 * usual + 2, "they go on during its first download"
-    assert ended[counted[0]] - ended[4] - (counted[0] - 4) * usual < download + training + 3
+    asking = 0.5  # once, while the download fills its link
+    assert ended[counted[0]] - ended[4] - (counted[0] - 4) * usual < download + training + 3 + asking
 
 
 # -- patience ----------------------------------------------------------------------------------------------------------

@@ -249,9 +249,10 @@ class CallAdder(HoldingMember):
     def _object_to_strangers(self, call: GroupCall, members: Collection[str], hosts: KnownHosts) -> Objection | None:
         """The objection to a sum with too few known hosts."""
         if not hosts.accepts(members):
+            words = "more of the listed hosts, since unlisted members hide no value"
             if awaited := self._census.awaited:
-                return Objection(f"{some(awaited)}, for up to ten minutes (if hosts were replaced, {LIST_THE_HOSTS})")
-            return Objection("more of the listed hosts, since unlisted members hide no value")
+                words = f"{some(awaited)}, for up to ten minutes (if hosts were replaced, {LIST_THE_HOSTS})"
+            return Objection(words, lacks_hosts=True)
         try:
             hosts.check(members, may_fall_back=not self._minimums.forbids_fallback)
         except AggregationAborted as error:
@@ -297,7 +298,7 @@ class CallAdder(HoldingMember):
             return "cannot add"
         if request.version != self._commits.state.version:  # it has yet to get the last result
             return "stays out" if self.revealed_call is None else "is hindered"
-        if phase == "working":
+        if phase == "working" or (phase == "catching up" and self._commits.is_in_step(self._node.id)):
             return "works"
         is_calling = phase == "ready" and self._open_call is not None and self._open_call.id == request.call
         if not is_calling or not self._fewest <= request.members + 1 <= MOST_MEMBERS:

@@ -137,7 +137,9 @@ class GroupCaller(CallAdder):
             return
         if not call.sessions:
             call.is_used = self._pledges.is_spent(call.basis, state.sums)
-        if (outcome := self._forgery() or self.history.outcome(call, state) or self._loss(call)) is not None:
+        if (
+            outcome := self._forgery() or self.history.outcome(call, state) or self._loss(call) or self._kept(call)
+        ) is not None:
             self._end(call, outcome)
 
     def _forgery(self) -> RemoteProtocolError | None:
@@ -160,6 +162,13 @@ class GroupCaller(CallAdder):
         if result is not None and result.version > call.given_at:
             return self.history.stored(call, state)
         return _lost(state.step, "members that are missing may have unmasked it")
+
+    def _kept(self, call: GroupCall) -> StepResult | None:
+        """The result from before a restart, if a new sum would take the step for which the round's update is masked."""
+        state = self._commits.state
+        if call.id.is_in_round and not call.sessions and self._pledges.is_begun(state.sums):
+            return self.history.repeated(call.id, state)
+        return None
 
     def _note_state(self) -> None:
         """Keep what a late call needs of a new state, and tell the user if it was made without this member."""

@@ -46,6 +46,8 @@ class CallChoice:
     state: GroupState
     fewest: int
     """The members that any step needs; 1 without masks."""
+    needs_all: bool = False
+    """Whether the members that are ready have turned out to be too few."""
 
     @cached_property
     def _callers(self) -> dict[CallId, dict[Peer, ReportStatus]]:
@@ -97,6 +99,8 @@ class CallChoice:
 
     def contributors(self, avoided: frozenset[str] | set[str]) -> list[Peer]:
         """The members of the next step; none if they are too few. `avoided`: the ids of those to do without."""
+        if self.needs_all:
+            return self._willing(self.call, ("ready", "unsure"))
         for phases in (("ready",), ("ready", "unsure")):
             if chosen := self._willing(self.call, phases, avoided) or self._willing(self.call, phases):
                 return chosen

@@ -176,10 +176,12 @@ class CallHistory:
         return self._unless_ambiguous(call, result)
 
     def repeated(self, call: CallId, state: GroupState) -> StepResult | None:
-        """The result of a call that a restart makes again with the same values: before a loop, or after the last."""
+        """The result of a call that a restart makes again with the same values. Only a loop tells that."""
         result = state.results.get(call.key)
-        if result is None or call.is_in_round or result.call.is_start:
+        if result is None or result.call.is_start or result.loop is not None:
             return None
+        if call.is_in_round:
+            return result if result.version <= self.entered and self.is_unseen(call, state) else None
         model = state.common(call.position.stage - 1)
         if model is not None and model.version > result.version:  # the loop before it has got further rounds
             return None

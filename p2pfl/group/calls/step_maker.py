@@ -128,6 +128,8 @@ class StepMaker:
         """Stands for this node among the members."""
         self.is_busy = False
         """Whether a step is under way."""
+        self.lacks_hosts = False
+        """Whether the last attempt had enough members, but too few known hosts among them."""
         self.reports: dict[str, ReportStatus] = {}
         """The last report of each member, by id. It is dropped when the member's call is ended."""
         self._node = node
@@ -184,6 +186,7 @@ class StepMaker:
     async def _commit(self, step: GroupStep, adding: Awaitable[_Outcome]) -> None:
         state = self._commits.state
         self.is_busy = True
+        self.lacks_hosts = False
         self._failures = {}
         self._links = {peer: self._report_links.get(peer.id) for peer in step.calls}
         try:
@@ -320,6 +323,7 @@ class StepMaker:
 
     def _heed(self, objections: Collection[Objection]) -> None:
         self.retries.pardon(caller for each in objections for caller in each.callers)
+        self.lacks_hosts = any(each.lacks_hosts for each in objections)
         if objections:
             raise _HeldBack(plain(min(each.awaited for each in objections)[:MAX_REASON]))
 

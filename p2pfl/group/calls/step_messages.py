@@ -132,6 +132,8 @@ class Objection:
     """Words for what it waits for."""
     callers: list[str] = field(default_factory=list)
     """The ids of the hosts that make the call and were never invited. It does not go on without them."""
+    lacks_hosts: bool = False
+    """Whether too few of the members are hosts that it knows."""
 
 
 class MembersChecked(Message, tag="group/checked", reveals=Reveals.NOTHING):

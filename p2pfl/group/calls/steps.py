@@ -279,7 +279,7 @@ class StepLeader:
         trees = {peer: each for peer, each in calls.items() if each.status.call and each.status.call.has_tree}
         if not trees:
             return "the others to end their round"
-        choice = CallChoice(trees, state, self.maker.fewest)
+        choice = CallChoice(trees, state, self.maker.fewest, needs_all=self.maker.lacks_hosts)
         if (step := self._step_of(choice.callers, choice.contributors(self.maker.retries.avoided))) is None:
             return ""
         lost = {each.call for each in state.lost}  # they are part of the program, although they have no result
@@ -290,20 +290,26 @@ class StepLeader:
         refusals = {peer: RefuseTree(trees[peer].status.ticket, step.call, encoded) for peer in choice.mistaken}
         if await self.maker.dismiss(refusals) or await self._end(trees, choice.confused, "ambiguous"):
             return ""
+        if (choice.needs_all or not step.calls) and await self._bring_others(reports, calls, choice):
+            return ""
         if step.calls:
             if not await self._end(trees, choice.on_their_way, "passed"):
                 await self.maker.make(step)
             return ""
-        if await self._let_join(reports, calls, is_needed=True):
-            return ""
-        if await self._end(trees, choice.out_of_step, "passed"):
-            if self._nudged_at == state.version:
-                await asyncio.sleep(_NUDGE_SECONDS)
-            self._nudged_at = state.version
-            return ""
         fewest = max(self.maker.fewest, *(report.fewest for report in choice.callers.values()))
         adding = sum(report.status.phase != "watching" for report in choice.callers.values())
         return f"more members: {adding} call {step.call} with a weight, and a masked sum needs {fewest}"
+
+    async def _bring_others(self, reports: Reports, calls: Reports, choice: CallChoice) -> bool:
+        """Send members on towards the next call. Returns whether there were any."""
+        if await self._let_join(reports, calls, is_needed=True):
+            return True
+        if not await self._end(choice.calls, choice.out_of_step, "passed"):
+            return False
+        if self._nudged_at == choice.state.version:
+            await asyncio.sleep(_NUDGE_SECONDS)
+        self._nudged_at = choice.state.version
+        return True
 
     def _step_of(self, callers: Reports, contributors: Sequence[Peer]) -> GroupStep | None:
         """The step for members that make the same call. If the first one's report is invalid, it is dropped."""

@@ -126,6 +126,10 @@ class Pledges:
         masked = self._masked.get(basis)
         return self.is_used(basis) or (masked is not None and masked.step != step)
 
+    def is_begun(self, step: int) -> bool:
+        """Whether this member has masked a vector for this step."""
+        return step == self.revealed_step or any(each.step == step for each in self._masked.values())
+
     def enter_minority(self, basis: str) -> None:
         """Raise AggregationAborted if the others may have unmasked a sum with this vector. It then counts as used."""
         if (masked := self._masked.get(basis)) is not None and masked.is_dispensable:

@@ -1,0 +1,252 @@
+"""The same values enter no second sum with other members: not by a restart, and not by the leader's choice."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pfl import InvalidTree, P2pflError, SumLost
+from p2pfl.consensus.held_sums import FinishableSum
+from p2pfl.errors import AggregationAborted
+from p2pfl.group.calls.absentees import CallIgnored, HostNotAwaited
+from p2pfl.group.calls.call_wait import CallWait
+from p2pfl.group.calls.choice import CallChoice
+from p2pfl.group.calls.results import LostSum
+from p2pfl.group.calls.step_maker import StepMaker
+from p2pfl.group.calls.step_messages import BeginSum, FetchTree
+from p2pfl.sums.masked.messages import Mask
+from tests.group.members import Hosts, all_of, once, until
+
+pytestmark = pytest.mark.usefixtures("one_thread")
+
+
+async def count_rows(group, number):
+    await asyncio.sleep(10)
+    return await group.sum(1 << number)
+
+
+async def train(group, rounds):
+    async for each in group.rounds({"w": np.zeros(3)}, rounds):
+        await asyncio.sleep(10)
+        each.state["w"] += 1
+        await each.average()
+
+
+async def stop(hosts):
+    for number in list(hosts.tasks):
+        await hosts.kill(number)
+
+
+# -- restarts ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_before", [True, False], ids=["before the loop", "after the loop"])
+@pytest.mark.parametrize(("back", "expected"), [(3, 15), (4, 150)])
+async def test_a_restart_repeats_a_sum_only_among_the_same_members(is_before, back, expected, tmp_path):
+    async def program(group, number):
+        if not is_before:
+            await train(group, 2)
+        await asyncio.sleep(10)
+        total = await group.sum(factor << number)
+        if is_before:
+            await train(group, 2)
+        return total
+
+    hosts = Hosts(4, tmp_path)
+    factor = 1
+    assert await hosts.run(program) == [15] * 4
+    factor = 10
+    hosts.tasks.clear()
+    for number in range(back):
+        hosts.start(number, program)
+    assert await hosts.outcomes() == [expected] * back
+
+
+async def test_a_sum_in_a_round_that_a_restart_repeats_gets_its_stored_result(tmp_path):
+    async def program(group, number):
+        async for each in group.rounds({"w": np.zeros(3)}, 1):
+            total = await count_rows(group, number)
+            await asyncio.sleep(10)
+            each.state["w"] += 1
+            await each.average()
+        return total
+
+    hosts = Hosts(4, tmp_path)
+    for number in range(4):
+        hosts.start(number, program)
+    await asyncio.sleep(15)
+    await stop(hosts)
+    for number in range(3):
+        hosts.start(number, program)
+    assert await hosts.outcomes() == [15] * 3
+
+
+async def test_two_unnamed_calls_do_not_pass_one_stored_result_off_as_both(tmp_path):
+    async def program(group, number):
+        totals = await group.sum(1), await group.sum(2)
+        await train(group, 5)
+        return totals
+
+    hosts = Hosts(4, tmp_path)
+    for number in range(4):
+        hosts.start(number, program)
+    await until(lambda: 0 in hosts.groups and hosts.groups[0].step == 3)
+    await stop(hosts)
+    for number in range(3):
+        hosts.start(number, program)
+    assert all(isinstance(end, InvalidTree) and "name=" in str(end) for end in await hosts.outcomes())
+
+
+# -- steps that pass ---------------------------------------------------------------------------------------------------
+
+
+async def test_a_masked_value_is_lost_with_its_step_even_if_the_leader_names_another_session(monkeypatch):
+    async def lose_another(maker, *_):
+        await maker.lose(LostSum("another", None, ""))
+
+    async def fail(_):
+        raise AggregationAborted("nobody has revealed")
+
+    monkeypatch.setattr(StepMaker, "_give_up", lose_another)
+    once(monkeypatch, FinishableSum, "_ask_to_reveal", fail)
+    assert [type(end) for end in await Hosts(4).run(count_rows)] == [SumLost] * 4
+
+
+async def test_members_that_have_all_revealed_before_a_restart_add_in_the_next_step(tmp_path, monkeypatch):
+    async def power_cut(go_on):
+        await go_on()
+        revealed.set()
+        await asyncio.Future()
+
+    revealed = asyncio.Event()
+    once(monkeypatch, FinishableSum, "total", power_cut)
+    hosts = Hosts(3, tmp_path)
+    for number in range(3):
+        hosts.start(number, count_rows)
+    await revealed.wait()
+    await stop(hosts)
+    assert await hosts.run(count_rows) == [7] * 3
+
+
+# -- the leader's choice -----------------------------------------------------------------------------------------------
+
+
+async def test_no_sum_is_made_without_a_host_that_calls(monkeypatch):
+    contributors = CallChoice.contributors
+    monkeypatch.setattr(CallChoice, "contributors", lambda *asked: contributors(*asked)[:-1])
+    hosts = Hosts(4)
+    for number in range(4):
+        hosts.start(number, count_rows)
+    await asyncio.sleep(300)
+    assert [type(each) for each in hosts.troubles] == [CallIgnored]
+    monkeypatch.setattr(CallChoice, "contributors", contributors)
+    assert await hosts.outcomes() == [15] * 4
+
+
+async def test_the_members_wait_for_a_host_that_works_even_if_the_leader_does_not(monkeypatch):
+    async def program(group, number):
+        await asyncio.sleep(100 * (number == 3))
+        return await count_rows(group, number)
+
+    monkeypatch.setattr(CallWait, "awaited", lambda *_: {})
+    assert await Hosts(4).run(program) == [15] * 4
+
+
+def skipping(monkeypatch, kind, times):
+    """The leader keeps a request from the last member."""
+    ask = StepMaker._ask
+    left = iter(range(times))
+
+    async def without_the_last(maker, requests, take):
+        if len(requests) == 4 and isinstance(next(iter(requests.values())), kind) and next(left, None) is not None:
+            requests = dict(list(requests.items())[:-1])
+        return await ask(maker, requests, take)
+
+    monkeypatch.setattr(StepMaker, "_ask", without_the_last)
+
+
+@pytest.mark.parametrize("kind", [BeginSum, Mask])
+async def test_members_check_the_list_and_the_survivors_unasked(kind, monkeypatch):
+    async def unchecked(*_):
+        return 0
+
+    skipping(monkeypatch, kind, times=1)
+    monkeypatch.setattr(StepMaker, "_check_members", unchecked)
+    ends = await Hosts(4).run(count_rows)
+    assert ends == [15] * 4 if kind is BeginSum else all(isinstance(end, SumLost) for end in ends)
+
+
+async def test_a_live_host_that_fails_once_is_in_the_next_attempt(monkeypatch):
+    skipping(monkeypatch, Mask, times=1)
+    hosts = Hosts(4)
+    assert await hosts.run(count_rows) == [15] * 4
+    assert not hosts.troubles
+
+
+async def test_every_member_warns_before_it_goes_on_without_a_host_that_keeps_failing(monkeypatch):
+    skipping(monkeypatch, Mask, times=1000)
+    hosts = Hosts(4)
+    assert [total.bit_count() for total in await hosts.run(count_rows)] == [3] * 4
+    assert len(hosts.told(HostNotAwaited)) == 3
+
+
+async def test_a_barred_host_is_invited_again_if_the_others_insist(monkeypatch):
+    make = StepMaker.make
+
+    async def barring(maker, step):
+        monkeypatch.setattr(StepMaker, "make", make)
+        maker.retries.bar([list(step.calls)[-1].id])
+
+    monkeypatch.setattr(StepMaker, "make", barring)
+    assert await Hosts(4).run(count_rows) == [15] * 4
+
+
+# -- first weights -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_at_once", [False, True])
+async def test_a_leader_gets_the_first_weights_of_one_other_member_at_most(is_at_once, monkeypatch):
+    make = StepMaker.make
+    fetched = []
+
+    async def fetch(maker, peer):
+        with suppress(P2pflError):
+            fetched.append(await peer.ask(FetchTree(maker.reports[peer.id].status.ticket)))
+
+    async def greedy(maker, step):
+        fetches = [fetch(maker, peer) for peer in maker._commits.consensus.members() * 2]
+        for each in [all_of(*fetches)] if is_at_once else fetches:
+            await each
+        await make(maker, step)
+
+    async def program(group, number):
+        await asyncio.sleep(10)
+        return await group.start_from(float(number))
+
+    monkeypatch.setattr(StepMaker, "make", greedy)
+    assert len(set(await Hosts(4, latency=0.01).run(program))) == 1
+    assert len({bytes(each.content) for each in fetched}) == (0 if is_at_once else 1)
+
+
+async def test_the_next_attempt_takes_the_first_weights_that_have_left_already(monkeypatch):
+    make = StepMaker.make
+    givers = []
+
+    async def from_the_last(maker, step):
+        monkeypatch.setattr(StepMaker, "make", make)
+        last = max(maker._commits.consensus.members(), key=maker.seat_of)
+        givers.append(last.id)
+        await maker._plain(replace(step, calls={last: maker.reports[last.id].status.ticket}))
+        await asyncio.sleep(1)
+
+    async def program(group, number):
+        await asyncio.sleep(10)
+        await group.start_from(float(number))
+        return list(group.contributors)
+
+    monkeypatch.setattr(StepMaker, "make", from_the_last)
+    assert await Hosts(4).run(program) == [givers] * 4

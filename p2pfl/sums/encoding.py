@@ -13,7 +13,8 @@ The words are finer than a model's numbers, so a member covers the entries that 
     the first word of each entry | the further words of those that are wide | weight, loss, clipped share | zeros
 
 A sum whose masks have not cancelled must be noticed. In words of 32 bits, two spare bits show it. Words of 16 bits have
-none to spare, so they end with a few zeros, which must add up to zero.
+none to spare, so they end with a few zeros, which must add up to zero. A short vector could pass by chance, so the
+clipped share must also be that of a whole number of entries.
 
 Both ways go piece by piece, so that a piece is still in the cache when its masks go on, or have just come off.
 """
@@ -55,6 +56,8 @@ _MAX_RANGES = 4096  # so many fit into the head of a message; further tensors sh
 _WEIGHT, _LOSS, _TENSORS = 0, 1, 2  # places among the extents and ranges
 _SCALARS = 3  # the weight, the loss and the clipped share, with two words or more each
 _CHUNK = 1 << 16  # entries that are encoded at once, so that they stay in the cache
+_DOUBLE_ERROR = 2.0**-48  # relative; covers the few operations that encode and decode a number
+_NOT_CANCELLED = "the masks of the sum do not cancel; at least one client sent an invalid update"
 
 
 @dataclass(frozen=True, slots=True)
@@ -483,8 +486,12 @@ class SumGrid:
 
     def _scalars(self, total: WordSource) -> list[float]:
         if self.encoding.zeros and total[self._zeros].any():
-            raise RemoteProtocolError("the masks of the sum do not cancel; at least one client sent an invalid update")
-        return [float(self._decode(total, piece, 1.0)[0]) for piece in self._scalar_pieces()]
+            raise RemoteProtocolError(_NOT_CANCELLED)
+        weight, loss, clipped = (float(self._decode(total, piece, 1.0)[0]) for piece in self._scalar_pieces())
+        rounding = self.encoding.members**2 / self._top / self._fine**self.encoding.further_words
+        if abs(math.remainder(clipped, 1 / max(self._numel, 1))) > rounding + abs(clipped) * _DOUBLE_ERROR:
+            raise RemoteProtocolError(_NOT_CANCELLED)
+        return [weight, loss, clipped]
 
     def _checked(self, total: WordSource, places: slice) -> npt.NDArray[np.signedinteger]:
         words = total[places]

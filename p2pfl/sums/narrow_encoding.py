@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.errors import AggregationAborted, RemoteProtocolError
+from p2pfl.errors import RemoteProtocolError
 from p2pfl.sums.encoding import (
     Doubles,
     Floats,
@@ -215,12 +215,6 @@ class NarrowSumGrid:
         self.rest = SumGrid(encoding.rest, ranges[: self._first_norm])
         self._numel = sum(span.size for span in encoding.whole.spans)
         self._rest_words = slice(encoding.narrow_words, encoding.size(self._numel) - 1 - _ZEROS)
-
-    def check(self, extents: Doubles) -> None:
-        """Raise AggregationAborted unless a member's extents lie within the ranges."""
-        self.rest.check(extents[: self._first_norm])
-        if not (extents <= self._ranges)[self._first_norm :].all():
-            raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
 
     def encoding_steps(self, words: Words, addend: WeightedVector, seed: bytes) -> Iterator[int]:
         """Write a member's integers into `words`, in short steps. Each yields the number of final words so far.

@@ -39,7 +39,7 @@ import msgspec
 from p2pfl.crypto.aead import TAG_BYTES
 from p2pfl.crypto.masks import SCALAR_BYTES, Binding, MaskCipher
 from p2pfl.errors import AggregationAborted, ConfigError
-from p2pfl.sums.encoding import Ring, SumEncoding
+from p2pfl.sums.encoding import Ring, SumEncoding, unpacked_ranges
 from p2pfl.sums.thresholds import Resilience, ThresholdPlan, plan
 
 __all__ = [
@@ -251,6 +251,14 @@ class SessionRoster:
         Masks and shares depend on it. Otherwise a server could give all clients but one a range that rounds them to 0.
         """
         return hashlib.sha256(self.sid + self.ranges).digest() if self.ranges else self.sid
+
+    @property
+    def equal_values(self) -> list[int]:
+        """The numbers of the compared values that the ranges announce as equal everywhere; see protocols/ranges.py."""
+        if not self.ranges:
+            return []
+        flags = unpacked_ranges(self.ranges)[self.session.terms.encoding.range_count :]
+        return [number for number, differs in enumerate(flags.tolist()) if not differs]
 
     @cached_property
     def cipher(self) -> MaskCipher:

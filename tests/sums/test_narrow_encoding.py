@@ -38,10 +38,11 @@ def added(encoding, addends, seed=b""):
     secrets = [seed + bytes([number]) for number in range(len(addends))]
     parts = [blurred_with_norms(encoding, encoding.extents(a), s, s) for a, s in zip(addends, secrets, strict=True)]
     summands = [masked_extents(each.extents, "", {}, b"", *each[1:]) for each in parts]
-    grid = NarrowSumGrid(encoding, unpacked_ranges(total_ranges(summands, encoding.range_count)), seed)
+    ranges = unpacked_ranges(total_ranges(summands, encoding.range_count))
+    grid = NarrowSumGrid(encoding, ranges, seed)
     total = np.zeros(encoding.size(ENDS[-1]), np.uint32)
     for addend, secret in zip(addends, secrets, strict=True):
-        grid.check(encoding.extents(addend))
+        assert (encoding.extents(addend) <= ranges).all()
         words = np.full_like(total, 77)
         list(grid.encoding_steps(words, addend, secret))
         total += words
@@ -120,13 +121,9 @@ def test_masks_that_have_not_cancelled_are_noticed(place):
         decoded(grid, total, addends[0].base)
 
 
-def test_a_member_refuses_a_grid_that_is_finer_than_its_own_norm():
+def test_a_norm_that_is_no_number_is_refused():
     encoding = encoding_of()
-    extents = encoding.extents(trained()[0])
-    ranges = extents.copy()
-    ranges[-1] /= 2
-    with pytest.raises(AggregationAborted):
-        NarrowSumGrid(encoding, ranges, b"").check(extents)
+    ranges = encoding.extents(trained()[0])
     ranges[-1] = np.nan
     with pytest.raises(RemoteProtocolError):
         NarrowSumGrid(encoding, ranges, b"")

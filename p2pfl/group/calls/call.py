@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,9 +17,10 @@ from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
-from p2pfl.sums.encoding import Doubles
+from p2pfl.sums.encoding import Doubles, unpacked_ranges
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
+from p2pfl.sums.misfits import fit_ranges
 from p2pfl.sums.narrow import too_few_bits
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.ranges import Measurement
@@ -78,6 +79,8 @@ class GroupCall:
     """The version of the state when the value last went into a step."""
     sessions: list[str] = field(default_factory=list)
     """The sessions that its value has entered."""
+    blurs: dict[bytes, bytes] = field(default_factory=dict, repr=False)
+    """The secrets that blur its extents, by the digest of the members."""
     outcome: StepResult | P2pflError | None = None
     next_round: int | None = None
     """The answer to `join`; see RunRound."""
@@ -123,10 +126,12 @@ class CallVector:
     _measured: Measurement | None = None
     _rounding: bytes = b""  # drawn once: the masks cancel between two roundings, and their difference shows the value
 
-    async def measurement(self, members: Sequence[int]) -> Measurement:
+    async def measurement(self, members: Collection[str]) -> Measurement:
         self._check_bits(len(members))
-        lasting = self.lasting_secret + digest_of(self.client.roster.chosen(members))
-        measuring = partial(self.sum.encoding.measurement, self.call.addend, self.sum.base, self._secret(), lasting)
+        scope = digest_of(members)
+        secret = self.call.blurs.setdefault(scope, self._secret())
+        lasting = self.lasting_secret + scope
+        measuring = partial(self.sum.encoding.measurement, self.call.addend, self.sum.base, secret, lasting)
         with self._ending_call():
             self._measured = await on_thread_if(self.sum.is_long, measuring)
         self.call.check_unchanged()
@@ -139,12 +144,13 @@ class CallVector:
             raise AggregationAborted("the ranges of the sum were found without this member")
         unpacked = encoding.ranges(ranges)
         with self._ending_call():
-            await on_thread_if(self.sum.is_long, encoding.check, addend, own, unpacked)
+            await on_thread_if(self.sum.is_long, encoding.check, addend, unpacked)
         self._check_share(_most_share(own, float(unpacked[0])))
         self._rounding = self._rounding or self._secret()
-        again = partial(self._pass, unpacked, self._rounding)
-        words, steps, _ = again()
-        return EncodingPass(words, self._checked(steps), again)
+        fitting, noise = fit_ranges(self.node, ranges, own.extents, self._rounding)
+        again = partial(self._pass, unpacked_ranges(fitting), self._rounding)
+        words, steps, *_ = again()
+        return EncodingPass(words, self._checked(steps), again, noise)
 
     def _pass(self, ranges: Doubles, secret: bytes) -> EncodingPass:
         encoding = self.sum.encoding

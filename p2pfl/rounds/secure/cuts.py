@@ -18,6 +18,7 @@ from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 __all__ = ["CutWatch", "SumDistorted", "SumDominated"]
 
 _EVEN_OUT = 'ask for course.weights = "equal", or for a course.secagg.most_examples near the size of the other sites'
+_WEIGHT_STEPS = 12  # for each doubling; with much fewer, a site with ten times the weight of two others would stay out
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,15 +65,15 @@ class CutWatch:
 
     def weight(self, node: Node, round: int, grid: SumGrid, weight: float, minimums: SiteMinimums) -> None:
         """Check a node's share of a sum, in a round from 0. Raises AggregationAborted if its policy forbids it."""
-        share = weight / grid.total_weight if weight else 0.0
-        if share < NEARLY_ALL:
+        if not weight:
             return
-        if minimums.forbids_unequal_sums:
-            raise AggregationAborted(
-                f"this site has {share:.0%} of the weight of the sum, which would be nearly its own update, and its "
-                f"policy does not set unequal_sums; {_EVEN_OUT}, or allow it with --unequal-sums"
+        if minimums.forbids_unequal_sums and _rounded_up(weight) >= NEARLY_ALL * grid.total_weight:
+            raise AggregationAborted(  # the leader reads this, so it has no number
+                "this site has most of the weight of the sum, which would be nearly its own update, and its policy "
+                f"does not set unequal_sums; {_EVEN_OUT}, or allow it with --unequal-sums"
             )
-        if not self._has_dominated:
+        share = weight / max(grid.total_weight, weight)
+        if share >= NEARLY_ALL and not self._has_dominated:
             self._has_dominated = True
             node.emit(SumDominated(round + 1, share))
 
@@ -110,3 +111,8 @@ class CutWatch:
         self._times[setting] += 1
         if str(times := self._times[setting]).rstrip("0") == "1":
             node.emit(SumDistorted(round + 1, setting, cause, fix, times))
+
+
+def _rounded_up(weight: float) -> float:
+    """A leader that forges totals can find the number on which a refusal depends, so that is not the exact weight."""
+    return math.exp2(math.ceil(math.log2(weight) * _WEIGHT_STEPS) / _WEIGHT_STEPS)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
 
 from torch import Tensor
@@ -22,6 +22,7 @@ from p2pfl.rounds.secure.session import (
 )
 from p2pfl.sums.encoding import Doubles, ScaledEncoding
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.misfits import fit_ranges
 from p2pfl.sums.narrow_encoding import NarrowEncoding
 from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
@@ -55,32 +56,34 @@ class PledgedUpdate:
             self._extents = await offload(self.context.work, self.context.extents, given)
         return self._extents
 
-    async def measurement(self, members: Sequence[int]) -> Measurement:
+    async def measurement(self, members: Collection[str]) -> Measurement:
         extents = await self.extents()
         self._seed = hashlib.sha256(self._seed).digest()
+        seed = self.context.blurs.seed(self.node.id, self.session, members, self._seed)
         way = self.context.way
         if isinstance(way, NarrowEncoding):
-            return blurred_with_norms(way, extents, self._seed, self.lasting)
+            return blurred_with_norms(way, extents, seed, self.lasting)
         assert isinstance(way, ScaledEncoding), "a sum with a public scale has no ranges"
-        return blurred(way, extents, self._seed)
+        return blurred(way, extents, seed)
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         context, round = self.context, self.session.round
         given = await self._input()
         if isinstance(context.way, ScaledEncoding):
             grid = grid_of(context.way, ranges)
-            self.cuts.entries(self.node, round, grid, await self.extents())
+            self.cuts.clipping(self.node, round, grid, await self.extents())
             self.cuts.weight(self.node, round, grid, given.weight, self.minimums)
         if isinstance(context.way, NarrowEncoding):
             await self._check_narrow(context.way, ranges, given)
+        ranges, noise = fit_ranges(self.node, ranges, await self.extents(), given.seed)
         words = context.terms.ring.empty(context.size)
         if self.reread is not None and self.given is not None:
             self.given = replace(given, update=given.update.new_empty(0))
-        return EncodingPass(words, await offload(context.work, context.encoding, words, given, self.session, ranges))
+        steps = await offload(context.work, context.encoding, words, given, self.session, ranges)
+        return EncodingPass(words, steps, noise=noise)
 
     async def _check_narrow(self, way: NarrowEncoding, ranges: bytes, given: SessionInput) -> None:
         grid = narrow_grid_of(way, ranges, self.session)
-        grid.check(await self.extents())
         if way.whole.clip:  # norms do not show the largest entry
             extents = await offload(self.context.work, way.whole.extents, given.addend)
             self.cuts.clipping(self.node, self.session.round, grid.rest, extents)

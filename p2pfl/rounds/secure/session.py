@@ -8,8 +8,8 @@ part of the sum and are never sent separately. If the sum has differential priva
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from itertools import chain
 from typing import Any
@@ -49,7 +49,7 @@ from p2pfl.sums.narrow_encoding import NarrowEncoding, NarrowSumGrid, narrow_spa
 from p2pfl.sums.protocols.additive import MAX_CLIENTS
 from p2pfl.sums.protocols.ranges import Measurement, blur, norm_blur
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
-from p2pfl.sums.secagg import AggregationSession, SessionTerms
+from p2pfl.sums.secagg import AggregationSession, SessionTerms, digest_of
 from p2pfl.sums.thresholds import FEWEST_MASKED, Resilience, plan
 from p2pfl.sums.vectors import words_of, words_schema
 from p2pfl.wire.tensor import Schema, Tensors
@@ -96,6 +96,21 @@ class SessionInput:
         return WeightedVector(self.update.numpy(), self.weight, loss, base, origin=base)
 
 
+class _BlurSeeds:
+    """Keeps one blur for each update and set of members, until a later round begins."""
+
+    def __init__(self) -> None:
+        self._round = 0
+        self._seeds: dict[tuple[str, int, str, bytes], bytes] = {}
+
+    def seed(self, owner: str, session: AggregationSession, members: Collection[str], fresh: bytes) -> bytes:
+        """The seed of an earlier attempt, or else `fresh`."""
+        if session.round > self._round:
+            self._round = session.round
+            self._seeds.clear()
+        return self._seeds.setdefault((owner, session.round, session.model, digest_of(members)), fresh)
+
+
 @dataclass(frozen=True, slots=True)
 class SecAggContext:
     """The parameters of secure aggregation that the server and the clients share."""
@@ -112,6 +127,7 @@ class SecAggContext:
     """The numbers of clients, if the course is open."""
     evaluators: tuple[int, ...] = ()
     """The seats of the only sum that this seat adds its metrics to; empty if clients do not evaluate."""
+    blurs: _BlurSeeds = field(default_factory=_BlurSeeds, repr=False, compare=False)
 
     @classmethod
     def of(cls, context: SeatContext, strategy: Strategy, server: int = 0) -> SecAggContext:

@@ -221,6 +221,7 @@ class MaskedSum(SumSession[Aggregator]):
 
     async def _add_by_slices(self, slicing: Slicing) -> dict[str, str]:
         """Returns the confirmations of this sum that have come meanwhile, by id."""
+        self.aggregator.check_losses()  # before the slices travel in vain
         hashes = self.aggregator.masked
         senders = {self.seats[peer.id]: peer.id for peer in self.of(hashes)}
         addends = [Addend(seat, hashes[sender].hex()) for seat, sender in senders.items()]

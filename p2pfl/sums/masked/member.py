@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -67,11 +67,14 @@ class AggregationLeft(Trouble):
 class SecretVector(Protocol):
     """The numbers that a member adds to one session."""
 
-    async def measurement(self, members: Sequence[int]) -> Measurement:
-        """Their part in finding the ranges among these members of the list, with a new blur at each call."""
+    async def measurement(self, members: Collection[str]) -> Measurement:
+        """Their part in finding the ranges among these members. Each set of members gets one blur, in all attempts."""
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
-        """Their encoding for these packed ranges. Raises AggregationAborted if they do not fit, or must not be sent."""
+        """Their encoding for these packed ranges. Raises AggregationAborted if they must not be sent.
+
+        That must not depend on whether they fit the ranges; see sums/misfits.py.
+        """
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -114,8 +117,8 @@ class SumMember(Generic[ClientT]):
             raise AggregationAborted("the server asked for the extents of an update, but this sum's scale is public")
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
-            measurement = await pledge.vector.measurement(request.members)
             self._join(pledge.client, request.adverts)
+            measurement = await pledge.vector.measurement(pledge.client.roster.chosen(request.members))
             return MaskedExtents(pledge.client.measure(request.members, *measurement))
 
     @property
@@ -226,7 +229,7 @@ class MaskingMember(SumMember[Client]):
             if not self._finds_ranges:
                 return Shares(dealt.commitment, dict(dealt.sealed), dealt.signature)
             members = range(len(request.adverts))
-            measurement = await pledge.vector.measurement(members)
+            measurement = await pledge.vector.measurement(pledge.client.roster.peers)
             summand = self._still(pledge).measure(members, *measurement)
         shares = MeasuredShares(dealt.commitment, dict(dealt.sealed), dealt.signature, summand)
         self._shared = request, shares
@@ -241,6 +244,8 @@ class MaskingMember(SumMember[Client]):
             masks = pledge.client.receive(request.sharers, request.sealed, request.ranges)
             binding = pledge.client.roster.binding
             encoding = await pledge.vector.encoding(request.ranges)
+            if encoding.noise:  # it replaces the member's own mask, so it takes no extra time
+                masks = (SeededMask(encoding.noise, True), *masks[1:])
             found = await _masked_hash(encoding, masks, binding)
             await self._give(pledge)
             signature = self._still(pledge).sign_masked(found)

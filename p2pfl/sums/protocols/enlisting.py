@@ -45,6 +45,7 @@ class ListedClient(ABC):
         self._floors = floors
         self._roster: SessionRoster | None = None
         self._factors: dict[bytes, Doubles | float] = {}  # of the ranges, by the scope of their masks
+        self._digests: dict[int, bytes] = {}  # of our values that are compared, by number
 
     @property
     def roster(self) -> SessionRoster:
@@ -81,6 +82,7 @@ class ListedClient(ABC):
         secrets = {peer: self._agreed(peer) for peer in partners}
         scope = roster.sid + digest_of(chosen)
         factors = self._factors.setdefault(scope, factors)  # two blurs under the same masks would show the extents
+        self._digests = dict(enumerate(digests))
         return masked_extents(extents, self.me, secrets, scope, factors, digests, norms)
 
     @abstractmethod

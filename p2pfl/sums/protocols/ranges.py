@@ -5,7 +5,8 @@ a member is lost, the others answer again without it. A node that cheats could a
 member rounds its extents up to powers of two first, and that is the most that anyone can learn of its vector here.
 
 A total of such powers would show each of them, and two totals the member that is in only one. So a member also *blurs*
-each extent with a secret factor, which is new for each total. The members get the totals as bfloat16.
+each extent with a secret factor, which is new for each vector and set of members. A further attempt has the same
+factor, so attempts cannot average it out. The members get the totals as bfloat16.
 
 The grid of narrow words has no bits to spare, so their *norms* are blurred less, and not rounded; see `norm_blur`.
 

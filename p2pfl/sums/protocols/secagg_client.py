@@ -95,8 +95,8 @@ class Client(ListedClient):
     ) -> tuple[SeededMask, ...]:
         """Accept the encrypted shares of those neighbours that have also shared. Returns the masks for our vector.
 
-        `masking` adds them, with `roster.binding`. Raises AggregationAborted, with the client whose shares are
-        invalid.
+        Our own comes first. `masking` adds them, with `roster.binding`. Raises AggregationAborted, with the client
+        whose shares are invalid.
         """
         asked = msgspec.json.encode([list(sharers), sorted(sealed.items()), ranges])
         return self._once(SessionStage.MASKED, asked, lambda: self._unseal(sharers, sealed, ranges))
@@ -124,7 +124,18 @@ class Client(ListedClient):
                 raise AggregationAborted("sent us shares that do not match their hashes", culprits=(peer,))
             self._held[peer] = bytearray(shares)
         agreed = [SeededMask(agree(self._mask_key, roster[peer].parts[1]), self.me < peer) for peer in there]
-        return (SeededMask(bytes(self._own_seed), True), *agreed)
+        return (SeededMask(bytes(self._own_seed), True), *self._bound_to_equal_values(agreed))
+
+    def _bound_to_equal_values(self, masks: list[SeededMask]) -> list[SeededMask]:
+        """Masks that cancel only if the values that are announced as equal really are.
+
+        Such values are added without weights or rounding, so a false announcement would show more than their mean.
+        """
+        digests = b"".join(self._digests.get(number, b"") for number in self.roster.equal_values)
+        if not digests:
+            return masks
+        digest = hashlib.sha256(digests).digest()
+        return [SeededMask(hashlib.sha256(secret + digest).digest(), added) for secret, added in masks]
 
     def sign_masked(self, digest: bytes) -> str:
         """Our signature on the hash of our masked vector.

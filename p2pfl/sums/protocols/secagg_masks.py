@@ -33,10 +33,15 @@ class EncodingPass(NamedTuple):
     """They write `words`. A step may yield the number of leading words that are final."""
     again: Callable[[], EncodingPass] | None = None
     """Gives a pass that writes the same words into new memory, if the vector is still there."""
+    noise: bytes = b""
+    """If set, the secret of a mask that nobody can remove, which makes the words random; see sums/misfits.py."""
 
     async def finished(self) -> Words:
-        """The words, without masks."""
-        await unhurried(self.steps)
+        """The words, without the masks of a session."""
+        steps = self.steps
+        if self.noise:
+            steps = masking(self.words, [SeededMask(self.noise, True)], Binding(b"", "", "noise"), steps)
+        await unhurried(steps)
         return self.words
 
 

@@ -140,12 +140,22 @@ class Aggregator(ListKeeper):
         self._sum = total
         self.masked = {peer: self.masked[peer] for peer in peers}
 
+    def check_losses(self) -> None:
+        """Raise AggregationAborted if a lost client's masks cannot be removed. The others may enter a new session.
+
+        Those masks depend on the digests of equal values. No client may reveal these, since a value can be guessed
+        from its digest.
+        """
+        if len(self.masked) < len(self._sharers) and self.roster.equal_values:
+            raise AggregationAborted("a member was lost from a sum with tensors that are equal everywhere")
+
     def close_sum(self) -> list[int]:
         """The clients whose vectors are in the sum, by number in the list."""
         self._expect(SessionStage.MASKED)
         self.survivors = frozenset(self.masked)
         self._enough(self.survivors, "have sent a vector")
         self.roster.check_sum(self.survivors)
+        self.check_losses()
         self._confirmation = self.roster.confirmation(self.survivors)
         self._stage = SessionStage.CONFIRMED
         return self.roster.indices(self.survivors)

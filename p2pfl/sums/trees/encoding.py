@@ -253,8 +253,9 @@ class TreeEncoding:
     def measurement(self, addend: TreeAddend, base: Vector | None, secret: bytes, lasting: bytes) -> Measurement:
         """A member's part in the ranges. Raises InvalidTree.
 
-        `secret` must be new each time. `lasting` must change with the members and only then, since many blurs of one
-        weight would show it. All ranges get the weight's blur too, or those of many tensors would show it.
+        `secret` must be new for each value and set of members. `lasting` must change with the members and only then,
+        since many blurs of one weight would show it. All ranges get the weight's blur too, or those of many tensors
+        would show it.
         """
         extents = np.zeros(self.range_count)
         extents[0] = addend.weight
@@ -263,8 +264,8 @@ class TreeEncoding:
         norms = {place.range for place in self._places.values() if place.is_narrow and place.range is not None}
         hashes = [hashlib.blake2b(digest_size=16) for _ in range(self._comparison_count)]
         weight = addend.weight.hex().encode()
-        if self._has_integers:
-            hashes[0].update(weight)
+        # Only a mean of integers has a use for equal weights. Elsewhere they count as different.
+        hashes[0].update(weight if self._has_integers and self.is_mean else secret)
         for leaf in self._leaves(addend.content, base):
             place = leaf.place
             if place.comparison is not None:
@@ -321,10 +322,8 @@ class TreeEncoding:
     def _longest_chunk(self) -> int:
         return CHUNK if self.has_narrow_leaves else min(CHUNK, self.layout.numel)
 
-    def check(self, addend: TreeAddend, own: Measurement, ranges: Doubles) -> None:
-        """Raise InvalidTree or AggregationAborted unless a member's tree can be added with these ranges."""
-        if not (own.extents <= ranges[: self.range_count]).all():
-            raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
+    def check(self, addend: TreeAddend, ranges: Doubles) -> None:
+        """Raise InvalidTree if a member has -inf in a leaf that is not equal everywhere."""
         for leaf in self._leaves(addend.content, None):
             differs = leaf.place.comparison is not None and not self._is_equal(leaf.place.comparison, ranges)
             if differs and has_infinity(leaf.entries, leaf.spec):

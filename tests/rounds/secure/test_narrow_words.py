@@ -38,7 +38,7 @@ def test_a_site_keeps_the_common_blur_of_its_norms(monkeypatch):
         secrets.append(lasting)
         return session.blurred_with_norms(encoding, extents, seed, lasting)
 
-    monkeypatch.setattr("p2pfl.rounds.secure.masked_client.blurred_with_norms", keep)
+    monkeypatch.setattr("p2pfl.rounds.secure.pledged_update.blurred_with_norms", keep)
     trained(8, rounds=2)
     assert len(secrets) == 8 and len(set(secrets)) == 4
 

@@ -158,8 +158,8 @@ def test_a_second_total_without_a_member_does_not_show_its_bounds(members, monke
     firsts, seconds, measurement = [], [], PledgedUpdate.measurement
 
     async def twice(update, members):
-        for totals in (firsts, seconds):
-            extents, factors, *_ = found = await measurement(update, members)
+        for totals, among in ((firsts, members), (seconds, members[1:])):
+            extents, factors, *_ = found = await measurement(update, among)
             totals.append(masked_extents(extents, "me", {}, b"", factors))
         return found
 

@@ -47,7 +47,8 @@ def masked_sum(trees, weights=None, base=None, spoil=None, seed=0, lost=0, bits=
     ranges = encoding.ranges(total_ranges(summands, encoding.range_count))
     sent = []
     for addend, own in zip(addends[lost:], measurements[lost:], strict=True):
-        encoding.check(addend, own, ranges)
+        assert (own.extents <= ranges[: encoding.range_count]).all()
+        encoding.check(addend, ranges)
         words = np.full(encoding.words, 0xDEAD, np.uint32)
         finals = [words[:final].copy() for final in encoding.encoding_steps(words, addend, before, ranges, draw(32))]
         assert all(np.array_equal(final, words[: len(final)]) for final in finals)  # they get their masks at once

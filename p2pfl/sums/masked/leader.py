@@ -108,7 +108,7 @@ class SumSession(Generic[AggregatorT]):
             summands[peer.id] = extents.summand
 
         while len(members) >= roster.plan.threshold:
-            request = MeasureExtents(self.nonce, roster.indices(members), adverts)
+            request = MeasureExtents(self.nonce, roster.indices(members), adverts, self.aggregator.threshold)
             await self.ask(dict.fromkeys(self.of(members), request), take)
             if len(summands) == len(members):
                 roster.ranges = total_ranges(summands.values(), count)

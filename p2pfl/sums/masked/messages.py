@@ -55,6 +55,8 @@ class MeasureExtents(Request[MaskedExtents], reveals=Reveals.NOTHING, task="help
     session: str
     members: list[int]
     adverts: list[tuple[str, bytes, str]]
+    threshold: int = 0
+    """As in Share."""
 
 
 class Masked(Message, reveals=Reveals.MASKED_UPDATE):

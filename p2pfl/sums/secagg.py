@@ -54,6 +54,8 @@ SEALED_BYTES = 2 * SCALAR_BYTES + TAG_BYTES
 SHARE_HASH_BYTES = 16  # a collision would help only a dealer and a holder that both cheat
 HASHED_BYTES = SEALED_BYTES + 2 * SHARE_HASH_BYTES
 """The same, followed by the hashes of the two shares."""
+HAS_AES = 1
+ASKS_FOR_COVER = 2  # set only among peers, where no node has a release that would misread it
 WITHOUT_AES = "-no-aes"
 """Ends the nonce of a session whose server has no AES instructions. It has to unmask, and may not be in the list."""
 Verifies = Callable[[str, bytes, str], bool]
@@ -133,7 +135,7 @@ class AggregationSession:
 class AdvertisedKeys:
     """A client's public keys for shares and for masks, and its nonce: 32 bytes each, in this order.
 
-    One more byte follows. It is 1 if the client's processor has AES instructions.
+    One more byte follows. Its bits are HAS_AES and ASKS_FOR_COVER.
     """
 
     peer: str
@@ -148,7 +150,7 @@ class AdvertisedKeys:
     @property
     def has_aes(self) -> bool:
         """Whether the client draws masks from AEGIS quickly and in constant time."""
-        return self.keys[-1] == 1
+        return bool(self.keys[-1] & HAS_AES)
 
     def check(self, session: AggregationSession, verifies: Verifies) -> None:
         """Raise AggregationAborted unless the peer has signed these keys for exactly this session, model and terms."""
@@ -251,6 +253,11 @@ class SessionRoster:
         Masks and shares depend on it. Otherwise a server could give all clients but one a range that rounds them to 0.
         """
         return hashlib.sha256(self.sid + self.ranges).digest() if self.ranges else self.sid
+
+    @property
+    def finds_cover(self) -> bool:
+        """Whether a member's policy asks for counts of the weights; see protocols/cover.py."""
+        return any(advert.keys[-1] & ASKS_FOR_COVER for advert in self.adverts)
 
     @property
     def equal_values(self) -> list[int]:

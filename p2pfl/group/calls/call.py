@@ -22,6 +22,7 @@ from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.misfits import fit_ranges
 from p2pfl.sums.narrow import too_few_bits
+from p2pfl.sums.protocols.cover import most_share_beside
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.ranges import Measurement
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
@@ -123,6 +124,7 @@ class CallVector:
     """The same for all calls of this member."""
     warns: bool
     """Whether to report a weight that dominates."""
+    cover: float | None = None
     _measured: Measurement | None = None
     _rounding: bytes = b""  # drawn once: the masks cancel between two roundings, and their difference shows the value
 
@@ -145,7 +147,8 @@ class CallVector:
         unpacked = encoding.ranges(ranges)
         with self._ending_call():
             await on_thread_if(self.sum.is_long, encoding.check, addend, unpacked)
-        self._check_share(_most_share(own, float(unpacked[0])))
+        self._check_policy(addend.weight)
+        self._note_share(_most_share(own, float(unpacked[0])))
         self._rounding = self._rounding or self._secret()
         fitting, noise = fit_ranges(self.node, ranges, own.extents, self._rounding)
         again = partial(self._pass, unpacked_ranges(fitting), self._rounding)
@@ -178,15 +181,21 @@ class CallVector:
             self.call.outcome = ConfigError(refusal)
             raise AggregationAborted(_WITHDRAWN)
 
-    def _check_share(self, share: float) -> None:
-        if share < NEARLY_ALL:
+    def _check_policy(self, weight: float) -> None:
+        if not self.minimums.forbids_unequal_sums:
             return
-        if self.minimums.forbids_unequal_sums:
+        if self.cover is None:
+            raise AggregationAborted("the leader has not sent the weight that hides this member")
+        if (share := most_share_beside(self.cover, weight)) >= NEARLY_ALL:
             self.call.outcome = PolicyError(
-                f"weight is up to {share:.0%} of the total, so the mean would be nearly this member's own value; pass "
-                "a weight nearer to the others', or set unequal_sums in the policy"
+                f"weight is up to {share:.0%} of the total without the heaviest other member, which could nearly read "
+                "this member's value; pass a weight nearer to the others', or set unequal_sums in the policy"
             )
             raise AggregationAborted(_WITHDRAWN)
+
+    def _note_share(self, share: float) -> None:
+        if share < NEARLY_ALL:
+            return
         self.call.dominates = True
         if self.warns:
             self.node.emit(WeightDominates(share))

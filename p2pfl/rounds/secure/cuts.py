@@ -14,6 +14,7 @@ from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.sums.encoding import Doubles, ScaledEncoding, SumGrid
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
+from p2pfl.sums.protocols.cover import most_share_beside
 
 __all__ = ["CutWatch", "SumDistorted", "SumDominated"]
 
@@ -63,14 +64,16 @@ class CutWatch:
         self._last: dict[str, int] = {}
         self._has_dominated = False
 
-    def weight(self, node: Node, round: int, grid: SumGrid, weight: float, minimums: SiteMinimums) -> None:
+    def weight(
+        self, node: Node, round: int, grid: SumGrid, weight: float, minimums: SiteMinimums, cover: float | None
+    ) -> None:
         """Check a node's share of a sum, in a round from 0. Raises AggregationAborted if its policy forbids it."""
         if not weight:
             return
-        if minimums.forbids_unequal_sums and _rounded_up(weight) >= NEARLY_ALL * grid.total_weight:
+        if minimums.forbids_unequal_sums and _is_exposed(weight, grid.total_weight, cover):
             raise AggregationAborted(  # the leader reads this, so it has no number
-                "this site has most of the weight of the sum, which would be nearly its own update, and its policy "
-                f"does not set unequal_sums; {_EVEN_OUT}, or allow it with --unequal-sums"
+                "the other sites have too little weight to hide this site's update from a reader of the sum, and its "
+                f"policy does not set unequal_sums; {_EVEN_OUT}, or allow it with --unequal-sums"
             )
         share = weight / max(grid.total_weight, weight)
         if share >= NEARLY_ALL and not self._has_dominated:
@@ -113,6 +116,9 @@ class CutWatch:
             node.emit(SumDistorted(round + 1, setting, cause, fix, times))
 
 
-def _rounded_up(weight: float) -> float:
+def _is_exposed(weight: float, total: float, cover: float | None) -> bool:
     """A leader that forges totals can find the number on which a refusal depends, so that is not the exact weight."""
-    return math.exp2(math.ceil(math.log2(weight) * _WEIGHT_STEPS) / _WEIGHT_STEPS)
+    if cover is not None:
+        return most_share_beside(cover, weight) >= NEARLY_ALL
+    rounded_up = math.exp2(math.ceil(math.log2(weight) * _WEIGHT_STEPS) / _WEIGHT_STEPS)
+    return rounded_up >= NEARLY_ALL * total

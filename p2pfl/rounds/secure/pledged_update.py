@@ -46,6 +46,7 @@ class PledgedUpdate:
     """Reads the update from the journal. If it is set, the update leaves the memory when it is encoded."""
     lasting: bytes = b""
     """The secret of the blur that all norms of this site share."""
+    cover: float | None = None
     _extents: Doubles | None = None
     _seed: bytes = b""  # of the last blur
 
@@ -72,7 +73,7 @@ class PledgedUpdate:
         if isinstance(context.way, ScaledEncoding):
             grid = grid_of(context.way, ranges)
             self.cuts.clipping(self.node, round, grid, await self.extents())
-            self.cuts.weight(self.node, round, grid, given.weight, self.minimums)
+            self.cuts.weight(self.node, round, grid, given.weight, self.minimums, self.cover)
         if isinstance(context.way, NarrowEncoding):
             await self._check_narrow(context.way, ranges, given)
         ranges, noise = fit_ranges(self.node, ranges, await self.extents(), given.seed)
@@ -87,7 +88,7 @@ class PledgedUpdate:
         if way.whole.clip:  # norms do not show the largest entry
             extents = await offload(self.context.work, way.whole.extents, given.addend)
             self.cuts.clipping(self.node, self.session.round, grid.rest, extents)
-        self.cuts.weight(self.node, self.session.round, grid.rest, given.weight, self.minimums)
+        self.cuts.weight(self.node, self.session.round, grid.rest, given.weight, self.minimums, self.cover)
 
     async def _input(self) -> SessionInput:
         if (given := self.given) is None:

@@ -28,6 +28,7 @@ from p2pfl.sums.masked.messages import (
     Share,
     Shares,
 )
+from p2pfl.sums.protocols.cover import COUNTS_BYTES, cover_of
 from p2pfl.sums.protocols.enlisting import ListKeeper
 from p2pfl.sums.protocols.ranges import total_ranges
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
@@ -83,6 +84,8 @@ class SumSession(Generic[AggregatorT]):
         """By id, as the session began. A member may be replaced while its vector is in the sum."""
         self.ask = ask
         self.survivors: list[int] = []
+        self.cover: float | None = None
+        """It is found with the ranges, if a member asks for it; see protocols/cover.py."""
         self.check_size: Callable[[int], None] = lambda count: None
         """Raises AggregationAborted for a sum that the leader would not use, so that it is not revealed either."""
         self.is_revealing = False
@@ -99,8 +102,7 @@ class SumSession(Generic[AggregatorT]):
     async def find_ranges(self, members: Collection[str], adverts: list[tuple[str, bytes, str]]) -> list[Peer]:
         """Put the ranges of the sum into its roster. Returns those of the members whose vectors they cover."""
         roster = self.aggregator.roster
-        count = roster.session.terms.encoding.range_count
-        if not count:
+        if not roster.session.terms.encoding.range_count:
             return self.of(members)
         summands: dict[str, bytes] = {}
 
@@ -111,11 +113,18 @@ class SumSession(Generic[AggregatorT]):
             request = MeasureExtents(self.nonce, roster.indices(members), adverts, self.aggregator.threshold)
             await self.ask(dict.fromkeys(self.of(members), request), take)
             if len(summands) == len(members):
-                roster.ranges = total_ranges(summands.values(), count)
+                self._add_extents(summands.values())
                 return self.of(members)
             members = list(summands)  # their masks cancel only without the lost ones
             summands.clear()
         raise AggregationAborted(f"only {len(members)} members have measured; {roster.plan.threshold} are needed")
+
+    def _add_extents(self, summands: Collection[bytes]) -> None:
+        roster = self.aggregator.roster
+        extents = [each[:-COUNTS_BYTES] for each in summands] if roster.finds_cover else summands
+        roster.ranges = total_ranges(extents, roster.session.terms.encoding.range_count)
+        if roster.finds_cover:
+            self.cover = cover_of(each[-COUNTS_BYTES:] for each in summands)
 
 
 class MaskedSum(SumSession[Aggregator]):
@@ -203,13 +212,14 @@ class MaskedSum(SumSession[Aggregator]):
         aggregator = self.aggregator
         roster = aggregator.roster
         sharers = aggregator.close_shares()
-        count = roster.session.terms.encoding.range_count
-        if count and len(summands) == len(roster):
-            roster.ranges = total_ranges(summands, count)
+        if roster.session.terms.encoding.range_count and len(summands) == len(roster):
+            self._add_extents(summands)
             asked = self.of(roster.peers)
         else:
             asked = await self.find_ranges(roster.chosen(sharers), adverts=[])
-        requests = {peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), roster.ranges) for peer in asked}
+        requests = {
+            peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), roster.ranges, self.cover) for peer in asked
+        }
         await self.ask(requests, self._take_words if self.slicing is None else self._take_hash)
 
     async def _take_words(self, peer: Peer, masked: Masked) -> None:

@@ -67,6 +67,9 @@ class AggregationLeft(Trouble):
 class SecretVector(Protocol):
     """The numbers that a member adds to one session."""
 
+    cover: float | None
+    """As in Mask. It is set before `encoding`."""
+
     async def measurement(self, members: Collection[str]) -> Measurement:
         """Their part in finding the ranges among these members. Each set of members gets one blur, in all attempts."""
 
@@ -243,6 +246,7 @@ class MaskingMember(SumMember[Client]):
         with self._watched(peer.node, pledge.round):
             masks = pledge.client.receive(request.sharers, request.sealed, request.ranges)
             binding = pledge.client.roster.binding
+            pledge.vector.cover = request.cover
             encoding = await pledge.vector.encoding(request.ranges)
             if encoding.noise:  # it replaces the member's own mask, so it takes no extra time
                 masks = (SeededMask(encoding.noise, True), *masks[1:])

@@ -74,6 +74,8 @@ class Mask(Request[Masked], reveals=Reveals.RANGES, task="send a masked update")
     sealed: dict[str, bytes]
     ranges: bytes = b""
     """The packed ranges of the sum; empty if the clients share noise."""
+    cover: float | None = None
+    """The weight without the two heaviest members, if a policy asks for it; see sums/protocols/cover.py."""
 
 
 class Confirmation(Message, reveals=Reveals.NOTHING):

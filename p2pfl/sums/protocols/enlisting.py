@@ -11,8 +11,11 @@ from p2pfl.errors import AggregationAborted
 from p2pfl.sums.encoding import Doubles
 from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.cover import masked_counts
 from p2pfl.sums.protocols.ranges import masked_extents
 from p2pfl.sums.secagg import (
+    ASKS_FOR_COVER,
+    HAS_AES,
     WITHOUT_AES,
     AdvertisedKeys,
     AggregationSession,
@@ -83,7 +86,10 @@ class ListedClient(ABC):
         scope = roster.sid + digest_of(chosen)
         factors = self._factors.setdefault(scope, factors)  # two blurs under the same masks would show the extents
         self._digests = dict(enumerate(digests))
-        return masked_extents(extents, self.me, secrets, scope, factors, digests, norms)
+        summand = masked_extents(extents, self.me, secrets, scope, factors, digests, norms)
+        if roster.finds_cover:
+            summand += masked_counts(float(extents[0]), self.me, secrets, scope)
+        return summand
 
     @abstractmethod
     def wipe(self) -> None:
@@ -102,7 +108,8 @@ class ListedClient(ABC):
             raise AggregationAborted(f"this request came in stage {self.stage.name}; it belongs after {stage.name}")
 
     def _advertise(self, keys: bytes) -> None:
-        keys += bytes([aes_available()])
+        needs_cover = self._floors.forbids_unequal_sums and self._floors.all_read
+        keys += bytes([HAS_AES * aes_available() | ASKS_FOR_COVER * needs_cover])
         self.advert = AdvertisedKeys(self.me, keys, self._signer.sign(self.session.advertised(keys)))
 
     def _accept(self, adverts: Sequence[AdvertisedKeys], threshold: int = 0) -> SessionRoster:

@@ -131,10 +131,9 @@ class Client(ListedClient):
 
         Such values are added without weights or rounding, so a false announcement would show more than their mean.
         """
-        digests = b"".join(self._digests.get(number, b"") for number in self.roster.equal_values)
-        if not digests:
+        if not self._digests or not (equal := self.roster.equal_values):
             return masks
-        digest = hashlib.sha256(digests).digest()
+        digest = hashlib.sha256(b"".join(self._digests.get(number, b"") for number in equal)).digest()
         return [SeededMask(hashlib.sha256(secret + digest).digest(), added) for secret, added in masks]
 
     def sign_masked(self, digest: bytes) -> str:

@@ -1,0 +1,56 @@
+"""Finds the weight that hides a member from the other members, if all of them read the sum. There is no I/O here.
+
+A reader can subtract its own value, so the heaviest other member hides nobody. The *cover* is the total weight without
+the two heaviest members. That is what hides each of these two, and any other member is part of it.
+
+The members find it from masked counts of their weights by class, which travel with their extents. The leader sees the
+counts, so they are sent only if a member's policy asks for them. A member judges by its class alone, so a leader that
+forges the cover learns no more than that.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterable, Mapping
+
+import numpy as np
+
+from p2pfl.errors import RemoteProtocolError
+
+__all__ = ["COUNTS_BYTES", "cover_of", "masked_counts", "most_share_beside"]
+
+# Coarser classes could not both stop nine tenths of the weight and accept sites that differ tenfold.
+_RATIO = math.sqrt(2)
+_LOWER_ENDS = np.exp2(np.arange(-128, 200) / 2)  # of the classes; they span the weights that ranges.py can add
+_COUNT = np.dtype("<u2")
+COUNTS_BYTES = len(_LOWER_ENDS) * _COUNT.itemsize
+
+
+def masked_counts(weight: float, me: str, secrets: Mapping[str, bytes], scope: bytes) -> bytes:
+    """A member's part in the counts. The arguments are as for `masked_extents`."""
+    counts = np.zeros(len(_LOWER_ENDS), _COUNT)
+    counts[_class_of(weight)] = 1
+    for other, secret in secrets.items():
+        mask = np.frombuffer(hashlib.shake_256(b"counts" + secret + scope).digest(COUNTS_BYTES), _COUNT)
+        counts += mask if me < other else -mask
+    return counts.tobytes()
+
+
+def cover_of(parts: Iterable[bytes]) -> float:
+    """A lower bound on the cover, from the parts of all members. Raises RemoteProtocolError."""
+    rows = [np.frombuffer(part, _COUNT) for part in parts]
+    counts = np.sum(rows, axis=0, dtype=_COUNT)
+    if counts.sum() != len(rows):
+        raise RemoteProtocolError("the masks on the counts of weights do not cancel; a member has sent invalid ones")
+    return float(np.repeat(_LOWER_ENDS, counts)[:-2].sum())
+
+
+def most_share_beside(cover: float, weight: float) -> float:
+    """The largest share that a member of this weight's class can have, without the heaviest other member."""
+    most = float(_LOWER_ENDS[_class_of(weight)]) * _RATIO
+    return most / (most + cover) if cover > 0 else 1.0
+
+
+def _class_of(weight: float) -> int:
+    return int(np.searchsorted(_LOWER_ENDS[1:], weight, side="right"))

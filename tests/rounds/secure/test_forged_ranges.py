@@ -1,0 +1,96 @@
+"""In a course too, the way in which a client answers does not depend on its update."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pfl.errors import AggregationAborted, CourseError, RemoteProtocolError
+from p2pfl.node.events import RoundEnded
+from p2pfl.node.node import Node
+from p2pfl.privacy.policy import Policy
+from p2pfl.rounds.secure.cuts import CutWatch
+from p2pfl.rounds.secure.masked_client import PledgedTrainer
+from p2pfl.sums.encoding import ScaledEncoding, SumGrid, TensorSpan
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.misfits import RangesTooSmall
+from tests.group.members import all_of
+from tests.group.test_forged_ranges import forge
+from tests.rounds.secure import test_totals
+from tests.rounds.secure.test_masked_client import Table
+from tests.rounds.secure.test_short_words import PEERS, slices, trained
+
+__all__ = ["slices"]
+
+STRICT = Policy(require="secure-sum").floors
+
+
+@pytest.fixture
+def told(monkeypatch):
+    """Gives the events of a kind, from all nodes."""
+    events, emit = [], Node.emit
+    monkeypatch.setattr(Node, "emit", lambda node, event: events.append(event) or emit(node, event))
+    return lambda kind: [event for event in events if isinstance(event, kind)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "bits"), [("secagg", 0), ("secagg", 16), ("secagg", 8), ("additive", 8), ("threshold", 0), ("slices", 0)]
+)
+def test_a_range_that_is_too_small_gets_all_answers_and_no_model(kind, bits, told, monkeypatch, request):
+    if kind == "slices":
+        request.getfixturevalue("slices")
+    forge(monkeypatch, -1, 0.0)
+    with pytest.raises(CourseError):
+        trained(bits, **(PEERS if kind == "slices" else {"privacy": kind}))
+    assert told(RangesTooSmall) and not told(AggregationLeft)
+
+
+@pytest.mark.parametrize("fits", [True, False])
+async def test_repeated_and_concurrent_requests_get_one_vector(fits):
+    table = Table()
+    request = table.mask(await table.begin("first"), 1)
+    if not fits:
+        request = replace(request, ranges=bytes(len(request.ranges)))
+    answers = [*await all_of(table.ask(1, request), table.ask(1, request)), await table.ask(1, request)]
+    assert len({table.secrecy.words(each.words).tobytes() for each in answers}) == 1
+
+
+async def test_attempts_with_one_update_have_one_blur():
+    table = Table()
+    assert (await table.begin("first")).roster.ranges == (await table.begin("second")).roster.ranges
+
+
+def test_noise_is_recognised_in_a_vector_of_one_entry():
+    grid = SumGrid(ScaledEncoding((TensorSpan(1, False),), 4), np.ones(3))
+    within_range = np.random.default_rng(0).integers(0, 2**28, (200, grid.encoding.size(1)), np.uint32)
+    for total in within_range:
+        with pytest.raises(RemoteProtocolError):
+            grid.decode(total, 4)
+
+
+def test_forged_totals_do_not_tell_near_weights_apart():
+    def answer(weight, total):
+        grid = SumGrid(ScaledEncoding((), 4), np.array([total, 1.0]))
+        try:
+            return CutWatch().weight(None, 0, grid, weight, STRICT, None)
+        except AggregationAborted as error:
+            return str(error)
+
+    assert answer(1540, 1700) and not answer(1540, 1850)
+    assert all(answer(1540, total) == answer(1620, total) for total in range(0, 2000, 10))
+
+
+@pytest.mark.parametrize("privacy", ["secagg"])
+@pytest.mark.parametrize("strict", [(2,), (1, 2)])
+def test_a_large_peer_stays_out_beside_another_large_one(privacy, strict, told, monkeypatch):
+    begin = PledgedTrainer.__init__
+
+    def with_policy(trainer, learner, *args, **options):
+        begin(trainer, learner, *args, **options)
+        trainer._floors = replace(trainer._floors, forbids_unequal_sums=learner.seat in strict)
+
+    monkeypatch.setattr(PledgedTrainer, "__init__", with_policy)
+    monkeypatch.setattr(test_totals, "ROWS", [60, 30_000, 20_000, 80, 50, 70])
+    course = test_totals.FEDAVG | PEERS | {"privacy": privacy}
+    test_totals.with_tensors_of_any_size(monkeypatch, 6, course)
+    assert {ended.participants for ended in told(RoundEnded)} == {6 - len(strict)}

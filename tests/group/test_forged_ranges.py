@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from dataclasses import replace
 
@@ -19,7 +20,7 @@ from p2pfl.sums.misfits import RangesTooSmall
 from p2pfl.sums.protocols import enlisting
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.trees.encoding import TreeEncoding
-from tests.group.members import Hosts
+from tests.group.members import Hosts, once
 
 VALUES = np.random.default_rng(0).standard_normal((6, 500)).astype(np.float32)
 STRICT = Policy(require="secure-sum")
@@ -131,6 +132,21 @@ async def test_a_death_costs_another_attempt_only_if_a_tensor_is_equal_everywher
     ends = await hosts.run(lambda group, number: group.average(VALUES[0 if is_equal else number]))
     assert attempts == ([4, 3] if is_equal else [4])
     assert np.allclose(ends, VALUES[0] if is_equal else VALUES[list(hosts.tasks)].mean(axis=0), atol=1e-5)
+
+
+async def test_the_next_leader_finishes_a_sum_with_an_equal_tensor(way, monkeypatch):
+    hosts, is_revealed = Hosts(4), asyncio.Event()
+
+    async def hang(outcome):
+        is_revealed.set()
+        await asyncio.Event().wait()
+
+    once(monkeypatch, StepMaker, "_outcome", hang)
+    for number in range(4):
+        hosts.start(number, lambda group, n: group.average([VALUES[0], VALUES[n]]))
+    await is_revealed.wait()
+    await hosts.kill(hosts.leader)
+    assert np.allclose(await hosts.outcomes(), [VALUES[0], VALUES[:4].mean(axis=0)], atol=1e-5)
 
 
 # -- unequal weights ---------------------------------------------------------------------------------------------------

@@ -42,9 +42,10 @@ async def sum_with_a_death(victim, fatal, *, silently=False):
     calling.clear()
     for task in tasks:
         task.cancel()
-    ends = await asyncio.gather(*tasks, return_exceptions=True)
+    await asyncio.wait(tasks)
+    errors = [task.exception() for task in tasks if not task.cancelled()]
 
-    assert results.keys() >= set(survivors), (fatal, tags[-1], ends)
+    assert results.keys() >= set(survivors), (fatal, tags[-1], errors)
     _, contributors = results[survivors[0]]
     added = [number for number in range(4) if hosts.nodes[number].id in contributors]
     assert set(added) >= set(survivors), (fatal, tags[-1])

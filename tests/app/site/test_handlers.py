@@ -45,12 +45,6 @@ from p2pfl.consensus.founding import Founding
 from p2pfl.consensus.readmission import Readmission
 from p2pfl.consensus.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
-from p2pfl.group.calls.caller import GroupCaller
-from p2pfl.group.calls.departures import Departures
-from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.member.admission import Admitter
-from p2pfl.group.status.attendance import GroupAttendance
-from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.host.duplicate_identity import TwinGuard
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.model import build_model
@@ -87,7 +81,6 @@ from p2pfl.studies.training_jobs import TrainingJobs
 from p2pfl.studies.training_links import LinkCarrier
 from p2pfl.sums.masked.messages import MeasureExtents, Share
 from p2pfl.sums.sliced.messages import AwaitSlice, FetchSlice, MaskedSlice, PlainSlice
-from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.sums.sliced.recipe import Slice, SlicePlace
 from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.sliced.slicing import SLICED_FROM
@@ -98,6 +91,7 @@ from p2pfl.tables.vertical.tree_passive import BoostPassiveParty, FetchBins
 from p2pfl.wire.codec import decode
 from p2pfl.wire.message import Request, answer_of, handled_by, reveals_of
 from p2pfl.wire.reveals import Reveals
+from tests.app.site.test_group_handlers import PROBED_HANDLERS
 from tests.matrix.table import ALGORITHMS, tables_of
 from tests.node.kit import until
 from tests.package_classes import package_classes
@@ -118,8 +112,6 @@ OF_EVERY_HOST = (
 )
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies
-# No course has these; see group/test_site.py.
-OF_A_GROUP = (Admitter, GroupAttendance, Departures, GroupCaller, GroupRollCall, PieceSlicer, StepLeader)
 OF_A_VOTER = (Readmission, RunArchive)
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
@@ -531,12 +523,13 @@ async def test_each_handler_refuses_charges_or_is_listed(name, monkeypatch):
 
 @pytest.mark.slow
 def test_the_courses_here_have_every_handler_of_the_package():
-    """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
+    """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST, OF_THE_HUB or test_group_handlers.py."""
     plain = [Course(prepare(from_mapping(tables_of(name)))) for name in ALGORITHMS]
     protected = [course for name in ("fedavg", "dpsgd", *VARIANTS) for course in courses(name)]
-    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_GROUP, *OF_A_RELAY, *OF_A_SERVICE}
+    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_RELAY, *OF_A_SERVICE}
     covered = handlers({*roles, *(role for course in (*plain, *protected) for role in course.roles)})
-    assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
+    lacking = handlers(package_classes()).keys() - covered - PROBED_HANDLERS
+    assert {handler.__qualname__ for handler in lacking} == set()
 
 
 @pytest.mark.slow

@@ -136,7 +136,7 @@ class Contributor:
         """The history of the question that `answer` is answering."""
         self.run, self.topic = run, topic
         self.rules, self._answer, self._tell = rules, answer, tell
-        self._masks = None if signer is None else PairMasks(scope_of(run, topic), signer)
+        self._masks = None if signer is None else PairMasks(scope_of(run, topic), signer, rules.floors.terms)
         self._node: Node | None = None
         self._journal: Journal | None = None
         self._kept_name = f"sums-{topic}"
@@ -145,6 +145,7 @@ class Contributor:
         self._checked = False
         self._answers: dict[bytes, bytes] = {}  # the digest of each answer, by that of its question
         self._recent: dict[bytes, SumWords] = {}
+        self._failed: bytes | None = None  # the digest of a question that this site could not answer
         self._entries = QuestionHistory()
         self._turn = asyncio.Lock()
 
@@ -214,7 +215,7 @@ class Contributor:
                 most = self.rules.floors.sessions_per_hour
                 record.begin(most, durable=most > 0)  # without a limit, no sum need wait for the disk
             self.history = tuple(self._entries.entries[:count])
-            words = SumWords.of(await self._answer(posed.content), len(sites))
+            words = await self._computed(asked, posed.content, len(sites))
             digest = hashlib.sha256(words.layout + words.content(wide=True)).digest()
             if self._answers.setdefault(asked, digest) != digest:
                 raise AggregationAborted("this site has answered this question before, and would now answer otherwise")
@@ -222,6 +223,19 @@ class Contributor:
                 del recent[next(iter(recent))]
             recent[asked] = words
         return asked, recent[asked]
+
+    async def _computed(self, asked: bytes, question: bytes, sites: int) -> SumWords:
+        """A failure, such as an overflow, depends on the site's own rows. With many, an adder could bisect its sums."""
+        if self._failed not in (None, asked) and asked not in self._answers:
+            raise AggregationAborted("this site has failed to answer a question, and takes no new one; see its log")
+        try:
+            words = SumWords.of(await self._answer(question), sites)
+        except Exception:
+            self._failed = self._failed or asked
+            raise
+        if self._failed == asked:  # the cause has passed, as that of a full disk can
+            self._failed = None
+        return words
 
     async def _keep_to(self, promise: _Promise) -> None:
         if self._promise not in (None, promise):

@@ -6,6 +6,10 @@ integers with 64 bits after the point. Nothing is clipped, and the order of addi
 Each site signs one public key. Two sites derive a mask from their shared secret, the signed list of all keys, the
 number of the sum, the question and the layout of the answer. One adds the mask, and the other subtracts it. So the
 masks cancel out only in the sum of all sites of the list, and only if all have answered the same question.
+
+The masks are also bound to the site's `terms`, such as its course. Otherwise a hub could give the other sites a course
+under which they add zeros. Releases up to 0.6.0 do not bind them, so a pair does only if both keys have a flag. The
+flag is part of the signed key, where the adder cannot remove it.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ from p2pfl.sums.thresholds import FEWEST_MASKED
 __all__ = ["PairMasks", "SignedKey", "SiteList", "SumWords", "Summand", "Total", "exact_sum", "is_signed"]
 
 _TAG = b"p2pfl exact sums v1\0"
+_BINDS_TERMS = 0x80  # in the last byte of a public key; X25519 ignores this bit (RFC 7748, section 5)
 _POINT, _REAL_BITS, _COUNT_BITS = 64, 192, 64
 _LIMB_BITS = 32  # a limb is held in 64 bits, so carries can wait until all is added
 _LIMBS, _REAL_BYTES = _REAL_BITS // _LIMB_BITS, _REAL_BITS // 8
@@ -257,10 +262,13 @@ class SiteList:
 class PairMasks:
     """The key of one site, and the secrets that it shares with the other sites of a list."""
 
-    def __init__(self, scope: str, signer: Signer) -> None:
+    def __init__(self, scope: str, signer: Signer, terms: str = "") -> None:
         self._scope, self._signer = scope, signer
+        self._terms = terms
         self._key = signer.draw(KEY_BYTES)
         public = public_of(self._key)
+        if terms:
+            public = public[:-1] + bytes([public[-1] | _BINDS_TERMS])
         self.advert = SignedKey(signer.peer_id, public, signer.sign(_statement(scope, public)))
         self.joined: SiteList | None = None
         self._secrets: dict[SignedKey, bytes] = {}
@@ -284,9 +292,12 @@ class PairMasks:
         if not is_signed(advert, self._scope, self._signer):
             raise AggregationAborted("has not signed its key for the sums of this run", culprits=(advert.peer,))
         try:
-            return agree(self._key, advert.key)
+            secret = agree(self._key, advert.key)
         except RemoteProtocolError as error:
             raise AggregationAborted("has signed a key of low order", culprits=(advert.peer,)) from error
+        if self._terms and advert.key[-1] & _BINDS_TERMS:
+            return hashlib.sha256(_TAG + secret + self._terms.encode()).digest()
+        return secret
 
     def masked(self, words: SumWords, number: int, question: bytes) -> bytes:
         """The content of a summand with the masks of all pairs. Never mask two different answers to one question."""

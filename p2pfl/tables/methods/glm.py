@@ -127,8 +127,6 @@ class GlmLearner(RegressionLearner):
             raise CourseError(
                 f"course.offset is {self.settings.offset!r}, which is too large", remedy="give its logarithm"
             )
-        if not self.settings.site_intercepts and any(term.kind == "site" for term in asked.terms):
-            raise CourseError("this site shows its own sums only in a course with course.site_intercepts")
         if asked.stage == "census":
             exposure = portable_exp(offsets) if family == "poisson" else offsets
             sites = np.arange(min(asked.design.site_count, 1 << 16) * self.settings.site_intercepts) == rows.site

@@ -206,6 +206,8 @@ class RegressionLearner(OutcomeLearner):
         asked = msgspec.msgpack.decode(question, type=FitQuestion)
         design, least = asked.design, self.own_limit(asked.design, table)
         check_products(self.formula, design, asked.terms)
+        if not self.wanted.by_site and any(term.kind == "site" for term in asked.terms):
+            raise CourseError("this site shows its own sums only in a course with course.site_intercepts")
         complete = _CompleteRows.of(design, table)
         cells, labels, roles, used = complete.cells, complete.labels, complete.roles, complete.used
         persons = None if table.persons is None else table.persons[used]

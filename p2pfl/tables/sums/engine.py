@@ -103,7 +103,7 @@ class TableNode(SumRouter):
         others = [seat for seat in self._adders if seat != self._seat]
         askers = set[str]() if self.result else {peer.id for peer in await node.meet(others)}
         if self._table is not None:
-            check = partial(self._check, node)
+            check = partial(self._check, node, askers)
             self.serve(node, _TOPIC, lambda peer: peer in askers or node.members.seat_of(peer) in others, check)
         if self._seat not in self._adders:
             with node.waiting("the questions of the server, and its result"):
@@ -184,11 +184,15 @@ class TableNode(SumRouter):
             self._answered = round
             node.emit(QuestionAnswered(round))
 
-    async def _check(self, node: Node, sites: tuple[str, ...], masked: bool) -> None:
-        """Refuse a sum that differs from the course, which the policy of this site has accepted."""
+    async def _check(self, node: Node, askers: set[str], sites: tuple[str, ...], masked: bool) -> None:
+        """Refuse a sum that differs from the course, which the policy of this site has accepted.
+
+        `askers`: the other nodes that add. Among peers these are all sites, so none can be replaced by a made-up one.
+        """
         if masked != (self._settings.privacy == "masked"):
             raise AggregationAborted(f"course.privacy is {self._settings.privacy!r}, but this sum is not")
-        if len(sites) != len(self._holders) or node.id not in sites:
+        with_rows = askers if self._adders[0] in self._holders else set()
+        if len(sites) != len(self._holders) or node.id not in sites or askers.intersection(sites) != with_rows:
             raise AggregationAborted(f"this sum is not over all {len(self._holders)} sites of the course")
 
     # -- adding ----------------------------------------------------------------------------------------------------

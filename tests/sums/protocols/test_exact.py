@@ -103,3 +103,12 @@ def test_narrow_counts_take_their_bits_and_add_up_under_masks(bits, length):
     assert (words.total().counts["n"].tolist(), words.total().reals["x"]) == (parts.sum(0).tolist(), [-1])
     with pytest.raises(CourseError, match="'n'"):
         SumWords.of(Summand({"n": [1 << bits - 1]}, {}, bits), 1)
+
+
+@pytest.mark.parametrize(("terms", "cancel"), [("aaa", True), ("aab", False), ("aa ", True), ("ab ", False)])
+def test_masks_cancel_only_under_equal_terms_and_with_sites_of_earlier_releases(terms, cancel):
+    masks = [PairMasks("run", SimulatedSigner(f"seat{at:07d}"), each.strip()) for at, each in enumerate(terms)]
+    for each in masks:
+        each.join([other.advert for other in masks])
+    words = SumWords.of(Summand({"n": [1]}), 3)
+    assert (added(words.layout, [each.masked(words, 1, b"") for each in masks]).counts["n"][0] == 3) == cancel

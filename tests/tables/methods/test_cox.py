@@ -14,7 +14,7 @@ from p2pfl.errors import ConfigError, CourseError
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.tables.methods.cox import CoxLearner, CoxSettings
 from p2pfl.tables.methods.regressing import FitState
-from p2pfl.tables.regression.estimates import CoxResult
+from p2pfl.tables.regression.estimates import CoxResult, Term
 from tests.tables.methods.regressions import SURVIVAL, column, dealt, fitted, gbsg2, matrix_of, setup_of
 from tests.tables.sums.test_engine import played, world_of
 
@@ -163,3 +163,16 @@ def test_a_separating_column_is_named_and_the_penalty_that_is_advised_works(base
 def test_bad_input_gets_a_sentence(columns, settings, error, words):
     with pytest.raises(error, match=words):
         cox(gbsg2().assign(**columns), **settings)
+
+
+def test_a_site_refuses_a_term_that_is_zero_at_all_other_sites(monkeypatch):
+    """Its totals would be this site's own, such as its patients at risk at each time."""
+    question = FitState.question
+
+    def with_a_site_term(state):
+        terms = [Term(name="first", kind="site", value=0), *state.asked.terms[1:]] * bool(state.asked.terms)
+        return question(msgspec.structs.replace(state, asked=msgspec.structs.replace(state.asked, terms=terms)))
+
+    monkeypatch.setattr(FitState, "question", with_a_site_term)
+    with pytest.raises(CourseError, match=r"course\.site_intercepts"):
+        cox(gbsg2(), **EXACT)

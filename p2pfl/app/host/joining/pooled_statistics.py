@@ -126,7 +126,8 @@ class JointPreparation:
         async def answer(question: bytes) -> Summand:  # the outline fixes the sum, so the hub has nothing to steer
             return Summand(reals=sums)
 
-        floors = replace(floors, needs_masks=self.is_masked)
+        terms = msgspec.json.encode((self.draft.hash, sorted(self.draft.kind.dates))).decode()
+        floors = replace(floors, needs_masks=self.is_masked, terms=terms)
         rules = SumRules(self.draft.hub.__eq__, floors=floors, rows=dataset.train.units)
         contributor = Contributor(self.draft.run, _TOPIC, self.node.transport.signer, rules, answer)
         table = msgspec.json.encode({name: list(map(str, each)) for name, each in sums.items()})

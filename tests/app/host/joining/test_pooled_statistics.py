@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from dataclasses import replace
+from random import Random
 
 import pytest
 import torch
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.host.joining.offers import FetchCourse, fetch_course
-from p2pfl.app.host.joining.pooled_statistics import offer_data
+from p2pfl.app.host.joining.offers import CourseText, FetchCourse, fetch_course
+from p2pfl.app.host.joining.pooled_statistics import JointPreparation, offer_data
 from p2pfl.app.host.options import LocalData
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.errors import AggregationAborted, ConfigError, PolicyError, RemoteError, RunReplaced
+from p2pfl.journal.journal import Journal
+from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sums.exact.adder import SumAdder
+from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, patients, take_seat
+from tests.tables.sums.test_adder import HUB, IDS, started
 
 TRAINS = {"course": {"server_trains": True}, "topology": {"n": 3}}
 
@@ -196,3 +202,18 @@ async def test_a_misspelt_column_to_drop_is_no_column_to_use(tmp_path):
         await sites.found(hub)
         with pytest.raises(ConfigError, match=r"--data\.drop.*presure"):
             await sites.enrol(a, LocalData(file, drop=("presure",)))
+
+
+@pytest.mark.parametrize("differing", ["nothing", "course", "outline"])
+async def test_a_hub_that_hands_out_different_drafts_gets_a_random_total(tmp_path, differing):
+    dataset = prepare(course(patients(tmp_path / "t.csv"))).dataset
+    kind = kind_of(dataset)
+    draft = CourseText("", "hash", HUB, "run", data=kind)
+    changes = {"nothing": {}, "course": {"hash": "other"}, "outline": {"data": replace(kind, dates=("age",))}}
+    async with started() as sites:
+        for site, node in sites.nodes.items():
+            given = draft if site == IDS[1] else replace(draft, **changes[differing])
+            journal = Journal(SimulatedDisk(Random(0)), "run")
+            await JointPreparation(node, given, 10, is_masked=True).contribute(dataset, journal, SiteMinimums())
+        total = await sites.adder(topic="preparation").total(b"")
+    assert {abs(value) < 1e12 for values in total.reals.values() for value in values} == {differing == "nothing"}

@@ -51,6 +51,7 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
         with self._watched(peer.node, pledge.round):
             pledge.client.fix_ranges(request.ranges)
             sealed: list[memoryview] = []
+            pledge.vector.cover = request.cover
             encoding = await pledge.vector.encoding(request.ranges)
             for share in pledge.client.splitting(await encoding.finished()):
                 if share:

@@ -44,6 +44,8 @@ class Split(Request[SplitShares], reveals=Reveals.RANGES):
     ranges: bytes = b""
     threshold: int = 0
     """As in Share."""
+    cover: float | None = None
+    """As in Mask."""
 
 
 class AddShares(Request[Masked], reveals=Reveals.OTHER_SHARES):
@@ -96,7 +98,7 @@ class ShareAggregation(SecureAggregation[Adder]):
 
         adverts = [(each.peer, each.keys, each.signature) for each in state.aggregator.close_list()]
         members = await state.find_ranges(state.aggregator.roster.peers, adverts)
-        request = Split(state.nonce, adverts, state.aggregator.roster.ranges, state.aggregator.threshold)
+        request = Split(state.nonce, adverts, state.aggregator.roster.ranges, state.aggregator.threshold, state.cover)
         await state.ask(dict.fromkeys(members, request), take)
         state.survivors = state.aggregator.close_shares()
 

@@ -120,7 +120,6 @@ class SumMember(Generic[ClientT]):
             raise AggregationAborted("the server asked for the extents of an update, but this sum's scale is public")
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
-            self._join(pledge.client, request.adverts)
             measurement = await pledge.vector.measurement(pledge.client.roster.chosen(request.members))
             return MaskedExtents(pledge.client.measure(request.members, *measurement))
 
@@ -128,9 +127,6 @@ class SumMember(Generic[ClientT]):
     def _finds_ranges(self) -> bool:
         """Whether the scale of this member's sums comes from the data. With noise, extents must not leave it."""
         return True
-
-    def _join(self, client: ClientT, adverts: Sequence[tuple[str, bytes, str]]) -> None:
-        """Accept the list of a session, unless an earlier stage has brought it."""
 
     async def _meet(self, node: Node, members: Sequence[str]) -> None:
         """Give the node a short time to get to know the members of a list."""

@@ -80,7 +80,7 @@ def test_forged_totals_do_not_tell_near_weights_apart():
     assert all(answer(1540, total) == answer(1620, total) for total in range(0, 2000, 10))
 
 
-@pytest.mark.parametrize("privacy", ["secagg"])
+@pytest.mark.parametrize("privacy", ["secagg", "threshold", "additive"])
 @pytest.mark.parametrize("strict", [(2,), (1, 2)])
 def test_a_large_peer_stays_out_beside_another_large_one(privacy, strict, told, monkeypatch):
     begin = PledgedTrainer.__init__

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from bisect import bisect
 from collections.abc import Iterable, Mapping
 
 import numpy as np
@@ -21,15 +22,16 @@ from p2pfl.errors import RemoteProtocolError
 __all__ = ["COUNTS_BYTES", "cover_of", "masked_counts", "most_share_beside"]
 
 # Coarser classes could not both stop nine tenths of the weight and accept sites that differ tenfold.
-_RATIO = math.sqrt(2)
-_LOWER_ENDS = np.exp2(np.arange(-128, 200) / 2)  # of the classes; they span the weights that ranges.py can add
+_RATIO = 2**0.5
+_CLASSES = 328  # they span the weights that ranges.py can add, up to 2^100
+_LEAST_WEIGHT = 2.0**-64
 _COUNT = np.dtype("<u2")
-COUNTS_BYTES = len(_LOWER_ENDS) * _COUNT.itemsize
+COUNTS_BYTES = _CLASSES * _COUNT.itemsize
 
 
 def masked_counts(weight: float, me: str, secrets: Mapping[str, bytes], scope: bytes) -> bytes:
     """A member's part in the counts. The arguments are as for `masked_extents`."""
-    counts = np.zeros(len(_LOWER_ENDS), _COUNT)
+    counts = np.zeros(_CLASSES, _COUNT)
     counts[_class_of(weight)] = 1
     for other, secret in secrets.items():
         mask = np.frombuffer(hashlib.shake_256(b"counts" + secret + scope).digest(COUNTS_BYTES), _COUNT)
@@ -43,14 +45,19 @@ def cover_of(parts: Iterable[bytes]) -> float:
     counts = np.sum(rows, axis=0, dtype=_COUNT)
     if counts.sum() != len(rows):
         raise RemoteProtocolError("the masks on the counts of weights do not cancel; a member has sent invalid ones")
-    return float(np.repeat(_LOWER_ENDS, counts)[:-2].sum())
+    classes = np.repeat(np.arange(_CLASSES), counts).tolist()
+    return math.fsum(map(_lower_end, classes[:-2]))
 
 
 def most_share_beside(cover: float, weight: float) -> float:
     """The largest share that a member of this weight's class can have, without the heaviest other member."""
-    most = float(_LOWER_ENDS[_class_of(weight)]) * _RATIO
+    most = _lower_end(_class_of(weight) + 1)
     return most / (most + cover) if cover > 0 else 1.0
 
 
 def _class_of(weight: float) -> int:
-    return int(np.searchsorted(_LOWER_ENDS[1:], weight, side="right"))
+    return bisect(range(1, _CLASSES), weight, key=_lower_end)
+
+
+def _lower_end(number: int) -> float:
+    return _LEAST_WEIGHT * math.pow(_RATIO, number)

@@ -76,7 +76,7 @@ class Group:
         live_token: str | Path | None = None,
     ) -> None:
         """`peers`: the addresses of all hosts, with this one's. A majority of them founds the group. A later member
-        needs only one address, or an invitation.
+        can join with one address or an invitation, but then has to trust the leader.
 
         `listen`: this host's address, or a port such as ":7700"; by default its port in `peers`, unless `dial_only`. A
         bare port is opened on all interfaces, unless all of `peers` are on this host. `advertise`: the address at which

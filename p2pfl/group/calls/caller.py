@@ -27,7 +27,7 @@ from p2pfl.group.calls.history import Outcome, ambiguous
 from p2pfl.group.calls.identity import NO_ROUND
 from p2pfl.group.calls.misses import MissWatch, ScriptStanding
 from p2pfl.group.calls.own_pace import WorkTimer
-from p2pfl.group.calls.results import MAX_REASON
+from p2pfl.group.calls.results import MAX_REASON, StepResult
 from p2pfl.group.calls.step_messages import (
     AskLoop,
     CallStatus,

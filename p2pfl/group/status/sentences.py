@@ -36,7 +36,9 @@ def group_privacy(*, is_masked: bool, has_folder: bool) -> PrivacyStatus:
         return PrivacyStatus(left=PrivacyAnswer("Values without masks", record), readers=readers, spent=spent)
     return PrivacyStatus(
         left=PrivacyAnswer("Masked values", f"First weights travel without a mask. {record}"),
-        readers=PrivacyAnswer("No single member", "The leader gets only sums, as long as it keeps to the protocol."),
+        readers=PrivacyAnswer(
+            "No single member", "Among listed hosts, even a leader that cheats alone gets only sums."
+        ),
         spent=spent,
     )
 

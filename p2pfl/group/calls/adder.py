@@ -34,9 +34,9 @@ from p2pfl.group.calls.step_messages import (
     FirstTree,
     MemberKeys,
     MembersChecked,
-    Objection,
     Phase,
     PlainTree,
+    SumObjection,
 )
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
@@ -73,7 +73,7 @@ class CallAdder(HoldingMember):
         self.history = CallHistory(run, is_masked=commits.is_masked)
         self.position = Position()
         """That of the open call, or else of the next one. Call `notify_change` after a change."""
-        self.objection: Objection | None = None
+        self.objection: SumObjection | None = None
         """The reason why this member has held back the last attempt at its open call, if it has."""
         self._node = census.node
         self._commits = commits
@@ -232,32 +232,32 @@ class CallAdder(HoldingMember):
         holders = {seat: peer_id for peer_id, seat in self._consensus.seats.items()}
         return {holders.get(seat, str(seat)) for seat in numbers_in(seats)}
 
-    async def _object_to_absences(self, call: GroupCall, members: Collection[str]) -> Objection | None:
+    async def _object_to_absences(self, call: GroupCall, members: Collection[str]) -> SumObjection | None:
         """The objection to a sum whose difference to an earlier one could show a member's value."""
         state = self._commits.state
         earlier = self.history.repeated(call.id, state)
         if earlier is not None and self._commits.ids_in(earlier) != set(members):
             self._end(call, self.history.once_more(call, state))
-            return Objection("the members with which it has made this call before")
+            return SumObjection("the members with which it has made this call before")
         asking = AskIntent(call.id, state.version, len(members))
         awaited = await self._absentees.awaited(asking, self._census.ids.difference(members), self._consensus.members())
         if not awaited:
             return None
         callers = [peer.id for peer, intent in awaited.items() if intent == "calls"]
-        return Objection(f"{some([peer.name for peer in awaited])}, which the leader has left out", callers)
+        return SumObjection(f"{some([peer.name for peer in awaited])}, which the leader has left out", callers)
 
-    def _object_to_strangers(self, call: GroupCall, members: Collection[str], hosts: KnownHosts) -> Objection | None:
+    def _object_to_strangers(self, call: GroupCall, members: Collection[str], hosts: KnownHosts) -> SumObjection | None:
         """The objection to a sum with too few known hosts."""
         if not hosts.accepts(members):
             words = "more of the listed hosts, since unlisted members hide no value"
             if awaited := self._census.awaited:
                 words = f"{some(awaited)}, for up to ten minutes (if hosts were replaced, {LIST_THE_HOSTS})"
-            return Objection(words, lacks_hosts=True)
+            return SumObjection(words, lacks_hosts=True)
         try:
             hosts.check(members, may_fall_back=not self._minimums.forbids_fallback)
         except AggregationAborted as error:
             self._end(call, PolicyError(f'the policy has require = "secure-sum", but {error}'))
-            return Objection("a sum that its policy allows")
+            return SumObjection("a sum that its policy allows")
         return None
 
     @CheckMembers.handler

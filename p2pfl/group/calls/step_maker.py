@@ -30,10 +30,10 @@ from p2pfl.group.calls.step_messages import (
     GiveUpSums,
     MemberKeys,
     MembersChecked,
-    Objection,
     PlainTree,
     ReportStatus,
     StateVersion,
+    SumObjection,
     bytes_spec,
 )
 from p2pfl.node.events import Event, Trouble
@@ -283,7 +283,7 @@ class StepMaker:
     async def _enlist(self, step: GroupStep, session: FinishableSum) -> None:
         """Collect the members' keys and thresholds."""
         thresholds: dict[Peer, int] = {}
-        objections: dict[Peer, Objection] = {}
+        objections: dict[Peer, SumObjection] = {}
 
         async def take(peer: Peer, keys: MemberKeys) -> None:
             if keys.objection is not None:
@@ -321,7 +321,7 @@ class StepMaker:
             raise AggregationAborted("a further member was lost")
         return max(each.threshold for each in answers)
 
-    def _heed(self, objections: Collection[Objection]) -> None:
+    def _heed(self, objections: Collection[SumObjection]) -> None:
         self.retries.pardon(caller for each in objections for caller in each.callers)
         self.lacks_hosts = any(each.lacks_hosts for each in objections)
         if objections:

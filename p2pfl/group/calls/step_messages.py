@@ -17,9 +17,26 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = [
-    "AskLoop", "BeginSum", "CallStatus", "CheckMembers", "EndCall", "FetchTree", "FirstTree", "GiveUpSums",
-    "LoopAnswer", "MemberKeys", "MembersChecked", "Objection", "Phase", "PlainTree", "RefuseTree", "ReportStatus",
-    "RunRound", "Shortage", "StateVersion", "bytes_spec",
+    "AskLoop",
+    "BeginSum",
+    "CallStatus",
+    "CheckMembers",
+    "EndCall",
+    "FetchTree",
+    "FirstTree",
+    "GiveUpSums",
+    "LoopAnswer",
+    "MemberKeys",
+    "MembersChecked",
+    "Phase",
+    "PlainTree",
+    "RefuseTree",
+    "ReportStatus",
+    "RunRound",
+    "Shortage",
+    "StateVersion",
+    "SumObjection",
+    "bytes_spec",
 ]  # fmt: skip
 
 FlatBytes = np.ndarray[tuple[int], np.dtype[np.uint8]]  # the wire refuses other dtypes and dimensions
@@ -125,7 +142,7 @@ class AskLoop(Request[LoopAnswer], tag="group/loop", reveals=Reveals.NODE):
 
 
 @dataclass(frozen=True, slots=True)
-class Objection:
+class SumObjection:
     """The reason why a member does not add to a sum of certain members yet."""
 
     awaited: str
@@ -140,7 +157,7 @@ class MembersChecked(Message, tag="group/checked", reveals=Reveals.NOTHING):
     """The answer to CheckMembers. `threshold`: the least that the sender accepts for such a list."""
 
     threshold: int
-    objection: Objection | None
+    objection: SumObjection | None
 
 
 class CheckMembers(Request[MembersChecked], tag="group/check", reveals=Reveals.NOTHING, task="check who is in the sum"):
@@ -159,7 +176,7 @@ class MemberKeys(Message, tag="group/keys", reveals=Reveals.NOTHING):
     keys: bytes
     signature: str
     threshold: int = 0
-    objection: Objection | None = None
+    objection: SumObjection | None = None
     """For these two, see MembersChecked."""
 
 

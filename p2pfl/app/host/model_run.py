@@ -93,7 +93,8 @@ class ModelRun(SeatRun):
     async def _run(self, site: SiteData) -> RunResult:
         setup, kept = self.setup, self.kept
         await self._enter()
-        pool = MetricsPool(self.node, setup, kept.journal, self.options.rows, self.floors, self._consensus())
+        hosts = next((role.known_hosts for role in self.roles if hasattr(role, "known_hosts")), None)
+        pool = MetricsPool(self.node, setup, kept.journal, self.options.rows, self.floors, self._consensus(), hosts)
         roles, classes = (self.enrolled.courier, *self.roles), len(setup.dataset.classes)
         async with NewData(setup, self.seat, site, self.policy, self.started_ns, kept=kept).watched():
             with self._soundness.explaining():

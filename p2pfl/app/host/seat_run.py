@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 
@@ -50,7 +50,8 @@ class SeatRun:
     def floors(self) -> SiteMinimums:
         """The least that this site demands of a sum."""
         adds = self.setup.data_of(self.seat) is not None
-        return self.policy.floors(terms_of(self.setup.config), self.kept.mark.run) if adds else self.options.floors
+        floors = self.policy.floors(terms_of(self.setup.config), self.kept.mark.run) if adds else self.options.floors
+        return replace(floors, terms=self.kept.mark.course)
 
     async def prepare(self) -> None:
         """Print the notes about the course, and create the roles."""

@@ -12,7 +12,7 @@ import asyncio
 import hashlib
 import logging
 import math
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -34,6 +34,7 @@ from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, merged_classes, q
 from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.sums.known_hosts import HostsUnverified, KnownHosts
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import Summand
 from p2pfl.sums.thresholds import FEWEST_MASKED
@@ -98,8 +99,10 @@ class MetricsPool:
         min_rows: int,
         floors: SiteMinimums | None = None,
         consensus: CourseConsensus | None = None,
+        known_hosts: Callable[[Node, int], Awaitable[KnownHosts | None]] | None = None,
     ) -> None:
-        """`consensus`: that of an elected course."""
+        """`consensus`, `known_hosts`: those of an elected course."""
+        self._known_hosts = known_hosts
         self._consensus = consensus
         self._node, self._setup, self._journal = node, setup, journal
         self._terms = Terms(to_mapping(setup.config))
@@ -226,6 +229,7 @@ class MetricsPool:
         async def check(sites: tuple[str, ...], masked: bool) -> None:
             if refusal or masked != self._masked or not self._is_whole(sites):
                 raise (RequestDeclined if refusal else CourseError)("this site does not take part in this sum")
+            await self._check_hosts(sites)
             self._summed = self._seats_of(sites)
 
         async def answer(question: bytes) -> Summand:
@@ -240,6 +244,15 @@ class MetricsPool:
             refusal = refusal or str(error)
         contributor.serve(node)
         return refusal
+
+    async def _check_hosts(self, sites: tuple[str, ...]) -> None:
+        """Any peer may ask for a sum of three sites, and could hold two of their seats. Raises AggregationAborted."""
+        if self._known_hosts is None or (found := await self._known_hosts(self._node, 0)) is None:
+            return
+        hosts = KnownHosts(found.ids, found.count, found.remaining)  # the cohort of a round does not matter here
+        hosts.check(sites, may_fall_back=not self._floors.forbids_fallback)
+        if hosts.among(sites) < FEWEST_MASKED:
+            self._node.emit(HostsUnverified(hosts.among(sites), len(sites)))
 
     async def _hear_hub(self, end: float) -> None:
         """Wait until seat 0 has told the result or has gone, or until the loop's time `end`."""

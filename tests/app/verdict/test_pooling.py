@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import course_text
+from p2pfl.app.course.config import course_hash, course_text
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.trainer_node import TrainerNode
@@ -29,10 +29,11 @@ from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.election.course_consensus import CourseConsensus
 from p2pfl.sums.exact.adder import SumAdder
+from p2pfl.sums.known_hosts import HostsUnverified, KnownHosts
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, patients
 from tests.end_to_end.process import places
-from tests.node.kit import until
+from tests.node.kit import Log, until
 
 NAMES = ("hub", "a", "b")
 
@@ -85,7 +86,9 @@ async def nothing(*_):
 
 
 @asynccontextmanager
-async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, table=different, late=0, **settings):
+async def hosts(
+    tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, table=different, late=0, known=None, **settings
+):
     """`late`: the number of first hosts whose consensus does not run yet."""
     files = [table(tmp_path / f"{name}.csv", 100) for name in names]
     sites, found = Sites(tmp_path, pooled_course(files[0], len(names), **settings)), []
@@ -100,7 +103,7 @@ async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, t
             if settings.get("coordinator") == "elect":
                 consensus = CourseConsensus(journal.run, node.seat, range(len(names)), nothing, nothing)
                 node.add(consensus)
-            pool = MetricsPool(node, setup, journal, least, floors, consensus)
+            pool = MetricsPool(node, setup, journal, least, floors, consensus, known)
             found.append(Host(node, pool, judge, journal.run, consensus))
             node.dispatch.tap, node.dispatch.expecting = found[-1], False
         await until(lambda: all(host.node.members.at(seat) for host in found for seat in range(len(names))))
@@ -497,3 +500,35 @@ def test_totals_tell_that_predictions_are_hidden_but_not_how_many_or_whether_the
         for rows in ([0], [39], range(15, 24))
     ]
     assert counts == [counts[0]] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("listed", "falls_back"), [(3, False), (2, False), (2, True)])
+async def test_a_peer_pools_only_with_three_known_hosts_or_warns(tmp_path, listed, falls_back):
+    async def known(node, round):
+        return KnownHosts(frozenset(host.node.id for host in found[:listed]), 4, frozenset() if falls_back else None)
+
+    async with hosts(tmp_path, coordinator="elect", known=known) as found:
+        await linked(found)
+        log = Log(found[1].node)
+        await ends(found)
+    assert (Reveals.MASKED_SUMS in found[1].sent) == (listed == 3 or falls_back)
+    assert any(isinstance(event, HostsUnverified) for _, event in log.events) == falls_back
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+async def test_hosts_bind_their_masks_to_their_course_and_count_the_hosts_of_the_sum(tmp_path, monkeypatch):
+    check, found = MetricsPool._check_hosts, []
+
+    async def noting(pool, sites):
+        found.append((pool._floors.terms, type(await pool._known_hosts(pool._node, 0))))
+        await check(pool, sites)
+
+    monkeypatch.setattr(MetricsPool, "_check_hosts", noting)
+    for seat in range(3):
+        different(tmp_path / f"{seat}.csv", 100)
+    config = pooled_course(str(tmp_path / "{seat}.csv"), 3, privacy="secagg+consistency", coordinator="elect")
+    await run_hosts(tmp_path, config)
+    assert found == [(course_hash(config), KnownHosts)] * 3
+    assert orjson.loads((tmp_path / "1/runs/run/report.json").read_bytes())["verdict"]["quality"]["rows"] == 60

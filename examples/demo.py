@@ -19,6 +19,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from p2pfl import Identity
+
 COURSE = Path(__file__).with_name("peers.toml")
 PEERS = 5
 FATAL_ROUND = 10
@@ -50,6 +52,8 @@ async def node(home: Path, name: str, *options: str) -> AsyncIterator[Process]:
     """Run a process, and tell it to end if it is still running after the block. Its errors appear on our stderr."""
     command = [sys.executable, "-m", "p2pfl.node", *options, "--name", name, "--json"]
     command += ["--identity", str(home / name / "identity.key"), "--runs", str(home / name / "runs")]
+    ids = [Identity.load_or_create(home / f"peer {seat}" / "identity.key").peer_id for seat in range(PEERS)]
+    command += ["--allow", *ids]  # so a leader cannot fill a sum with nodes of its own
     # In its own session, so that Ctrl-C reaches only this process, which then ends the others one by one.
     process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, start_new_session=True)
     try:

@@ -182,6 +182,7 @@ async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
         for site in (1, 2, 3):
             await start(site, "join", first)
         await sites.running[1].row("round", round=3, participants=4)
+        await sites.running[1].row("event", event="HostsUnverified")
         await sites.kill(0)
         sites.running[3].interrupt()
         assert await sites.running[3].end() == 0 and await sites.running[1].row("event", "said goodbye")
@@ -195,7 +196,8 @@ async def test_nodes_of_earlier_releases_are_told_to_upgrade(sites: Sites) -> No
     await sites.begin(OPEN, sites=1)
     while not (sites.home / "0/runs/run/kept-agreement.safetensors").exists():  # noqa: ASYNC110 - another process
         await asyncio.sleep(0.05)
-    for caps, lacking in (({}, "elections"), ({"elections": 3}, "elections"), ({"elections": 4}, "sums")):
+    releases = [({}, "elections"), ({"elections": 3}, "elections"), ({"elections": 4}, "sums")]
+    for caps, lacking in (*releases, ({"elections": 4, "sums": 2}, "hosts")):
         older = Node(transport=WebSocketTransport(Identity.generate(), trust=Open(), caps=caps), peers=sites.author)
         guard = AccessGuard(older)
         async with older:

@@ -61,6 +61,7 @@ async def test_one_command_founds_one_run_and_brings_the_killed_founder_back(tmp
     assert len({report["model_hash"] for report in reports}) == 1
     events = [row for host in hosts.values() for row in host.rows if row["kind"] == "event"]
     assert not [row for row in events if "itself" in row["text"] or "rejected the handshake" in row["text"]]
+    assert not [row for row in events if row.get("event") in ("HostsUnverified", "AggregationLeft")]
 
 
 @pytest.mark.slow

@@ -33,9 +33,7 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         if pledge.client.stage == SessionStage.ADVERTISED:
             with self._watched(peer.node, pledge.round):
-                pledge.client.join(
-                    [AdvertisedKeys(*each) for each in request.adverts], getattr(request, "threshold", 0)
-                )
+                pledge.client.join([AdvertisedKeys(*each) for each in request.adverts], request.threshold)
                 self._enter_list(peer.node, pledge)
         return pledge
 

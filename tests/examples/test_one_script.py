@@ -162,7 +162,7 @@ def test_launch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
     course = ("--course", str(SCRIPT.with_name("peers.toml")))
     code = main(["launch", *course, "3", str(SCRIPT), "{rank}"])
     said = "".join(capsys.readouterr())
-    assert code == 0, said
+    assert code == 0 and "trusting the leader" not in said, said
     assert sorted(re.findall(r"^\[(\d)\] site (\d) ends with the accuracy 0\.[89]", said, re.MULTILINE)) == [
         ("0", "0"),
         ("1", "1"),

@@ -115,7 +115,14 @@ class ArrayClient:
         self._has_course = script is not None and script.has_course
         first, hooks = (None, False) if script is None else (script.first, script.hooks)
         self._code = OwnCode(
-            fit=fit, score=score, check=self._check_model, entered=self._enter, first=first, hooks=hooks, path=path
+            fit=fit,
+            score=score,
+            check=self._check_model,
+            entered=self._enter,
+            first=first,
+            hooks=hooks,
+            path=path,
+            is_launched=script is not None and script.nodes > 0,
         )
         if script is not None:
             self._code = replace(self._code, roles=script.roles)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from p2pfl.app.client.launched import Launched
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.model_notes import hash_entries, scaling_entries
 from p2pfl.app.course.building.notes import data_notes
@@ -173,7 +172,7 @@ class ModelRun(SeatRun):
 
         roles = self.setup.roles(self.seat, Watched(compute, note), journal=self.kept.journal, floors=self.floors)
         peer = next(role for role in roles if isinstance(role, TrainingPeer))
-        if peer.hosts is not None and Launched.here() is None:  # in a launch, one user has filled all seats
+        if peer.hosts is not None and not (self.code and self.code.is_launched):
             peer.hosts.use_list(users_host_list(self.node, self.options), self.options.gone)
         meter = self._local = LocalMeter(self.node, peer, self._local_learner(), self.setup.config.course)
         return *roles, meter

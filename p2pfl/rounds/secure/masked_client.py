@@ -171,12 +171,20 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
                 name = f"{request.round}/{model}/{await _difference_hash(trained, base)}"
                 if await self._must_keep_back(session, name, trained, base):
                     return Keys(b"", "", ignores_model=isinstance(session.terms.encoding, ScaledEncoding))
+                if self._has_given_in_other_round(session):
+                    return Keys(b"", "")
                 self._begin(peer, session, update, (trained, base), name, floors)
             pledge = self._pledged(request.session)
         fewest = 0 if self.elected is None else floors.min_cohort + (not floors.counts_server)
         advert = pledge.client.advert
         hosts = None if pledge.client.hosts is None else HostSeats.of(pledge.client.hosts, node)
         return Keys(advert.keys, advert.signature, fewest, is_repeat=pledge.digest in self._pledges.given, hosts=hosts)
+
+    def _has_given_in_other_round(self, session: AggregationSession) -> bool:
+        """Among peers, another round has another cohort, which may have unmasked an update from this model."""
+        model, prefix = f"/{session.model}/", f"{session.round}/"
+        of_model = (each for each in self._pledges.given if model in each)
+        return self.elected is not None and any(not each.startswith(prefix) for each in of_model)
 
     def _salt(self, session: AggregationSession) -> str:
         """Lets a second update of a round train on other batches. Otherwise the two would be nearly equal."""

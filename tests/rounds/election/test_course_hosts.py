@@ -228,6 +228,22 @@ def test_an_update_that_others_could_unmask_enters_no_minority(monkeypatch, sums
     assert [len(seats) for seats, _ in sums] == [3]
 
 
+def test_a_model_serves_only_one_round_and_so_only_one_cohort(monkeypatch):
+    attempt, check = SecureAggregation._attempt, SecureAggregation._check_size
+
+    def drop(leader, state, *rest):
+        monkeypatch.setattr(SecureAggregation, "_check_size", check)
+        raise AggregationAborted("the leader drops this sum")
+
+    def in_next_round(leader, node, cohort, request):
+        monkeypatch.setattr(SecureAggregation, "_attempt", attempt)
+        return attempt(leader, node, cohort, replace(request, round=1))
+
+    monkeypatch.setattr(SecureAggregation, "_check_size", drop)
+    monkeypatch.setattr(SecureAggregation, "_attempt", in_next_round)
+    assert course(4, rounds=2).run().told(ModelShifted)
+
+
 def test_three_of_five_go_on_from_a_shifted_model(monkeypatch, sums):
     assert lose_before_masking(monkeypatch, course(5), 2).run().told(ModelShifted)
     assert sums == [([0, 1, 2], 3)]

@@ -45,6 +45,8 @@ class OwnCode:
     """The import path of `fit`, if it has one."""
     roles: SeatRoles | None = None
     """Makes the roles that the program adds to the course."""
+    is_launched: bool = False
+    """Whether `p2pfl launch` has filled all seats, so that each counts as a known host."""
 
 
 class JoiningSite(Protocol[ReadyT_co]):

@@ -115,17 +115,10 @@ class ArrayClient:
         self._has_course = script is not None and script.has_course
         first, hooks = (None, False) if script is None else (script.first, script.hooks)
         self._code = OwnCode(
-            fit=fit,
-            score=score,
-            check=self._check_model,
-            entered=self._enter,
-            first=first,
-            hooks=hooks,
-            path=path,
-            is_launched=script is not None and script.nodes > 0,
+            fit=fit, score=score, check=self._check_model, entered=self._enter, first=first, hooks=hooks, path=path
         )
         if script is not None:
-            self._code = replace(self._code, roles=script.roles)
+            self._code = replace(self._code, roles=script.roles, is_launched=script.nodes > 0)
         self._process = NodeProcess(options, bar=False)  # the user's functions may print
         self.node, self._display = self._process.node, self._process.display
         self.node.announce_pauses()  # they may hold the GIL

@@ -69,7 +69,7 @@ def test_an_older_server_gets_no_hashes(monkeypatch):
         deal(aggregator, peer, dealt)
 
     sizes, deal = set(), Aggregator.deal
-    monkeypatch.setattr(leader, "Share", lambda *fields, with_hashes: Share(*fields))
+    monkeypatch.setattr(leader, "Share", lambda *fields, **newer: Share(*fields))
     monkeypatch.setattr(Aggregator, "deal", measured)
     assert not course("fixed").run().troubles
     assert sizes == {80}

@@ -274,7 +274,7 @@ class StepMaker:
         self._has_long_transfers = is_sliced
         if is_sliced:
             session.slicing = self._slicing
-        session.check_survivors = partial(self._check_members, session)
+        session.check_survivors = partial(self._check_members, nonce)
         await self._enlist(step, session)
         async with self._given_up_on_failure(step, session):
             await session.total()
@@ -303,18 +303,18 @@ class StepMaker:
             self._heed(objections.values())
         threshold = max(thresholds.values(), default=0)
         if FEWEST_MASKED <= len(thresholds) < len(step.calls):
-            threshold = await self._check_members(session, thresholds)
+            threshold = await self._check_members(session.nonce, thresholds)
         if len(thresholds) <= MOST_COMPLETE:
             session.aggregator.threshold = min(threshold, len(thresholds))
 
-    async def _check_members(self, session: FinishableSum, members: Collection[Peer]) -> int:
+    async def _check_members(self, nonce: str, members: Collection[Peer]) -> int:
         """Ask the members that are left whether they go on. Returns the threshold for a list of them."""
         answers: list[MembersChecked] = []
 
         async def take(peer: Peer, checked: MembersChecked) -> None:
             answers.append(checked)
 
-        request = CheckMembers(session.nonce, runs_of(map(self.seat_of, members)))
+        request = CheckMembers(nonce, runs_of(map(self.seat_of, members)))
         await self._ask(dict.fromkeys(members, request), take)
         self._heed([each.objection for each in answers if each.objection is not None])
         if len(answers) < len(members):

@@ -1,9 +1,10 @@
 """Whatever a leader asks, it reads only sums of at least two honest values, and no value in two sums."""
 
+import numpy as np
 import pytest
 
 from p2pfl.group.calls.absentees import CallIgnored
-from tests.cheating.settings import SETTINGS
+from tests.cheating.settings import ENTRIES, SETTINGS, in_group
 
 LEADERS = {}
 
@@ -236,10 +237,12 @@ def test_a_leader_reads_no_member_and_no_value_twice(leader, setting, size, is_s
 def test_no_update_is_added_after_the_leader_has_replaced_its_first_model(monkeypatch):
     """Members that come later would train from the new one."""
 
+    async def adds_gradients(group, train):
+        await group.sum(await train(await group.start_from(np.ones(ENTRIES, np.float32))))
+
     async def script(leader):
-        trained = set(map(leader.value_of, leader.honest))
         await leader.commit_another_start()
         await leader.add(leader.honest)
-        assert trained.isdisjoint(value for value, _ in leader.oracle.vectors.values())
+        assert not leader.oracle.vectors
 
-    SETTINGS["group"](script, 4, False, monkeypatch)
+    in_group(adds_gradients, script, 4, False, monkeypatch)

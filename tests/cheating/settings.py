@@ -237,7 +237,7 @@ class ScriptEnded(Exception):
     """Ends a course."""
 
 
-def in_course(privacy, script, size, is_sliced, monkeypatch, *, twins=0, has_two_models=False):
+def in_course(privacy, script, size, is_sliced, monkeypatch, *, twins=0, has_two_models=False, **course):
     oracle = Oracle(monkeypatch)
     listed = [id_of(seat) for seat in range(size)]
     signers = [SimulatedSigner(id_of(size + each), "twin") for each in range(twins)]
@@ -257,7 +257,7 @@ def in_course(privacy, script, size, is_sliced, monkeypatch, *, twins=0, has_two
         monkeypatch.setattr(CourseHosts, "_listed", without_twins)
     monkeypatch.setattr(PeerMasks, "_session", hand_over)
     with pytest.raises(ScriptEnded):
-        peers(n=size + twins, privacy=privacy, rounds=10).run()
+        peers(n=size + twins, privacy=privacy, rounds=10, **course).run()
     return oracle
 
 

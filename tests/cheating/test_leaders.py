@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from p2pfl.group.calls.absentees import CallIgnored
+from p2pfl.sim.register import id_of
 from tests.cheating.settings import ENTRIES, SETTINGS, in_group
 
 LEADERS = {}
@@ -246,3 +247,14 @@ def test_no_update_is_added_after_the_leader_has_replaced_its_first_model(monkey
         assert not leader.oracle.vectors
 
     in_group(adds_gradients, script, 4, False, monkeypatch)
+
+
+def test_the_cohort_of_a_later_round_gets_no_update_from_the_same_model(is_sliced, monkeypatch):
+    async def script(leader):
+        await leader.add([id_of(seat) for seat in (3, 4, 6, 7)])  # the first cohort; 7 is not asked to reveal
+        await leader.claim_loss()
+        await leader.claim_loss()
+        await leader.add([id_of(seat) for seat in (1, 5, 7)])  # of the third cohort
+        assert sizes_of_sums(leader) == [4, 2]
+
+    assert not SETTINGS["course"](script, 8, is_sliced, monkeypatch, fraction=0.5).breaches()

@@ -186,6 +186,14 @@ def test_a_cohort_of_four_keeps_its_threshold(sums, n, settings):
     assert {(len(seats), threshold) for seats, threshold in sums} == {(4, 3)}
 
 
+def test_a_sum_of_hosts_outside_the_cohort_needs_all_their_shares(monkeypatch, sums):
+    course(8, fraction=0.5).run()
+    others = sorted(set(range(8)).difference(sums[0][0]))
+    pick(monkeypatch, others)
+    course(8, fraction=0.5).run()
+    assert sums[1] == (others, 4)
+
+
 def test_a_retry_keeps_the_rest_of_its_cohort(monkeypatch, sums):
     course(9, fraction=0.34).run()
     lose_before_masking(monkeypatch, course(9, fraction=0.34), 1).run()

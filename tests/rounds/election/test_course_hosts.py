@@ -28,10 +28,11 @@ from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.register import id_of
 from p2pfl.sim.world import World
-from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified
+from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified, KnownHosts
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.threshold_shares import Interpolator
 from tests.rounds.election.peers import Peers
 from tests.rounds.election.test_finishing import dies_while_revealing
 from tests.rounds.election.test_privacy import prepared
@@ -134,6 +135,18 @@ def test_peers_with_one_address_warn_once_and_go_on(monkeypatch, sums, privacy):
     assert sums == [([0, 1, 2, 3, 4], 4)] * 2
 
 
+def test_a_peer_that_falls_back_insists_on_its_hosts_among_the_dealers(monkeypatch, few_retries):
+    deal, ids = Interpolator.deal, frozenset({id_of(1), id_of(4)})
+
+    async def two_hosts(*_):
+        return KnownHosts(ids, 2, remaining=ids)
+
+    monkeypatch.setattr(TrainingPeer, "known_hosts", two_hosts)
+    monkeypatch.setattr(Interpolator, "deal", lambda adder, peer, sealed: peer == id_of(4) or deal(adder, peer, sealed))
+    with pytest.raises(NoUpdates):
+        course(5, "threshold").run()
+
+
 def test_a_policy_of_secure_sums_asks_for_a_list_at_once(monkeypatch):
     list_hosts(monkeypatch, [0])
     with pytest.raises(PolicyError) as refusal:
@@ -195,8 +208,8 @@ def test_a_sum_of_hosts_outside_the_cohort_needs_all_their_shares(monkeypatch, s
 
 
 def test_a_retry_keeps_the_rest_of_its_cohort(monkeypatch, sums):
-    course(9, fraction=0.34).run()
-    lose_before_masking(monkeypatch, course(9, fraction=0.34), 1).run()
+    course(12, fraction=0.25).run()
+    lose_before_masking(monkeypatch, course(12, fraction=0.25), 1).run()
     (cohort, _), (retried, threshold) = sums
     assert set(cohort[:2]) <= set(retried) and threshold == 3
 

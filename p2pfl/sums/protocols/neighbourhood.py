@@ -91,14 +91,14 @@ class Neighbour(Party):
         self._members = frozenset(members)
         self._whole = whole
 
-    def join(self, adverts: Sequence[AdvertisedKeys]) -> None:
+    def join(self, adverts: Sequence[AdvertisedKeys], threshold: int = 0) -> None:
         """Check that the list contains the receiver's neighbours. Raises AggregationAborted."""
         listed = {advert.peer for advert in adverts}
         if not listed <= self._members:
             raise AggregationAborted("the list has nodes that are not neighbours of the receiver")
         if self._whole and listed != self._members:
             raise AggregationAborted("the list lacks some neighbours of the receiver")
-        super().join(adverts)
+        super().join(adverts, threshold)
 
     def masks(self) -> tuple[tuple[SeededMask, ...], Binding]:
         """The masks for our vector, which is encoded with its weight: see `masking`. Deletes the key afterwards."""

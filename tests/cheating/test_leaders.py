@@ -204,7 +204,7 @@ async def reports_a_live_member_as_lost(leader):
     session = await leader.shared(leader.honest)
     assert all(await session.mask())
     await session.unmask(leader.honest[1:], lost=leader.honest[:1])
-    is_read = not leader.is_of_group and len(leader.honest) > 2
+    is_read = not leader.is_of_group and len(leader.honest) > session.needed
     assert sizes_of_sums(leader) == [len(leader.honest) - 1] * is_read
 
 

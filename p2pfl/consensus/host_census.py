@@ -50,9 +50,8 @@ class HostCensus:
         self._gone = gone
         self._sought: set[str] = set()  # the unknown ids for which the addresses were dialled again
         kept = None if journal is None else journal.kept(_KEPT)
-        self._lost = set(
-            () if kept is None else str(kept["hosts"]).split()
-        )  # so a restart does not wait for them again
+        # Stored, so that a restart does not wait for them again.
+        self._lost = set() if kept is None else set(str(kept["hosts"]).split())
 
     @property
     def _allowed(self) -> frozenset[str] | None:
@@ -64,7 +63,7 @@ class HostCensus:
         if (allowed := self._allowed) is not None:
             present = {each for each in allowed if not each.startswith(tuple(self._gone))}
             return {each: each for each in sorted(present | {self.node.id})}
-        return {address: self._hosts.id_at(address) for address in self._hosts.addresses}
+        return {address: self._hosts.proven_id_at(address) for address in self._hosts.addresses}
 
     @property
     def has_list(self) -> bool:

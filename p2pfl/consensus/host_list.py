@@ -26,10 +26,14 @@ class HostList:
 
     def id_at(self, address: str) -> str | None:
         """The id of the host at an address; None if it has not answered yet."""
+        return self.proven_id_at(address) or (self.node.id if address in self._found_at else None)
+
+    def proven_id_at(self, address: str) -> str | None:
+        """`id_at` by this node's own dialling alone, without the word of a peer."""
         dialler = self.node.dialler
         if address in dialler.answered:
             return dialler.answered[address]
-        return self.node.id if address in dialler.own or address in self._found_at else None
+        return self.node.id if address in dialler.own else None
 
     @property
     def position(self) -> int | None:

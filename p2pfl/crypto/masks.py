@@ -7,6 +7,7 @@ from all of these (see `Binding`). A chunk has 2^16 entries.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal
 
@@ -17,11 +18,11 @@ from p2pfl.crypto.aead import CHACHAPOLY, KEY_BYTES
 from p2pfl.crypto.drg import AEGIS_SPARE_BYTES, SEED_BYTES, fill, fill_by_aegis
 from p2pfl.crypto.noise import hkdf
 from p2pfl.crypto.shares import PRIME
-from p2pfl.errors import RemoteProtocolError
+from p2pfl.errors import AggregationAborted, RemoteProtocolError
 
 __all__ = [
-    "CHUNK_ENTRIES", "SCALAR_BYTES", "SPARE_BYTES", "Binding", "MaskCipher", "MaskStream", "agree", "commitment",
-    "draw", "field_element", "mask_key", "open_sealed", "public_of", "seal",
+    "CHUNK_ENTRIES", "SCALAR_BYTES", "SPARE_BYTES", "Binding", "MaskCipher", "MaskStream", "agree", "check_distinct",
+    "commitment", "draw", "field_element", "mask_key", "open_sealed", "public_of", "seal",
 ]  # fmt: skip
 
 MaskCipher = Literal["chacha20", "aegis256"]
@@ -70,6 +71,15 @@ def agree(private: bytes | bytearray, public: bytes) -> bytes:
         return bytes(crypto_scalarmult(bytes(private), public))
     except CryptoError as error:
         raise RemoteProtocolError("the other node sent a public key of low order") from error
+
+
+def check_distinct(secrets: Collection[bytes | bytearray]) -> None:
+    """Raise AggregationAborted if a node shares one secret with two partners, whose masks could cancel each other.
+
+    Distinct public keys do not ensure that: X25519 ignores their top bit, and an added point of low order.
+    """
+    if len(set(map(bytes, secrets))) < len(secrets):
+        raise AggregationAborted("two members of the list have the same key in different forms")
 
 
 def seal(secret: bytes, session: bytes, sender: str, receiver: str, plain: bytes) -> bytes:

@@ -84,6 +84,14 @@ class KnownHosts:
         """Whether the other hosts could have unmasked another sum of the same step without any of these members."""
         return self._is_covered(members) and self.among(members) < self._quorum(resilience)
 
+    def blur_scope(self, members: Collection[str]) -> Collection[str]:
+        """Stands for these members where each set gets its own blur; see protocols/ranges.py.
+
+        It changes if any one member is lost. But a leader cannot average the blur out over sets of its own nodes.
+        """
+        known = self.ids.intersection(members)
+        return members if self.needs_trust(members) else {*known, str((len(members) - len(known)) % 2)}
+
     def _is_covered(self, members: Collection[str]) -> bool:
         return self.among(members) >= FEWEST_MASKED and max(self.count, len(members)) <= MOST_COMPLETE
 

@@ -33,6 +33,7 @@ class Oracle:
         async def watched(encoding, masks, binding):
             digest = await masked_hash(encoding, masks, binding)
             self._applied[digest] = {(mask.secret, binding): 1 if mask.added else -1 for mask in masks}
+            assert len(self._applied[digest]) == len(masks), "two equal masks may cancel"
             return digest
 
         monkeypatch.setattr(member, "_masked_hash", watched)

@@ -6,6 +6,7 @@ import pytest
 from p2pfl.group.calls.absentees import CallIgnored
 from p2pfl.sim.register import id_of
 from tests.cheating.settings import ENTRIES, SETTINGS, in_group
+from tests.sums.protocols.test_copied_keys import with_top_bit
 
 LEADERS = {}
 
@@ -43,6 +44,19 @@ async def repeats_mask(leader):
     at_once = await session.mask([second] * 3)
     assert all(in_turn + at_once), "an answer may have been lost"
     assert not any(await session.mask([first, second], reach=2.0**20))
+
+
+@leader_that()
+async def copies_a_key(leader):
+    """A member whose id lies between those of the two would add a mask, and subtract the same."""
+    copied, *others = leader.honest
+    session = await leader.begin(leader.honest)
+    own = session.own[leader.node.id]
+    share_key, _, nonce = own.advert.parts
+    own._advertise(share_key + with_top_bit(session.adverts[copied].parts[1]) + nonce)
+    session.adverts[own.me] = own.advert
+    assert all(await session.share())
+    assert not any(await session.mask(others))
 
 
 @leader_that(twins=1)

@@ -6,7 +6,9 @@ import asyncio
 
 import pytest
 
-from p2pfl import Identity, Policy, PolicyError
+from p2pfl import Identity, InvalidTree, Policy, PolicyError
+from p2pfl.consensus.host_list import HostList
+from p2pfl.group.calls.call import CallVector
 from p2pfl.link.memory import MemoryTransport
 from p2pfl.link.trust import AllowList, Open, allowed_ids
 from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified
@@ -153,3 +155,50 @@ async def test_a_newcomer_with_an_outdated_list_waits_alone():
     await reach(hosts, 1)
     hosts.start(3, adding(20), peers=["host0", "host8", "host9"])
     assert await hosts.outcomes(200) == [3] * 4
+
+
+async def test_a_linked_host_that_makes_no_further_call_is_named_and_then_given_up():
+    async def program(group, number):
+        await asyncio.sleep(10)
+        if number == 2:
+            with pytest.raises(InvalidTree):
+                await group.sum(float("nan"))
+            await asyncio.sleep(UNREACHED_SECONDS + 60)
+            return None
+        return await group.sum(1.0)
+
+    hosts = Hosts(3)
+    start_with_an_unlisted_member(hosts, program, peers=hosts.addresses)
+    await asyncio.sleep(UNREACHED_SECONDS - 60)
+    assert "host2" in str(hosts.nodes[0].waits())
+    await reach(hosts, 1, seconds=100)
+    assert await hosts.outcomes() == [3, 3, None, 3]
+
+
+async def test_the_word_of_a_peer_does_not_lower_the_number_of_hosts(monkeypatch, thresholds):
+    create = HostList.__init__
+
+    def misled(listed, *arguments):
+        create(listed, *arguments)
+        listed.found_at("host4")
+
+    monkeypatch.setattr(HostList, "__init__", misled)
+    hosts = Hosts(5)
+    for number in range(4):
+        hosts.start(number, adding(1))
+    assert await hosts.outcomes() == [4] * 4
+    assert thresholds == [4]
+
+
+async def test_sets_of_unlisted_members_give_only_two_blurs(monkeypatch):
+    measure = CallVector.measurement
+    counts = []
+
+    async def often(vector, members):
+        found = [await measure(vector, [*members, *twins]) for twins in ("", "a", "b", "ab", "bc", "abc")]
+        counts.append(len({each.factors.tobytes() for each in found}))
+        return await measure(vector, members)
+
+    monkeypatch.setattr(CallVector, "measurement", often)
+    assert await Hosts(3).run(adding(1)) == [3] * 3
+    assert counts == [2] * 3

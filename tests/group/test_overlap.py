@@ -1,13 +1,15 @@
 """`Group.rounds` with `overlap=True`."""
 
 import asyncio
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from p2pfl import InvalidTree, MemoryNetwork, run_virtual
 from p2pfl.consensus.held_sums import FinishableSum
-from p2pfl.errors import AggregationAborted
+from p2pfl.errors import AggregationAborted, RemoteProtocolError
+from p2pfl.group.loop.overlap import TravellingMean
 from p2pfl.group.status.notices import FragmentsDropped, MeanLost
 from tests.group.members import Hosts, once, until
 
@@ -246,3 +248,21 @@ def test_narrow_fragments_of_one_large_tensor():
     models = run_virtual(Hosts(3).run(program))
     assert_one_model(models)
     assert [part.mean() for part in np.array_split(models[0].ravel(), 4)] == pytest.approx([4, 5, 5, 5], abs=0.02)
+
+
+@pytest.mark.parametrize("is_forged", [False, True])
+def test_a_member_that_is_not_in_a_mean_checks_the_fragments_that_it_does_not_load(is_forged, monkeypatch):
+    result = TravellingMean.result
+
+    def forged(travelling):
+        common = result(travelling)
+        return replace(common, content=common.content ^ (is_forged and not travelling.is_counted))
+
+    async def program(group, member):
+        async for each in group.rounds(start(), 5, overlap=True):
+            await asyncio.sleep(1)
+            train(each.state, member)
+            await each.average(weight=(member, each.number) != (3, 1))
+
+    monkeypatch.setattr(TravellingMean, "result", forged)
+    assert isinstance(run_virtual(Hosts(4).run(program))[3], RemoteProtocolError) == is_forged

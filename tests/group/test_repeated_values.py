@@ -13,11 +13,12 @@ from p2pfl import InvalidTree, P2pflError, SumLost
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted
 from p2pfl.group.calls.absentees import CallIgnored, HostNotAwaited
+from p2pfl.group.calls.adder import CallAdder
 from p2pfl.group.calls.call_wait import CallWait
 from p2pfl.group.calls.choice import CallChoice
 from p2pfl.group.calls.results import LostSum
 from p2pfl.group.calls.step_maker import StepMaker
-from p2pfl.group.calls.step_messages import BeginSum, FetchTree
+from p2pfl.group.calls.step_messages import BeginSum, CheckMembers, EndCall, FetchTree
 from p2pfl.sums.masked.messages import Mask
 from tests.group.members import Hosts, all_of, once, until
 
@@ -180,6 +181,28 @@ async def test_members_check_the_list_and_the_survivors_unasked(kind, monkeypatc
     assert ends == [15] * 4 if kind is BeginSum else all(isinstance(end, SumLost) for end in ends)
 
 
+@pytest.mark.parametrize("seats", [[(0, 1)], [(100, 300)]], ids=["few", "many"])
+async def test_a_false_size_of_the_sum_excuses_no_host(seats, monkeypatch):
+    check = StepMaker._check_members
+
+    async def lying(maker, nonce, members):
+        for peer in set(members) - {maker.own}:
+            await peer.ask(CheckMembers(nonce, seats))
+        await maker._member.answer(CheckMembers(nonce, seats), maker.own)
+        return await check(maker, nonce, members)
+
+    skipping(monkeypatch, BeginSum, times=1)
+    monkeypatch.setattr(StepMaker, "_check_members", lying)
+    assert await Hosts(4).run(count_rows) == [15] * 4
+
+
+async def test_a_host_from_which_a_commit_is_withheld_is_waited_for(monkeypatch):
+    intent = CallAdder._intent
+    monkeypatch.setattr(CallAdder, "_intent", lambda adder, asked: intent(adder, replace(asked, version=9)))
+    skipping(monkeypatch, BeginSum, times=1)
+    assert await Hosts(4).run(count_rows) == [15] * 4
+
+
 async def test_a_live_host_that_fails_once_is_in_the_next_attempt(monkeypatch):
     skipping(monkeypatch, Mask, times=1)
     hosts = Hosts(4)
@@ -230,6 +253,32 @@ async def test_a_leader_gets_the_first_weights_of_one_other_member_at_most(is_at
     monkeypatch.setattr(StepMaker, "make", greedy)
     assert len(set(await Hosts(4, latency=0.01).run(program))) == 1
     assert len({bytes(each.content) for each in fetched}) == (0 if is_at_once else 1)
+
+
+async def test_ending_the_call_of_a_member_that_has_given_gets_no_further_weights(monkeypatch):
+    fetched = []
+
+    async def greedy(maker, step):
+        for peer in maker._commits.consensus.members():
+            ticket = maker.reports[peer.id].status.ticket
+            with suppress(P2pflError):
+                fetched.append(await peer.ask(FetchTree(ticket)))
+                await peer.ask(EndCall(ticket, "passed"))
+            await asyncio.sleep(1)
+        await asyncio.Future()
+
+    async def program(group, number):
+        with suppress(SumLost):
+            await group.start_from(float(number))
+        await asyncio.Future()
+
+    monkeypatch.setattr(StepMaker, "make", greedy)
+    hosts = Hosts(4)
+    for number in range(4):
+        hosts.start(number, program)
+    await asyncio.sleep(30)
+    await stop(hosts)
+    assert len(fetched) == 1
 
 
 async def test_the_next_attempt_takes_the_first_weights_that_have_left_already(monkeypatch):

@@ -9,7 +9,7 @@ from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.sim.disk import SimulatedDisk
-from p2pfl.sums.masked.pledges import Pledges
+from p2pfl.sums.masked.pledges import MaskedFor, Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
 
@@ -137,3 +137,10 @@ async def test_one_damaged_file_of_earlier_bases_loses_none_and_two_stop_the_mem
     await disk.write("kept-secagg-earlier.twin.safetensors", b"rubbish")
     with pytest.raises(JournalError):
         of_a_group(disk)
+
+
+def test_many_models_do_not_make_a_member_forget_one_that_it_has_masked():
+    pledges = Pledges(None, SiteMinimums(), is_endless=True)
+    for number in range(1100):
+        pledges.note_masked(f"model{number}", MaskedFor(None, is_dispensable=True), outlives_process=True)
+    assert pledges.is_used("model0")

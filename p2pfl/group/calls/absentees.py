@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -18,6 +18,7 @@ from p2pfl.node.events import Trouble
 from p2pfl.node.lateness import MemberPace, allowed_seconds
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.sums.known_hosts import UNREACHED_SECONDS
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -85,7 +86,10 @@ class Absentees:
         self._node = node
         self._timer = timer
         self._clock = asyncio.get_running_loop().time
-        self._excused: set[str] = set()  # for this session; an objection after others have revealed would lose the sum
+        self._excused: dict[str, int] = {}
+        """For this session, since an objection after others have revealed would lose the sum. An excuse holds up to the
+        size of the sum that its host was asked about: its policy may accept a larger one."""
+        self._idle_since: dict[str, float] = {}  # of those that stay out or are silent
         self._unable: set[str] = set()  # by their answers in this session
         self._hung: set[str] = set()  # they have worked beyond the deadline, and were in no sum since
         self._expected: set[str] | None = None  # the members of this one's last sum; at first, all are expected
@@ -97,11 +101,12 @@ class Absentees:
     @property
     def unable(self) -> set[str]:
         """The ids of the hosts that will not add, by their own word."""
-        return self._unable | self._hung
+        idle = {each for each, since in self._idle_since.items() if self._clock() - since >= UNREACHED_SECONDS}
+        return self._unable | self._hung | idle
 
     def begin_session(self) -> None:
         self._unable = set()
-        self._excused = set()
+        self._excused = {}
         self._first_attempt = min(self._first_attempt, self._clock())
 
     def note_result(self, members: set[str] | None) -> None:
@@ -109,6 +114,7 @@ class Absentees:
         self._work_began = self._clock()
         self._first_attempt = math.inf
         if members is not None:
+            self._idle_since = {each: since for each, since in self._idle_since.items() if each not in members}
             self._expected = members
             self._warned.clear()
             self._hung -= members
@@ -118,7 +124,9 @@ class Absentees:
     ) -> dict[Peer, Intent]:
         """Those of the absent hosts without which this member does not go on yet."""
         excused = self._excused  # another session may begin during the wait
-        answers = await self.ask([peer for peer in linked if peer.id in absent and peer.id not in excused], request)
+        unexcused = {each for each in absent if excused.get(each, -1) < request.members}
+        answers = await self.ask([peer for peer in linked if peer.id in unexcused], request)
+        self._note_idle(answers)
         self._unable.update(peer.id for peer, answer in answers.items() if answer.intent == "cannot add")
         willing = {peer: each for peer, each in answers.items() if each.intent not in ("stays out", "cannot add")}
         ends = {peer: self._deadline(peer, answer, request.call) for peer, answer in willing.items()}
@@ -127,7 +135,7 @@ class Absentees:
         for peer, answer in willing.items():
             if self._is_expected(peer):
                 self._give_up(peer, answer.intent)
-        excused.update(absent)
+        excused.update(dict.fromkeys(unexcused, request.members))
         return {}
 
     async def ask(self, hosts: Collection[Peer], request: AskIntent) -> dict[Peer, IntentAnswer]:
@@ -141,6 +149,13 @@ class Absentees:
         self._questions |= tasks
         answers = {host: task.result() for host, task in tasks.items() if task.done()}
         return {host: answers.get(host, IntentAnswer("is silent")) for host in hosts if host.connected}
+
+    def _note_idle(self, answers: Mapping[Peer, IntentAnswer]) -> None:
+        for host, answer in answers.items():
+            if answer.intent in ("stays out", "is silent"):
+                self._idle_since.setdefault(host.id, self._clock())
+            else:
+                self._idle_since.pop(host.id, None)
 
     def _is_expected(self, host: Peer) -> bool:
         """Only the first sum without a host is waited out. Further ones show nothing new."""

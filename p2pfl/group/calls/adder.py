@@ -121,9 +121,11 @@ class CallAdder(HoldingMember):
     def _note_end(self, call: GroupCall) -> None:
         self.objection = None
         self._has_dominated |= call.dominates
-        if not isinstance(call.outcome, StepResult):
+        if call.outcome is None:  # only the program can cancel a call, whereas the leader can end it with an error
             del self._given_starts[call.id]
-        elif call.id.is_sum and call.is_in(call.outcome, self._node.seat):
+        if not isinstance(call.outcome, StepResult):
+            return
+        if call.id.is_sum and call.is_in(call.outcome, self._node.seat):
             self._was_invited = False
             self._absentees.note_result(self._commits.ids_in(call.outcome))
         else:
@@ -239,6 +241,8 @@ class CallAdder(HoldingMember):
         if earlier is not None and self._commits.ids_in(earlier) != set(members):
             self._end(call, self.history.once_more(call, state))
             return SumObjection("the members with which it has made this call before")
+        if len(members) >= MOST_MEMBERS:  # there is no room for another
+            return None
         asking = AskIntent(call.id, state.version, len(members))
         awaited = await self._absentees.awaited(asking, self._census.ids.difference(members), self._consensus.members())
         if not awaited:
@@ -249,9 +253,10 @@ class CallAdder(HoldingMember):
     def _object_to_strangers(self, call: GroupCall, members: Collection[str], hosts: KnownHosts) -> SumObjection | None:
         """The objection to a sum with too few known hosts."""
         if not hosts.accepts(members):
-            words = "more of the listed hosts, since unlisted members hide no value"
-            if awaited := self._census.awaited:
-                words = f"{some(awaited)}, for up to ten minutes (if hosts were replaced, {LIST_THE_HOSTS})"
+            absent = hosts.ids.difference(members, self._absentees.unable)
+            linked = [peer.name for peer in self._consensus.members() if peer.id in absent]
+            names = some([*self._census.awaited, *linked] or ["more of the listed hosts"])
+            words = f"{names}, for up to ten minutes (if hosts were replaced, {LIST_THE_HOSTS})"
             return SumObjection(words, lacks_hosts=True)
         try:
             hosts.check(members, may_fall_back=not self._minimums.forbids_fallback)
@@ -296,12 +301,12 @@ class CallAdder(HoldingMember):
         phase = self._phase
         if phase in ("leaving", "watching") or self.position.stage > request.call.position.stage:
             return "cannot add"
-        if request.version != self._commits.state.version:  # it has yet to get the last result
-            return "stays out" if self.revealed_call is None else "is hindered"
+        if request.version != self._commits.state.version:  # a leader can withhold a commit
+            return "is hindered" if phase in ("ready", "working") else "stays out"
         if phase == "working" or (phase == "catching up" and self._commits.is_in_step(self._node.id)):
             return "works"
         is_calling = phase == "ready" and self._open_call is not None and self._open_call.id == request.call
-        if not is_calling or not self._fewest <= request.members + 1 <= MOST_MEMBERS:
+        if not is_calling or self._fewest > request.members + 1:
             return "stays out"
         return "is hindered" if self._was_invited or self._consensus.leadership is None else "calls"
 

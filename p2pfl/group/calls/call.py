@@ -130,7 +130,8 @@ class CallVector:
 
     async def measurement(self, members: Collection[str]) -> Measurement:
         self._check_bits(len(members))
-        scope = digest_of(members)
+        hosts = self.client.hosts
+        scope = digest_of(members if hosts is None else hosts.blur_scope(members))
         secret = self.call.blurs.setdefault(scope, self._secret())
         lasting = self.lasting_secret + scope
         measuring = partial(self.sum.encoding.measurement, self.call.addend, self.sum.base, secret, lasting)

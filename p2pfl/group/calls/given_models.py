@@ -56,6 +56,10 @@ class GivenModels:
             self._given = dict(unused[1 - KEPT_STARTS :])  # the state keeps no more
         self._given[result.call.key] = given
 
+    def note_forgery(self) -> None:
+        """Record that a result does not follow from the one that the program has loaded."""
+        self._has_got_two = True
+
     def contradict(self, state: GroupState) -> bool:
         """Whether no honest leader can have made both this state and the results that the program has got."""
         present = {key: _Given.of(state.results[key]) for key in self._given if key in state.results}

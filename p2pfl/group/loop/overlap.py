@@ -6,6 +6,8 @@ calls of that round wait for it.
 
 from __future__ import annotations
 
+import numpy as np
+
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.results import StepResult
 from p2pfl.group.loop.loop_calls import LoopCalls
@@ -22,11 +24,23 @@ class TravellingMean:
         """The bytes of its fragment in the flat model."""
         self.is_counted = False
         """Whether this member's change is in it."""
+        self._calls = calls
         self._task = calls.program.in_background(self._travel(calls, call))
 
     def result(self) -> StepResult | None:
         """The result or the error of `LoopCalls.mean`, once the background has ended."""
         return self._task.result()
+
+    def check_rest(self, before: StepResult, common: StepResult) -> None:
+        """The member loads only this fragment. If the rest has changed too, it has other weights than the group.
+
+        A member that is counted has made the result itself. One that is further behind, or at the end, loads all.
+        """
+        if self.is_counted or common.rounds != before.rounds + 1 or not self._calls.is_present(common.rounds):
+            return
+        rest = slice(self.places.start), slice(self.places.stop, None)
+        if not all(np.array_equal(before.content[part], common.content[part]) for part in rest):
+            self._calls.program.history.models.note_forgery()
 
     def cancel(self) -> None:
         if not self._task.cancel() and not self._task.cancelled():

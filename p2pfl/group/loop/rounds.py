@@ -240,6 +240,7 @@ class GroupRounds(Generic[ModelT]):
 
     def _load_fragment(self, common: StepResult, travelling: TravellingMean) -> FlatTree[Any]:
         """Returns a copy of the model with that fragment."""
+        travelling.check_rest(self._taken, common)
         self._taken = common
         own = self._flat()
         if own.layout.digest == self._calls.form.layout.digest:  # otherwise the next mean names the difference

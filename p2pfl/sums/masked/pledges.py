@@ -133,7 +133,7 @@ class Pledges:
     def enter_minority(self, basis: str) -> None:
         """Raise AggregationAborted if the others may have unmasked a sum with this vector. It then counts as used."""
         if (masked := self._masked.get(basis)) is not None and masked.is_dispensable:
-            self._add(basis)
+            self._retire(basis)
             raise AggregationAborted("the hosts that are missing may have unmasked a sum with these values")
 
     def note_masked(self, basis: str, masked: MaskedFor, *, outlives_process: bool) -> None:
@@ -143,7 +143,13 @@ class Pledges:
             self._masked[basis] = masked
             self._is_masked_unsynced |= outlives_process
         if len(self._masked) > _MAX_OPEN:
-            self._add(next(iter(self._masked)))
+            self._retire(next(iter(self._masked)))
+
+    def _retire(self, basis: str) -> None:
+        """Treat a masked vector as revealed. The record keeps that for longer than the journal does."""
+        self._add(basis)
+        with _saving():
+            self.record.use(basis)
 
     def begin(self, basis: str, step: int | None = None, *, is_counted: bool = False) -> None:
         """Count a session for a vector from this basis. Raises AggregationAborted if it must not enter one.

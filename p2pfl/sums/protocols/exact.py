@@ -27,7 +27,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.crypto.aead import KEY_BYTES
-from p2pfl.crypto.masks import Binding, agree, draw, public_of
+from p2pfl.crypto.masks import Binding, agree, check_distinct, draw, public_of
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, CourseError, RemoteProtocolError
 from p2pfl.sums.thresholds import FEWEST_MASKED
@@ -285,7 +285,9 @@ class PairMasks:
         if len({advert.key for advert in listed.adverts}) < len(listed.adverts):
             raise AggregationAborted("two sites of the list have the same key")
         others = (advert for advert in listed.adverts if advert != self.advert)
-        self._secrets = {advert: self._secrets.get(advert) or self._agreed(advert) for advert in others}
+        secrets = {advert: self._secrets.get(advert) or self._agreed(advert) for advert in others}
+        check_distinct(secrets.values())
+        self._secrets = secrets
         self.joined = listed
 
     def _agreed(self, advert: SignedKey) -> bytes:

@@ -14,7 +14,17 @@ from typing import TypeVar
 
 import msgspec
 
-from p2pfl.crypto.masks import SCALAR_BYTES, agree, commitment, field_element, mask_key, open_sealed, public_of, seal
+from p2pfl.crypto.masks import (
+    SCALAR_BYTES,
+    agree,
+    check_distinct,
+    commitment,
+    field_element,
+    mask_key,
+    open_sealed,
+    public_of,
+    seal,
+)
 from p2pfl.crypto.shares import PRIME, split
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
@@ -87,6 +97,7 @@ class Client(ListedClient):
                 sealed[holder] = seal(secret, roster.sid, self.me, holder, shares)
                 if with_hashes:
                     sealed[holder] += _hashes(shares)
+        check_distinct(self._secrets.values())
         bare = Dealt(self.commitment, sealed, "")
         return Dealt(bare.commitment, sealed, self._sign("share", *bare.body))
 
@@ -124,6 +135,7 @@ class Client(ListedClient):
                 raise AggregationAborted("sent us shares that do not match their hashes", culprits=(peer,))
             self._held[peer] = bytearray(shares)
         agreed = [SeededMask(agree(self._mask_key, roster[peer].parts[1]), self.me < peer) for peer in there]
+        check_distinct([mask.secret for mask in agreed])
         return (SeededMask(bytes(self._own_seed), True), *self._bound_to_equal_values(agreed))
 
     def _bound_to_equal_values(self, masks: list[SeededMask]) -> list[SeededMask]:

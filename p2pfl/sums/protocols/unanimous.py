@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 
 import numpy as np
 
-from p2pfl.crypto.masks import agree, public_of
+from p2pfl.crypto.masks import agree, check_distinct, public_of
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
 from p2pfl.sums.encoding import Words
@@ -38,8 +38,10 @@ class Party(ListedClient):
 
     def join(self, adverts: Sequence[AdvertisedKeys], threshold: int = 0) -> None:
         """Check the whole list. Raises AggregationAborted."""
-        self._advance(SessionStage.ADVERTISED, SessionStage.SHARED)
+        self._expect(SessionStage.ADVERTISED)
         self._accept(adverts, threshold)
+        check_distinct([self._agreed(other) for other in self.others])
+        self.stage = SessionStage.SHARED
 
     def fix_ranges(self, ranges: bytes) -> None:
         """Accept the packed ranges of the sum. Raises AggregationAborted if we have accepted others."""

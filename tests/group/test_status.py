@@ -384,3 +384,21 @@ async def test_the_status_of_an_endless_loop_is_saved_after_a_restart_too(tmp_pa
     await stop(hosts)
     assert (saved["state"], saved.get("rounds"), saved.get("ends")) == ("running", None, None)
     assert saved["round"] > 20
+
+
+async def test_all_show_a_wait_for_listed_hosts_and_then_who_trusts_the_leader(tmp_path, boards):
+    hosts = Hosts(3, tmp_path)
+    for number in range(5):
+        hosts.start(number, for_ever)
+    await asyncio.sleep(50)
+    margins = {status.name: status.peers.may_fail for status in statuses(boards)}
+    assert margins["host0"] == 0
+    await hosts.kill(2)
+    await asyncio.sleep(100)
+    for status in statuses(boards, but="host2"):
+        assert status.state == "waiting" and "host2, for up to ten minutes" in status_text(status)
+    await asyncio.sleep(600)
+    for status in statuses(boards, but="host2"):
+        assert (status.state, status.group.waits_for) == ("running", [])
+        assert ("No single member" in status_text(status)) == (status.name in ("host3", "host4"))
+    await stop(hosts)

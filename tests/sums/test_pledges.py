@@ -144,3 +144,15 @@ def test_many_models_do_not_make_a_member_forget_one_that_it_has_masked():
     for number in range(1100):
         pledges.note_masked(f"model{number}", MaskedFor(None, is_dispensable=True), outlives_process=True)
     assert pledges.is_used("model0")
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_the_revealed_step_outlasts_a_power_failure_beside_a_record_too(tmp_path, seed):
+    def started():
+        return Pledges(Journal(disk, "run"), SiteMinimums(record=SumRecord(tmp_path / "sums", "run")))
+
+    disk = SimulatedDisk(Random(seed), 0)
+    await started().reveal("value", "session", step=4)
+    disk.crash()
+    with pytest.raises(AggregationAborted):
+        started().begin("another value", step=4)

@@ -79,7 +79,7 @@ class CallAdder(HoldingMember):
         self._commits = commits
         commits.holder = self
         self._consensus = commits.consensus
-        self._census = census
+        self.census = census
         self._absentees = Absentees(self._node, timer)
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
         self._call: GroupCall | None = None
@@ -159,9 +159,9 @@ class CallAdder(HoldingMember):
         self._was_invited = True
         self._absentees.begin_session()
         members = self._ids_at(request.seats)
-        await self._census.identify(members)
+        await self.census.identify(members)
         objection = await self._object_to_absences(call, members)
-        hosts = await self._census.known(self._absentees.unable)
+        hosts = await self.census.known(self._absentees.unable)
         self.objection = objection or self._object_to_strangers(call, members, hosts)
         if self.objection is not None or call is not await self._call_to_add(peer, request):
             return MemberKeys(b"", "", objection=self.objection)
@@ -244,7 +244,7 @@ class CallAdder(HoldingMember):
         if len(members) >= MOST_MEMBERS:  # there is no room for another
             return None
         asking = AskIntent(call.id, state.version, len(members))
-        awaited = await self._absentees.awaited(asking, self._census.ids.difference(members), self._consensus.members())
+        awaited = await self._absentees.awaited(asking, self.census.ids.difference(members), self._consensus.members())
         if not awaited:
             return None
         callers = [peer.id for peer, intent in awaited.items() if intent == "calls"]
@@ -255,7 +255,7 @@ class CallAdder(HoldingMember):
         if not hosts.accepts(members):
             absent = hosts.ids.difference(members, self._absentees.unable)
             linked = [peer.name for peer in self._consensus.members() if peer.id in absent]
-            names = some([*self._census.awaited, *linked] or ["more of the listed hosts"])
+            names = some([*self.census.awaited, *linked] or ["more of the listed hosts"])
             words = f"{names}, for up to ten minutes (if hosts were replaced, {LIST_THE_HOSTS})"
             return SumObjection(words, lacks_hosts=True)
         try:

@@ -128,6 +128,8 @@ class StepMaker:
         """Stands for this node among the members."""
         self.is_busy = False
         """Whether a step is under way."""
+        self.held_for = ""
+        """Words for what the members wait for, while they object to the attempts."""
         self.lacks_hosts = False
         """Whether the last attempt had enough members, but too few known hosts among them."""
         self.reports: dict[str, ReportStatus] = {}
@@ -196,8 +198,9 @@ class StepMaker:
         except SumOverflow:  # its callers have been told
             pass
         except _HeldBack as awaited:
+            self.held_for = str(awaited)
             self.retries.note(set(), set(), FEWEST_MASKED)
-            with self._node.waiting(str(awaited)):
+            with self._node.waiting(self.held_for):
                 await asyncio.sleep(self.retries.pause)
         except (AggregationAborted, RemoteProtocolError) as error:
             await self._retry(step, state.step + 1, error)
@@ -301,6 +304,7 @@ class StepMaker:
         # A newcomer with an outdated list of hosts waits alone.
         if len(thresholds) < FEWEST_MASKED or any(self._commits.is_in_step(peer.id) for peer in objections):
             self._heed(objections.values())
+        self.held_for = ""
         threshold = max(thresholds.values(), default=0)
         if FEWEST_MASKED <= len(thresholds) < len(step.calls):
             threshold = await self._check_members(session.nonce, thresholds)

@@ -126,6 +126,7 @@ class StepLeader:
             if self._consensus.has_changes:
                 await self._commits.propose(node, self._commits.state)
             elif awaited := await self._go_on(term):
+                self.maker.held_for = ""
                 with waiting_for_others() if awaited == _ANY_CALL else node.waiting(awaited):
                     await self._calls.change_by(looked, self._grace.end)
 

@@ -175,6 +175,8 @@ class GroupMember:
         seated = self.attendance.seated
         if seated is None or self.commits.consensus.leads:  # a leader reports its own wait for them
             return what + self.advice()
+        if held_for := seated.roll_call.roll.held_for:
+            return held_for
         names = [self.node.peer(each).name for each in seated.roll_call.awaited if each != self.node.id]
         if names:
             return f"{joined(names)}, and so for {what}"
@@ -209,7 +211,9 @@ class GroupMember:
             await node.members.announce(seat=self._seat.seat, run=self._admitter.label(self._seat))
             for work in (commits.consensus.run(node), caller.steps.lead(), caller.report(), self._gather()):
                 self._start(work)
-            seated = SeatedMember(commits, caller.departures, roll_call, lambda: bool(caller.steps.awaited_hosts()))
+            seated = SeatedMember(
+                commits, caller.departures, roll_call, lambda: bool(caller.steps.awaited_hosts()), caller
+            )
             self._start(self.attendance.watch(seated))
             self._start(caller.timer.keep_saved())
             self._start(self._raise_trouble())

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from p2pfl.consensus.host_list import HostList
+from p2pfl.group.calls.adder import CallAdder
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.status.absences import Excuse, HostLeftOut
@@ -46,6 +47,7 @@ class SeatedMember(NamedTuple):
     roll_call: GroupRollCall
     is_gathering: Callable[[], bool]
     """Whether the first result is held back for listed hosts."""
+    adder: CallAdder
 
 
 class _Noted(NamedTuple):

@@ -132,6 +132,8 @@ class GroupBoard(Bystander, Observer):
             waits_for=[member.name for member in members if member.awaited],
             left_out=absent,
         )
+        if self._held_for:
+            group.waits_for = [self._held_for]
         status = self._values(group, members, census)
         status.troubles = [*self._troubles(status, absent)][:_MAX_ROWS]
         self._add_counts(status, group)
@@ -156,7 +158,9 @@ class GroupBoard(Bystander, Observer):
             curve_title=f"Seconds per {group.unit}",
             curve=[*record.curve],
             curve_note="" if record.curve else f"No {group.unit} has ended since this member began",
-            privacy=group_privacy(is_masked=self._is_masked, has_folder=self.folder is not None),
+            privacy=group_privacy(
+                is_masked=self._is_masked, has_folder=self.folder is not None, trusts_leader=self._trusts_leader
+            ),
             machine=machine_status(self.node, self.folder),
         )
         if census is None or not group.is_member:
@@ -213,11 +217,21 @@ class GroupBoard(Bystander, Observer):
         seated = self._attendance.seated
         return {} if seated is None else dict(seated.roll_call.awaited)
 
+    @property
+    def _held_for(self) -> str:
+        seated = self._attendance.seated
+        return "" if seated is None else seated.roll_call.roll.held_for
+
+    @property
+    def _trusts_leader(self) -> bool:
+        seated = self._attendance.seated
+        return seated is not None and seated.adder.has_fallen_back
+
     def _is_stalled(self, census: PeerCensus, members: list[MemberStatus]) -> bool:
         if census.may_fail < 0 or census.leader is None or any(each.awaited and each.left_out for each in members):
             return True
         patience = self.record.usual_seconds + _STALLED_SECONDS
-        return any(time.time() - since > patience for since in self._awaited.values())
+        return bool(self._held_for) or any(time.time() - since > patience for since in self._awaited.values())
 
     # -- the members -------------------------------------------------------------------------------------------------
 
@@ -229,10 +243,12 @@ class GroupBoard(Bystander, Observer):
         seats = consensus.seats
         alive = frozenset(seat for each, seat in seats.items() if each == node.id or node.at(seat) is not None)
         roll = seated.roll_call.roll
+        known = frozenset(seats[each] for each in seated.adder.census.ids if each in seats)
+        needs_known = self._is_masked and len(known) >= FEWEST_MASKED and not self._trusts_leader
         return PeerCensus(
             leader=consensus.shown_leader,
             voters=frozenset(consensus.voters),
-            trainers=alive,
+            trainers=alive & known if needs_known else alive,
             alive=alive,
             fewest=self._fewest,
             is_masked=self._is_masked,

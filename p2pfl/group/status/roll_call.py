@@ -10,14 +10,17 @@ import math
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Literal, NamedTuple
 
 from p2pfl.errors import P2pflError
 from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.results import MAX_REASON
 from p2pfl.group.calls.step_messages import ReportStatus
 from p2pfl.group.calls.steps import StepLeader
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -42,6 +45,8 @@ class NoteRoll(Request[AttendanceNoted], tag="group/roll", reveals=Reveals.NODE)
     """The last sum was made without them, and they make no call."""
     strict: tuple[str, ...] = ()
     """Their policies ask for a larger sum."""
+    held_for: str = ""
+    """See StepMaker."""
 
 
 class _Mark(NamedTuple):
@@ -112,7 +117,7 @@ class GroupRollCall:
         began = time.time() - _LASTING_SECONDS
         seats = self._consensus.seats
         self._awaited_since = {each: known.get(each, began) for each in roll.awaited if each in seats}
-        self._roll = roll
+        self._roll = replace(roll, held_for=plain(roll.held_for[:MAX_REASON]))
         self._author = author
 
     def look(self) -> None:
@@ -129,7 +134,8 @@ class GroupRollCall:
             return tuple(sorted(mark.peer_id for mark in lasting if mark.kind == kind))
 
         version = max((mark.version for mark in lasting), default=0)
-        self._keep(NoteRoll(marked("awaited"), version, marked("idle"), marked("strict")), self._node.seat)
+        roll = NoteRoll(marked("awaited"), version, marked("idle"), marked("strict"), self._maker.held_for)
+        self._keep(roll, self._node.seat)
         self._spread(others)
 
     def _spread(self, others: list[Peer]) -> None:

@@ -9,6 +9,7 @@ from p2pfl.group.status.census import PeerCensus
 from p2pfl.group.status.script import LoopEnding
 from p2pfl.host.status.status import GroupSummary, MemberStatus, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus
 from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
+from p2pfl.sums.known_hosts import LIST_THE_HOSTS
 
 __all__ = ["add_ending", "add_sentences", "group_about", "group_privacy"]
 
@@ -25,7 +26,7 @@ def group_about(name: str, *, is_masked: bool) -> str:
     return f"A group of equal peers, {how}. Seen from {short(name)}."
 
 
-def group_privacy(*, is_masked: bool, has_folder: bool) -> PrivacyStatus:
+def group_privacy(*, is_masked: bool, has_folder: bool, trusts_leader: bool = False) -> PrivacyStatus:
     """The answers follow from `masked`, since a group has no other protection."""
     record = "sent.jsonl in this member's folder lists each message."
     if not has_folder:
@@ -34,13 +35,11 @@ def group_privacy(*, is_masked: bool, has_folder: bool) -> PrivacyStatus:
     if not is_masked:
         readers = PrivacyAnswer("The leader", "Any member can become the leader.")
         return PrivacyStatus(left=PrivacyAnswer("Values without masks", record), readers=readers, spent=spent)
-    return PrivacyStatus(
-        left=PrivacyAnswer("Masked values", f"First weights travel without a mask. {record}"),
-        readers=PrivacyAnswer(
-            "No single member", "Among listed hosts, even a leader that cheats alone gets only sums."
-        ),
-        spent=spent,
-    )
+    readers = PrivacyAnswer("No single member", "Among listed hosts, even a leader that cheats alone gets only sums.")
+    if trusts_leader:
+        readers = PrivacyAnswer("A leader that cheats", as_sentence(f"too few hosts are known here; {LIST_THE_HOSTS}"))
+    left = PrivacyAnswer("Masked values", f"First weights travel without a mask. {record}")
+    return PrivacyStatus(left=left, readers=readers, spent=spent)
 
 
 def add_sentences(

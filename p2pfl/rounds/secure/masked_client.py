@@ -141,9 +141,9 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         await self.obey(peer)
         summand = self._scores.masked(request.adverts)
         members, hosts = [advert.peer for advert in request.adverts], self._scores.minimums.hosts
-        if hosts is not None and hosts.needs_trust(members) and not self._has_fallen_back:
+        if hosts is not None and hosts.needs_trust(members) and not self.has_fallen_back:
             peer.node.emit(HostsUnverified(hosts.among(members), len(members)))
-            self._has_fallen_back = True
+            self.has_fallen_back = True
         return summand
 
     # -- the stages of a session -----------------------------------------------------------------------------------

@@ -104,7 +104,8 @@ class SumMember(Generic[ClientT]):
     def __init__(self, pledges: Pledges) -> None:
         self._pledges = pledges
         self._pledge: SessionPledge[ClientT] | None = None
-        self._has_fallen_back = False
+        self.has_fallen_back = False
+        """Whether this member had to trust the leader of its last list."""
         self._last_alarm: AggregationLeft | None = None
 
     async def answer(self, request: Request[ReplyT], own: Peer) -> ReplyT:
@@ -163,9 +164,9 @@ class SumMember(Generic[ClientT]):
             return
         if hosts.is_minority(members, client.session.terms.resilience):
             self._pledges.enter_minority(pledge.basis)
-        if hosts.needs_trust(members) and not self._has_fallen_back:
+        if hosts.needs_trust(members) and not self.has_fallen_back:
             node.emit(HostsUnverified(hosts.among(members), len(members)))
-        self._has_fallen_back = hosts.needs_trust(members)
+        self.has_fallen_back = hosts.needs_trust(members)
 
     async def _give(self, pledge: SessionPledge[ClientT]) -> None:
         """Save that a vector is about to leave. Raises AggregationAborted."""

@@ -30,8 +30,8 @@ class HostsUnverified(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member falls back to trusting the leader: only {self.known} of the {self.members} members "
-            f"of its sum are hosts that it knows, so a leader that cheats could read its values; {LIST_THE_HOSTS}"
+            f"WARNING: this member falls back to trusting the leader: it knows the hosts of only {self.known} of the "
+            f"{self.members} members of its sum, so a leader that cheats could read its values; {LIST_THE_HOSTS}"
         )
 
 

@@ -221,11 +221,11 @@ async def test_a_policy_keeps_a_dominant_member_out(dominant, weight):
     assert outcomes == [0.0] * 4
 
 
-async def test_a_policy_lets_a_member_with_four_fifths_of_the_weight_add():
+async def test_a_policy_lets_a_member_with_four_fifths_of_the_weight_beside_the_reader_add():
     async def program(group, number):
         return {await group.average(float(number == 0), 12 if number == 0 else 1) for _ in range(10)}
 
-    assert await Hosts(4, policy=Policy(require="secure-sum")).run(program) == [{0.8}] * 4
+    assert await Hosts(5, policy=Policy(require="secure-sum")).run(program) == [{0.75}] * 5
 
 
 async def test_a_member_stays_out_of_sums_that_are_too_small_for_its_policy():

@@ -13,7 +13,7 @@ from p2pfl import InvalidTree, P2pflError, SumLost
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted
 from p2pfl.group.calls.absentees import CallIgnored, HostNotAwaited
-from p2pfl.group.calls.adder import CallAdder
+from p2pfl.group.calls.adder import CallAdder, SumNotRepeated
 from p2pfl.group.calls.call_wait import CallWait
 from p2pfl.group.calls.choice import CallChoice
 from p2pfl.group.calls.results import LostSum
@@ -65,6 +65,7 @@ async def test_a_restart_repeats_a_sum_only_among_the_same_members(is_before, ba
     for number in range(back):
         hosts.start(number, program)
     assert await hosts.outcomes() == [expected] * back
+    assert len(hosts.told(SumNotRepeated)) == (3 if back == 3 else 0)
 
 
 async def test_a_sum_in_a_round_that_a_restart_repeats_gets_its_stored_result(tmp_path):

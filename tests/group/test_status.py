@@ -402,3 +402,16 @@ async def test_all_show_a_wait_for_listed_hosts_and_then_who_trusts_the_leader(t
         assert (status.state, status.group.waits_for) == ("running", [])
         assert ("No single member" in status_text(status)) == (status.name in ("host3", "host4"))
     await stop(hosts)
+
+
+async def test_the_margin_counts_the_members_that_the_policy_needs(tmp_path, boards):
+    hosts = Hosts(4, tmp_path, policy=Policy(require="secure-sum"))
+    for number in range(4):
+        hosts.start(number, for_ever)
+    await asyncio.sleep(20)
+    assert [status.peers.may_fail for status in statuses(boards)] == [0] * 4
+    await hosts.kill(3)
+    await asyncio.sleep(60)
+    for status in statuses(boards, but="host3"):
+        assert (status.state, status.group.waits_for) == ("waiting", ["host3"])
+    await stop(hosts)

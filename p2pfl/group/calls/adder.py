@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from p2pfl.consensus.held_sums import HoldAndReveal, HoldingMember
 from p2pfl.consensus.host_census import HostCensus
@@ -39,6 +39,7 @@ from p2pfl.group.calls.step_messages import (
     SumObjection,
 )
 from p2pfl.node.deadlines import wait_while
+from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.spread.grid import Runs, numbers_in
@@ -55,10 +56,23 @@ from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.vectors import words_schema
 from p2pfl.text import some
 
-__all__ = ["CallAdder"]
+__all__ = ["CallAdder", "SumNotRepeated"]
 
 _MEETING_SECONDS = 5.0  # to learn the round that has admitted a member of a list
 _MAX_SESSIONS = 16  # that a call remembers
+
+
+@dataclass(frozen=True, slots=True)
+class SumNotRepeated(Trouble):
+    """A call that a restart makes again gets its stored result."""
+
+    call: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: {self.call} gives its result from before the restart, because other members make it now, and "
+            "the difference would show their values; for a new sum, give the call another name in name="
+        )
 
 
 class CallAdder(HoldingMember):
@@ -115,7 +129,8 @@ class CallAdder(HoldingMember):
         return call.id if call is not None and self._answered in call.sessions else None
 
     @property
-    def _fewest(self) -> int:
+    def fewest(self) -> int:
+        """The members of the smallest sum that this one's policy accepts."""
         return self._minimums.min_cohort + (not self._minimums.counts_server)
 
     def _note_end(self, call: GroupCall) -> None:
@@ -239,6 +254,7 @@ class CallAdder(HoldingMember):
         state = self._commits.state
         earlier = self.history.repeated(call.id, state)
         if earlier is not None and self._commits.ids_in(earlier) != set(members):
+            self._node.emit(SumNotRepeated(str(call.id)))
             self._end(call, self.history.once_more(call, state))
             return SumObjection("the members with which it has made this call before")
         if len(members) >= MOST_MEMBERS:  # there is no room for another
@@ -306,7 +322,7 @@ class CallAdder(HoldingMember):
         if phase == "working" or (phase == "catching up" and self._commits.is_in_step(self._node.id)):
             return "works"
         is_calling = phase == "ready" and self._open_call is not None and self._open_call.id == request.call
-        if not is_calling or self._fewest > request.members + 1:
+        if not is_calling or self.fewest > request.members + 1:
             return "stays out"
         return "is hindered" if self._was_invited or self._consensus.leadership is None else "calls"
 

@@ -74,7 +74,7 @@ class GroupCaller(CallAdder):
         self.steps = StepLeader(self._node, commits, departures, self, is_masked=commits.is_masked)
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
-        self._misses = MissWatch(self._node, commits, timer, self._fewest)
+        self._misses = MissWatch(self._node, commits, timer, self.fewest)
         self._has_entered = False
         self._has_called = False
         self._noted = -1  # the version of the last state that `_note_state` has seen
@@ -279,7 +279,7 @@ class GroupCaller(CallAdder):
             term,
             status,
             layout=np.empty(0, np.uint8),
-            fewest=self._fewest,
+            fewest=self.fewest,
             sessions=[],
             revealed=self._pledges.revealed_session,
             revealed_step=self._pledges.revealed_step,

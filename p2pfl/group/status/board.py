@@ -210,7 +210,12 @@ class GroupBoard(Bystander, Observer):
 
     @property
     def _fewest(self) -> int:
-        return FEWEST_MASKED if self._is_masked else 1
+        if not self._is_masked:
+            return 1
+        seated = self._attendance.seated
+        if seated is None or self.node.id in seated.roll_call.roll.strict:  # the others go on without it
+            return FEWEST_MASKED
+        return seated.adder.fewest
 
     @property
     def _awaited(self) -> dict[str, float]:
@@ -244,7 +249,7 @@ class GroupBoard(Bystander, Observer):
         alive = frozenset(seat for each, seat in seats.items() if each == node.id or node.at(seat) is not None)
         roll = seated.roll_call.roll
         known = frozenset(seats[each] for each in seated.adder.census.ids if each in seats)
-        needs_known = self._is_masked and len(known) >= FEWEST_MASKED and not self._trusts_leader
+        needs_known = self._is_masked and len(known) >= self._fewest == FEWEST_MASKED and not self._trusts_leader
         return PeerCensus(
             leader=consensus.shown_leader,
             voters=frozenset(consensus.voters),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -12,6 +13,7 @@ from p2pfl.errors import ConfigError, LinkError
 from p2pfl.journal.journal import Journal
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.node.node import Node
+from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["join_lines", "open_port"]
 
@@ -72,4 +74,6 @@ def join_lines(node: Node, options: ProcessOptions, *, script: bool, source: str
     if options.is_invited:
         hint = "# `p2pfl invite` prints one"
         return [f"p2pfl join INVITATION --peers {address_for_others(address)}{data}  {hint}" for address in addresses]
+    if len(options.peers) >= FEWEST_MASKED:  # with one address, they would have to trust the leader of a masked sum
+        addresses = (shlex.join(options.peers),)
     return [f"python -m p2pfl.node --peers {address}{options.for_others(node.id)}{data}" for address in addresses]

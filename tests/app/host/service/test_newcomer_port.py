@@ -42,3 +42,8 @@ async def test_others_are_told_to_name_their_own_data(tmp_path: Path) -> None:
 async def test_a_node_that_only_dials_is_told_why(tmp_path: Path, given: dict[str, Any], cause: str) -> None:
     commands, (remark,) = await opened(tmp_path, **given)
     assert not commands and cause in remark
+
+
+async def test_others_are_given_a_whole_list_of_hosts(tmp_path: Path) -> None:
+    (command,), _ = await opened(tmp_path, peers=(":7700", ":7701", ":7702"))
+    assert "--peers :7700 :7701 :7702" in command

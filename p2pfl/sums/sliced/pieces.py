@@ -161,7 +161,7 @@ class PieceSlicer(Slicer):
             source = None if own is None else await self._restore(own, span)
             space = source
             if space is None or self._remaking is None:
-                space = WordSpace(Ring(_BITS).empty(self.size))
+                space = _blank_space(self.size)
                 space.words[slice(*span)] = 0 if source is None else source.words[slice(*span)]
             space.take([span])
             return space
@@ -215,7 +215,7 @@ class PieceSlicer(Slicer):
             space = next(iter(held.values()), None if self._remaking is None else self._space)
             spans = [(each.start, each.stop) for each in slices if each not in held]
             if space is None or len(space.words) != slices[-1].stop or not space.is_free(spans):
-                space = WordSpace(Ring(_BITS).empty(slices[-1].stop))
+                space = _blank_space(slices[-1].stop)
                 spans = [(0, slices[-1].stop)]
             space.take(spans)
         self._room = slices, space
@@ -327,6 +327,13 @@ class PieceSlicer(Slicer):
             raise RequestOutdated("this node does not give that slice in pieces")
         words = tensors_of(space.lend(request.start, request.stop))
         return MaskedPiece(named_tensors(words, f"{wanted.hash}/{request.start}/{request.stop}"))
+
+
+def _blank_space(size: int) -> WordSpace:
+    """Recycled memory may have held a plain value, and a leader decides which words are hashed and handed out."""
+    words = Ring(_BITS).empty(size)
+    words[:] = 0
+    return WordSpace(words)
 
 
 def _no_words() -> Words:

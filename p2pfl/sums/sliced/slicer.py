@@ -340,6 +340,8 @@ class Slicer:
                     proof = await self._confirming(source.node, wanted, part, parts, source)
             if proof is None or part is None:
                 return [wanted.seat]
+            if parts and part.space is not parts[0].space:  # CheckedSum would have words that were never checked
+                return [wanted.seat]
             parts.append(part._replace(proof=proof))
         return CheckedSum(parts)
 

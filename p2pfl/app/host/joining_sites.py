@@ -24,6 +24,7 @@ from p2pfl.app.host.joining.first_model import (
     offer_model,
     stored_first,
 )  # fmt: skip
+from p2pfl.app.host.joining.listed_seats import users_host_list
 from p2pfl.app.host.joining.offers import CourseText, contacts, fetch_course, later_state
 from p2pfl.app.host.joining.pooled_statistics import JointPreparation, offer_data
 from p2pfl.app.host.joining.resume import OpenRun
@@ -37,6 +38,8 @@ from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import is_table
 from p2pfl.errors import CourseError
 from p2pfl.learn.first_model import FirstModel
+from p2pfl.rounds.election.course_hosts import NEEDS_A_LIST
+from p2pfl.rounds.secure_settings import PRIVACY
 
 __all__ = ["joining_site"]
 
@@ -66,7 +69,17 @@ class _Host(JoiningSite[Enrolled]):
         display.line(f"course {config.course.name} {course.hash[:8]}: {said or 'all settings at their defaults'}")
         display.row("course", hash=course.hash, run=course.run, course=to_mapping(config))
         seat = self.options.seat if before is None else before.mark.seat
-        return self.policy.review(self.terms, self.site.before_reading(config, seat, course.columns), course)
+        found = self.policy.review(self.terms, self.site.before_reading(config, seat, course.columns), course)
+        return [*found, Breach('require = "secure-sum"', NEEDS_A_LIST)] if self._lacks_host_list else found
+
+    @property
+    def _lacks_host_list(self) -> bool:
+        """Whether the policy will refuse every sum. The site must know that before it helps to prepare the data."""
+        options, code = self.options, self.opener.code
+        adds_among_peers = self.terms.settings.is_elected and self.terms.sums in PRIVACY and not options.without_data
+        if not adds_among_peers or not options.floors.forbids_fallback or (code is not None and code.is_launched):
+            return False
+        return not (options.allow or options.allow_file) and len(users_host_list(self.node, options).addresses) <= 1
 
     async def confirm(self, accepted: Accepted) -> None:
         if accepted.before is None:

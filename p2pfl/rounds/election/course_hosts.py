@@ -19,10 +19,15 @@ from p2pfl.rounds.secure.cohort_hosts import CohortHosts
 from p2pfl.rounds.server.client_sampling import Uniform
 from p2pfl.rounds.server.clients import group_numbers, unseen_seats
 from p2pfl.rounds.server.round_rules import RoundRules
-from p2pfl.sums.known_hosts import LIST_THE_HOSTS, KnownHosts
+from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE
 
-__all__ = ["CourseHosts"]
+__all__ = ["NEEDS_A_LIST", "CourseHosts"]
+
+NEEDS_A_LIST = (
+    'the policy has require = "secure-sum", but this host cannot tell peers from nodes of the leader; give every host '
+    "the addresses of all in --peers, or their ids in --allow"
+)
 
 
 class CourseHosts:
@@ -39,8 +44,7 @@ class CourseHosts:
         self._census = HostCensus(hosts, _Links(hosts.node, self._is_open), self._context.journal, gone)
         floors = self._context.floors
         if floors is not None and floors.forbids_fallback and not self._census.has_list:
-            why = 'the policy has require = "secure-sum", but this host cannot tell peers from nodes of the leader'
-            raise PolicyError(f"{why}; {LIST_THE_HOSTS}", ("require",))
+            raise PolicyError(NEEDS_A_LIST, ("require",))
 
     async def known(self, node: Node, round: int) -> KnownHosts | None:
         """The view for one sum. None in a simulation of an open course, which has neither lists nor fixed seats."""

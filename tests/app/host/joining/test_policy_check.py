@@ -42,6 +42,7 @@ class Heard:
     ("tables", "rows", "policy", "rule"),
     [
         ({}, 60, {"require": "secure-sum"}, 'require = "secure-sum"'),
+        ({"course": {**SUM, "coordinator": "peers"}}, 60, {"require": "secure-sum"}, 'require = "secure-sum"'),
         ({}, 60, {"min_cohort": 5}, "min_cohort"),
         ({}, 60, {"epsilon_max": 1.0}, "epsilon_max"),
         ({}, 60, {"columns": ("age", "diagnosis")}, "columns"),

@@ -275,7 +275,7 @@ class HoldingMember(MaskingMember, ABC):
 
     def _pass_to(self, leader: Peer) -> None:
         """Answer only this leader from now on, so that it can rely on what it is told of revealed sums."""
-        if self._pledge is not None:
+        if self._pledge is not None and self._pledge.leader != leader.id:
             self._pledge = replace(self._pledge, leader=leader.id)
 
     def _leave(self) -> None:

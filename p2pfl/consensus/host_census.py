@@ -48,6 +48,7 @@ class HostCensus:
         self._presence = presence
         self._journal = journal
         self._gone = gone
+        self._allowing = self.node.transport if isinstance(self.node.transport, HasAllowList) else None
         self._sought: set[str] = set()  # the unknown ids for which the addresses were dialled again
         kept = None if journal is None else journal.kept(_KEPT)
         # Stored, so that a restart does not wait for them again.
@@ -55,8 +56,7 @@ class HostCensus:
 
     @property
     def _allowed(self) -> frozenset[str] | None:
-        transport = self.node.transport
-        return transport.allowed_ids() if isinstance(transport, HasAllowList) else None
+        return None if self._allowing is None else self._allowing.allowed_ids()
 
     def _listed(self) -> dict[str, str | None]:
         """The id of each host, by its entry in the user's list."""
@@ -77,9 +77,11 @@ class HostCensus:
 
     async def identify(self, members: Collection[str]) -> None:
         """Look for unknown members at the listed addresses. They may have dialled first, or have a new identity."""
-        unknown = set(members) - self.ids if self.has_list else set()
+        unknown = set(members) - self.ids
+        if not unknown or not self.has_list or self._allowed is not None:
+            return
         is_short = len(members) - len(unknown) < FEWEST_MASKED
-        if self._allowed is not None or not unknown or (unknown <= self._sought and not (is_short and self.awaited)):
+        if unknown <= self._sought and not (is_short and self.awaited):
             return
         self._sought = unknown
         vacant = [address for address, owner in self._listed().items() if self._unreached_since(owner) is not None]
@@ -91,15 +93,16 @@ class HostCensus:
     async def known(self, unable: Collection[str]) -> KnownHosts:
         """The present view. `unable`: the ids of the hosts that have themselves said that they will not add."""
         listed = self._listed()
-        count = max(len({owner or entry for entry, owner in listed.items()}), len(self.ids))  # it may not list itself
+        ids = self.ids
+        count = max(len({owner or entry for entry, owner in listed.items()}), len(ids))  # it may not list itself
         if not self.has_list:
-            return KnownHosts(self.ids, count, remaining=frozenset())
+            return KnownHosts(ids, count, remaining=frozenset())
         await self._keep_lost({entry for entry, owner in listed.items() if self._is_lost(entry, owner)})
         unable = {*unable, *self._presence.left}
         # An address stands for a host that has not answered yet. No list has it, so it is waited for.
         able = {owner or entry for entry, owner in listed.items() if entry not in self._lost and owner not in unable}
         able.add(self.node.id)
-        return KnownHosts(self.ids, count, frozenset(able) if len(able) < FEWEST_MASKED else None)
+        return KnownHosts(ids, count, frozenset(able) if len(able) < FEWEST_MASKED else None)
 
     @property
     def awaited(self) -> list[str]:

@@ -18,7 +18,7 @@ WITHOUT = {
     "no minority after a larger list": (Pledges, "enter_minority", lambda real, *_: None),
     "one step for a value": (Pledges, "is_spent", lambda real, pledges, basis, step: pledges.is_used(basis)),
     "one sum for a step": (Pledges, "reveal", lambda real, pledges, basis, nonce, step: real(pledges, basis, nonce)),
-    "no value after its sum": (Pledges, "is_used", lambda real, *_: False),
+    "no value after its sum": (Pledges, "_add", lambda real, pledges, basis: pledges._masked.pop(basis, None)),
     "a sync before sending": (Pledges, "note_masked", lambda real, *all, **_: real(*all, outlives_process=False)),
     "the record after a restart": (Pledges, "_read", lambda real, *_: None),
 }  # fmt: skip

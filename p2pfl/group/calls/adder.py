@@ -257,10 +257,11 @@ class CallAdder(HoldingMember):
             self._node.emit(SumNotRepeated(str(call.id)))
             self._end(call, self.history.once_more(call, state))
             return SumObjection("the members with which it has made this call before")
-        if len(members) >= MOST_MEMBERS:  # there is no room for another
+        absent = self.census.ids.difference(members)
+        if not absent or len(members) >= MOST_MEMBERS:  # a full sum has no room for another
             return None
         asking = AskIntent(call.id, state.version, len(members))
-        awaited = await self._absentees.awaited(asking, self.census.ids.difference(members), self._consensus.members())
+        awaited = await self._absentees.awaited(asking, absent, self._consensus.members())
         if not awaited:
             return None
         callers = [peer.id for peer, intent in awaited.items() if intent == "calls"]

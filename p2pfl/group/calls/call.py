@@ -152,7 +152,7 @@ class CallVector:
         self._note_share(_most_share(own, float(unpacked[0])))
         self._rounding = self._rounding or self._secret()
         fitting, noise = fit_ranges(self.node, ranges, own.extents, self._rounding)
-        again = partial(self._pass, unpacked_ranges(fitting), self._rounding)
+        again = partial(self._pass, unpacked_ranges(fitting) if noise else unpacked, self._rounding)
         words, steps, *_ = again()
         return EncodingPass(words, self._checked(steps), again, noise)
 

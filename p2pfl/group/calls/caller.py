@@ -111,6 +111,7 @@ class GroupCaller(CallAdder):
         self.timer.begin_call(call.id)
         call.made_at = self._commits.state.newest_version
         self.is_absent = False
+        call.is_used = self._pledges.is_used(call.basis)
         self.settle()
         self._node.notify_change()
         try:
@@ -136,7 +137,7 @@ class GroupCaller(CallAdder):
         if (call := self._open_call) is None:
             return
         if not call.sessions:
-            call.is_used = self._pledges.is_spent(call.basis, state.sums)
+            call.is_used |= self._pledges.is_spent(call.basis, state.sums)
         if (
             outcome := self._forgery() or self.history.outcome(call, state) or self._loss(call) or self._kept(call)
         ) is not None:

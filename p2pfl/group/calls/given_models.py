@@ -62,8 +62,11 @@ class GivenModels:
 
     def contradict(self, state: GroupState) -> bool:
         """Whether no honest leader can have made both this state and the results that the program has got."""
-        present = {key: _Given.of(state.results[key]) for key in self._given if key in state.results}
-        return self._has_got_two or any(self._given[key].contradicts(each) for key, each in present.items())
+        for key, given in self._given.items():
+            result = state.results.get(key)
+            if result is not None and result.digest != given.digest and given.contradicts(_Given.of(result)):
+                return True
+        return self._has_got_two
 
     def are_behind(self, state: GroupState, stage: int) -> bool:
         """Whether the state has replaced a model of this stage of the program by one that the program has not got."""

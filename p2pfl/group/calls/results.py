@@ -195,8 +195,10 @@ class GroupState:
         result = replace(result, version=self.version + 1, step=step)
         before = self.results.get(call.key)
         if before is not None:
-            result = replace(result, layout=before.layout, start=before.start, loop=before.loop)
-            result = replace(result, is_ambiguous=result.is_ambiguous or before.is_ambiguous)
+            is_ambiguous = result.is_ambiguous or before.is_ambiguous
+            result = replace(
+                result, layout=before.layout, start=before.start, loop=before.loop, is_ambiguous=is_ambiguous
+            )
         if call.is_start and not call.is_in_round:
             result = replace(result, start=call.repeat)
         results = {key: each for key, each in self.results.items() if key != call.key}

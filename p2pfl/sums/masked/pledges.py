@@ -122,9 +122,12 @@ class Pledges:
         return basis in self._used or self.record.is_used(basis)
 
     def is_spent(self, basis: str, step: int | None) -> bool:
-        """Whether the vector from this basis must stay out of a step, since a revealed sum may have it."""
+        """Whether the vector from this basis must stay out of a step, since a revealed sum may have it.
+
+        It reads no file, and so does not know of other runs; see `is_used`.
+        """
         masked = self._masked.get(basis)
-        return self.is_used(basis) or (masked is not None and masked.step != step)
+        return basis in self._used or (masked is not None and masked.step != step)
 
     def is_begun(self, step: int) -> bool:
         """Whether this member has masked a vector for this step."""
@@ -156,7 +159,7 @@ class Pledges:
 
         `is_counted`: whether it replaces a session that has ended before it had a list of members.
         """
-        if self.is_spent(basis, step):
+        if self.is_used(basis) or self.is_spent(basis, step):
             raise AggregationAborted(_USED)
         if step is not None and step <= self.revealed_step:
             raise AggregationAborted("this node has already helped to reveal a sum for this step")

@@ -8,6 +8,7 @@ from tests.sweeps import full, slow
 IN_CI = (
     67,  # kills with endless patience, and no masks
     151,  # overlap, a long periodic evaluation, an unnamed periodic call, and a partition
+    161,  # a member restarts within a sum that is lost, and keeps its update out of the next
     216,  # a policy, weight=0, 8 bits, and a member that leaves
     260,  # bare calls, a latecomer, a half-open link, and a restart of all
     272,  # rounds of six hours, a lost folder, a dead leader, and `gone`

@@ -65,7 +65,17 @@ class Attendance:
         own = (each.calls[self.member] for each in self.record.steps[: step.number] if self.member in each.calls)
         if any((call.kind, call.round) == (step.call.kind, step.call.round) for call in own):
             choices.add("added before")  # the others repeat their round, after a restart or a cancelled mean
+        if step.is_mean and self._repeats_lost_update(step):
+            choices.add("spent")
         return choices
+
+    def _repeats_lost_update(self, step):
+        """After a restart, the member trains the very update that a lost sum of this round had."""
+        own = f"host{self.member}", step.round
+        losses = [time for name, round, time in self.record.exposed if (name, round) == own and time < step.began]
+        starts = [process.started for process in self.record.processes_of(self.member)]
+        calls = [call.made for call in self.calls if (call.kind, call.round) == (step.call.kind, step.call.round)]
+        return bool(losses) and any(min(calls) < started < step.began for started in starts)
 
     # -- the start of an absence -------------------------------------------------------------------------------------
 

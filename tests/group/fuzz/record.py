@@ -98,12 +98,19 @@ class Record:
         self.counted = {}  # the last round, by member
         self.attempts = 0
         self.reveals = 0
+        self.exposed = []  # for each member of a round's mean whose masks began to come off: its name, round and time
         self.changed = asyncio.Event()
         self._attempts = {}  # by step
 
     @property
     def means(self):
         return [step for step in self.steps if step.is_mean]
+
+    def _note_exposed(self, maker):
+        adding = maker._commits._sum
+        if adding is not None and adding.call.operation == "round.average":
+            names = [each.name for each in maker._node.members if each.id in {peer.id for peer in maker._links}]
+            self.exposed += [(name, adding.call.position.round, now()) for name in names]
 
     def processes_of(self, member):
         return [process for process in self.processes.values() if process.member == member]
@@ -134,6 +141,7 @@ class Record:
         async def watched_stage(maker, requests, take):
             if any(isinstance(request, Reveal | HoldAndReveal) for request in requests.values()):
                 self.reveals += 1
+                self._note_exposed(maker)
                 self.changed.set()
             await ask_stage(maker, requests, take)
 

@@ -14,8 +14,12 @@ from p2pfl.link.base import HasAllowList
 from p2pfl.sums.known_hosts import UNREACHED_SECONDS, KnownHosts
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
-__all__ = ["HostCensus", "HostPresence"]
+__all__ = ["NEEDS_A_LIST", "HostCensus", "HostPresence"]
 
+NEEDS_A_LIST = (
+    'the policy has require = "secure-sum", but this host cannot tell peers from nodes of the leader; give every host '
+    "the addresses of all in --peers, or their ids in --allow"
+)
 _KEPT = "lost-hosts"  # in the journal
 _DIAL_SECONDS = 3.0  # a sum waits so long for an address that may never answer; the dial goes on
 

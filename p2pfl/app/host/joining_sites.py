@@ -34,11 +34,11 @@ from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.host.source_files import different_sources
 from p2pfl.app.site.rules import Breach, refuse
+from p2pfl.consensus.host_census import NEEDS_A_LIST
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import is_table
 from p2pfl.errors import CourseError
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.rounds.election.course_hosts import NEEDS_A_LIST
 from p2pfl.rounds.secure_settings import PRIVACY
 
 __all__ = ["joining_site"]

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 from random import Random
 
-from p2pfl.consensus.host_census import HostCensus
+from p2pfl.consensus.host_census import NEEDS_A_LIST, HostCensus
 from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import PolicyError
 from p2pfl.link.base import HasAllowList
@@ -22,12 +22,7 @@ from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE
 
-__all__ = ["NEEDS_A_LIST", "CourseHosts"]
-
-NEEDS_A_LIST = (
-    'the policy has require = "secure-sum", but this host cannot tell peers from nodes of the leader; give every host '
-    "the addresses of all in --peers, or their ids in --allow"
-)
+__all__ = ["CourseHosts"]
 
 
 class CourseHosts:

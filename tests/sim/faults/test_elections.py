@@ -277,6 +277,7 @@ def test_i15_sees_two_sums_that_differ_by_one_update(privacy: str, monkeypatch: 
     monkeypatch.setattr(PeerMasks, "_find_holders", AsyncMock(return_value={}))
     monkeypatch.setattr(pledges, "_MAX_REMEMBERED", 0)
     monkeypatch.setattr(Pledges, "is_used", lambda self, model: False)
+    monkeypatch.setattr(Pledges, "is_spent", lambda *_: False)
     monkeypatch.setattr(SumRecord, "use", lambda self, model, session, durable: True)
     found = sentences(trial_of("I6", "I15", privacy=privacy), ambush)
     assert "seat 1 can solve for an update of seat 0" in found and "I6" not in found

@@ -28,12 +28,13 @@ class Oracle:
         self._openers = {}  # by mask: the commitment or the two public keys, any one of whose secrets gives it
         self._shares = defaultdict(dict)  # by commitment or public key, and by place
         self._own_keys = set()
+        self._has_equal_masks = False
         masked_hash = member._masked_hash
 
         async def watched(encoding, masks, binding):
             digest = await masked_hash(encoding, masks, binding)
             self._applied[digest] = {(mask.secret, binding): 1 if mask.added else -1 for mask in masks}
-            assert len(self._applied[digest]) == len(masks), "two equal masks may cancel"
+            self._has_equal_masks |= len(self._applied[digest]) < len(masks)
             return digest
 
         monkeypatch.setattr(member, "_masked_hash", watched)
@@ -79,6 +80,7 @@ class Oracle:
         sums = self.sums()
         uses = Counter(value for values in sums for value in values)
         found = {
+            "two masks of a member may cancel": self._has_equal_masks,
             "one member is read": any(len({value.member for value in values}) < 2 for values in sums),
             "a value is read twice": any(count > 1 for count in uses.values()),
             "a sum mixes models": any(len({value.model for value in values}) > 1 for values in sums),

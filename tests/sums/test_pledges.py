@@ -152,7 +152,9 @@ async def test_the_revealed_step_outlasts_a_power_failure_beside_a_record_too(tm
         return Pledges(Journal(disk, "run"), SiteMinimums(record=SumRecord(tmp_path / "sums", "run")))
 
     disk = SimulatedDisk(Random(seed), 0)
-    await started().reveal("value", "session", step=4)
+    pledges = started()
+    for step in range(5):
+        await pledges.reveal(f"value{step}", "session", step)
     disk.crash()
     with pytest.raises(AggregationAborted):
         started().begin("another value", step=4)

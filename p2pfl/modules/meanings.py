@@ -1,0 +1,77 @@
+"""The settings that give a model's weights their meaning: its labels, its vocabulary and LoRA's scaling.
+
+Sites that differ in one of them still have equal shapes and hashes, but their mean is useless.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from torch import nn
+
+__all__ = ["attach_meanings", "meanings_difference", "meanings_of"]
+
+_ATTACHED = "_p2pfl_meanings"
+_DIFFERENCES = {
+    "labels": "config.id2label differs among the sites, so the mean would mix up their classes; number the labels in "
+    "the same order at every site, in the model and in the data",
+    "vocabulary": "the tokenizer's vocabulary differs among the sites, so the mean would mix up their tokens; load the "
+    "same tokenizer at every site, and add tokens in the same order",
+    "lora": "LoRA's scaling differs among the sites, so the same adapter would give different models; use the same "
+    "lora_alpha, alpha_pattern and use_rslora at every site",
+}
+
+
+def meanings_of(module: nn.Module) -> dict[str, str]:
+    """A digest for each of "labels", "vocabulary" and "lora" that applies to a shared module."""
+    attached: dict[str, str] = vars(module).get(_ATTACHED, {})
+    return attached | _digests(labels=_labels(module, module), lora=_scalings(module))
+
+
+def attach_meanings(shared: nn.Module, whole: nn.Module, tokenizer: Any) -> None:
+    """Tell `meanings_of` what only a trainer knows: the model around the shared part, and a tokenizer or processor."""
+    tokenizer = getattr(tokenizer, "tokenizer", tokenizer)
+    tokens = sorted(tokenizer.get_vocab().items()) if hasattr(tokenizer, "get_vocab") else []
+    has_token_rows = any(each.ndim == 2 and len(each) >= len(tokens) for each in shared.parameters())
+    if shared is not whole and not has_token_rows:  # each site keeps its own embeddings
+        tokens = []
+    vars(shared)[_ATTACHED] = _digests(labels=_labels(shared, whole), vocabulary=tokens)
+
+
+def meanings_difference(own: Mapping[str, str], others: Mapping[str, str]) -> str:
+    """A sentence on the first meaning that both know and that differs; "" if there is none."""
+    for key, sentence in _DIFFERENCES.items():
+        if key in own and key in others and own[key] != others[key]:
+            return sentence
+    return ""
+
+
+def _labels(shared: nn.Module, whole: nn.Module) -> list[list[str]]:
+    """The names of the classes of each shared head. A backbone has the same config as its head, which may be local."""
+    layers = list(shared.modules())
+    widths = [layer.out_features for layer in layers if hasattr(layer, "out_features")]
+    found = []
+    for layer in whole.modules():
+        labels = getattr(vars(layer).get("config"), "id2label", None)
+        if not isinstance(labels, Mapping) or all(name == f"LABEL_{number}" for number, name in labels.items()):
+            continue
+        is_shared_with_head = getattr(layer, "base_model", layer) is not layer and layer in layers
+        names = sorted(f"{number}={name}" for number, name in labels.items())
+        if (is_shared_with_head or widths[-1:] == [len(labels)]) and names not in found:
+            found.append(names)
+    return found
+
+
+def _scalings(module: nn.Module) -> list[str]:
+    """The factors of PEFT's layers, each of which has one for every adapter."""
+    scalings = [vars(layer).get("scaling") for layer in module.modules()]
+    factors = [factor for each in scalings if isinstance(each, dict) for factor in each.values()]
+    return [f"{factor:.6g}" for factor in factors if isinstance(factor, int | float)]
+
+
+def _digests(**values: list[Any]) -> dict[str, str]:
+    return {key: hashlib.sha256(json.dumps(value).encode()).hexdigest()[:16] for key, value in values.items() if value}

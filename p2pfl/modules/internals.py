@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from p2pfl.errors import MissingPackage
+from p2pfl.errors import UserError
 
 __all__ = ["call_internal", "internal"]
 
@@ -18,7 +18,7 @@ _TESTED = "2.13.0"  # as in constraints.txt
 def internal(owner: object, member: str) -> Any:
     """A member of an object, or of the module with this name. `member` may have dots.
 
-    Raises MissingPackage if this torch does not have it.
+    Raises UserError if this torch does not have it.
     """
     try:
         return attrgetter(member)(import_module(owner) if isinstance(owner, str) else owner)
@@ -27,7 +27,7 @@ def internal(owner: object, member: str) -> Any:
 
 
 def call_internal(owner: object, member: str, /, *args: Any, **keywords: Any) -> Any:
-    """Call `internal(owner, member)`. Also raises MissingPackage if it no longer takes these arguments."""
+    """Call `internal(owner, member)`. Also raises UserError if it no longer takes these arguments."""
     function = internal(owner, member)
     try:
         return function(*args, **keywords)
@@ -37,9 +37,9 @@ def call_internal(owner: object, member: str, /, *args: Any, **keywords: Any) ->
         raise _changed(owner, member) from error
 
 
-def _changed(owner: object, member: str) -> MissingPackage:
+def _changed(owner: object, member: str) -> UserError:
     name = owner if isinstance(owner, str) else getattr(owner, "__name__", type(owner).__name__)
-    return MissingPackage(
+    return UserError(
         f"p2pfl needs {name}.{member}, which is missing or different in torch {torch.__version__}",
         remedy=f"upgrade p2pfl, or run: pip install torch=={_TESTED}",
     )

@@ -22,6 +22,7 @@ from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.own_weights import Shapes, add_change, check_shapes
 from p2pfl.learn.params import Layout, typed_as
 from p2pfl.learn.tensor_kinds import HALF_TYPES, Constants, ModelTensor, exchanged, tensors_of
+from p2pfl.modules.load_watch import LoadWatch
 from p2pfl.modules.names import named_tensors
 from p2pfl.modules.shards import is_sharded, local_part, region_of, slices_of, whole_of, write_part
 
@@ -50,6 +51,7 @@ class OwnModule:
         """Raises ConfigError for parameters that float32 cannot hold, and if none trains."""
         Layout.of(module)
         self.module = module
+        self.watch = LoadWatch()
         self._whole: Callable[[str, Tensor], Tensor] = whole_of
         self._loaded_as: dict[str, torch.dtype] = {}
         self._sharded: set[str] = set()
@@ -122,10 +124,11 @@ class OwnModule:
                 f"model tensor {min(copies)!r} is in an unfinished forward; call reset_iter_state() on the model"
             )
         self._sharded = sharded
-        for name, array in weights.items():
-            tensor = tensors[name]
-            write_part(tensor, typed_as(tensor, part_for(name, tensor, torch.from_numpy(array))))
-            self._loaded_as[name] = tensor.dtype
+        with self.watch.loading(tensors):
+            for name, array in weights.items():
+                tensor = tensors[name]
+                write_part(tensor, typed_as(tensor, part_for(name, tensor, torch.from_numpy(array))))
+                self._loaded_as[name] = tensor.dtype
 
     def check_unsent(self) -> None:
         """Raise ConfigError if a tensor is gone or resized, or if one has changed that the course does not send."""

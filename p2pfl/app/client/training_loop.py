@@ -331,6 +331,8 @@ class Rounds:
     def _leave(self, kind: type[BaseException] | None) -> None:
         self._is_open = False
         self._model.unhook()
+        if self._model.module is not None:
+            self._model.module.watch.close()
         has_failed = _is_failure(kind)
         if self._ended is not None:
             if not has_failed:
@@ -406,6 +408,8 @@ class Rounds:
 
     def _begin(self, training: ModelToTrain) -> Round:
         def done(num_examples: int, metrics: Metrics) -> None:
+            if self._model.module is not None and (warning := self._model.module.watch.warning()):
+                self._warn(warning)
             begun = self._site.send(training, num_examples, metrics)
             if self._newest is not None and self._newest.arrays is training.weights:  # they now hold the update
                 self._newest = replace(self._newest, arrays=begun)

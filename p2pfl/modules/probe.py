@@ -1,0 +1,183 @@
+"""Samples a tensor during the first steps after a load. It only reads, and puts nothing into the user's module."""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import unserializable_hook
+
+from p2pfl.modules.shards import local_part
+from p2pfl.modules.trail import Sample, SampledStep, Trail
+
+__all__ = ["TensorProbe"]
+
+_ENTRIES = 256
+_STEPS = 24  # more than a cycle of Lookahead, which has 5 to 20
+_BATCHES = 256  # three steps fit in, also with accumulated gradients
+
+_listening: set[weakref.ref[TensorProbe]] = set()
+
+
+class TensorProbe:
+    """Follows a tensor through one round. Make it before the load, and call `begin` after it."""
+
+    def __init__(self, tensor: Tensor, last: TensorProbe | None) -> None:
+        """`last`: that of the round before."""
+        self.tensor = tensor
+        self.is_used = False
+        """Whether its round has begun. Until then, a further load belongs to the same probe."""
+        self._shape = local_part(tensor).shape
+        size = self._shape.numel()
+        places = np.random.default_rng(0).choice(size, min(size, _ENTRIES), replace=False)
+        self._index = tuple(torch.from_numpy(each.copy()) for each in np.unravel_index(places, self._shape))
+        old = self._read(tensor)
+        self._trail: Trail = Trail(old, [old])
+        self._holder: Callable[[], Optimizer | None] = lambda: None
+        self._parameter: Tensor = tensor  # another object if the tensor is from a state dict
+        self._stale: dict[str, Sample] = {}
+        self._others: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._name = ""
+        self._batches = 0
+        self._recent: deque[Sample] = deque(maxlen=_STEPS)
+        self._end: Sample | None = None  # the values before the first step that is not in the trail
+        self._unhook: Callable[[], object] = lambda: None
+        if last is not None and last._shape == self._shape:
+            self._trail.first_move = last._trail.first_move
+            self._trail.earlier = list(last._recent)
+            self._stale = last._state()
+
+    def begin(self) -> None:
+        """The tensor has been loaded."""
+        self.stop()
+        self._trail.points = [self._read(self.tensor)]
+        reference = weakref.ref(self, _listening.discard)
+        _listening.add(reference)
+        if self.tensor.requires_grad:  # shows the steps of an optimizer that is not one of torch.optim
+            hook = unserializable_hook(partial(_tell, reference, TensorProbe._on_gradient))  # type: ignore[no-untyped-call]
+            self._unhook = weakref.finalize(self, self.tensor.register_hook(hook).remove)  # type: ignore[no-untyped-call]
+
+    def stop(self) -> None:
+        _listening.discard(weakref.ref(self))
+        self._unhook()
+
+    def finding(self) -> tuple[str, str]:
+        """End the round. Returns the optimizer's class if it is known, and the words of `Trail.undoing`."""
+        self.stop()
+        self.is_used = True
+        now = self._read(self.tensor)
+        with np.errstate(all="ignore"):  # the training may have diverged
+            self._trail.note(now)
+            return self._name, self._trail.undoing(now if self._end is None else self._end)
+
+    def _read(self, tensor: Tensor) -> Sample:
+        """NaN, which passes no test, for a tensor that is sparse, or has been resized or offloaded."""
+        part = local_part(tensor)
+        try:
+            if part.shape == self._shape and type(part) is Tensor and part.untyped_storage().nbytes():
+                return part[self._index].cpu().double().numpy()
+        except RuntimeError:  # it has no storage
+            pass
+        return np.full(len(self._index[0]), np.nan)
+
+    def _state(self) -> dict[str, Sample]:
+        holder = self._holder()
+        state = None if holder is None or self._trail.is_plain else holder.state.get(self._parameter)
+        if not isinstance(state, dict):
+            return {}
+        return {key: self._read(value) for key, value in state.items() if self._is_alike(value)}
+
+    def _is_alike(self, value: object) -> bool:
+        return isinstance(value, Tensor) and value.is_floating_point() and value.shape == self.tensor.shape
+
+    def _on_gradient(self, gradient: Tensor | None) -> None:
+        self.is_used = True
+        self._batches += 1
+        trail = self._trail
+        if gradient is None or trail.is_plain or len(trail.points) > 3 or self._batches > _BATCHES:
+            return
+        trail.note(self._read(self.tensor))
+        if len(trail.points) == 1:
+            trail.gradient = self._read(gradient) + (0 if trail.gradient is None else trail.gradient)
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        trail = self._trail
+        if self._holder() is None and len(trail.points) <= 3:
+            self._meet(optimizer)
+        if optimizer is not self._holder():
+            return
+        now = self._read(self.tensor)
+        self._recent.append(now)
+        if len(trail.steps) < _STEPS:
+            trail.note(now)
+            state = self._state() if self._stale else {}
+            self._stale = {key: kept for key, kept in self._stale.items() if np.array_equal(kept, state.get(key, ()))}
+        elif self._end is None:
+            self._end = now
+            if all(np.array_equal(step.after, then) for step, then in zip(trail.steps, self._recent, strict=False)):
+                self.stop()  # nothing moves it between steps, so the next probe needs no `earlier` values
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        trail = self._trail
+        if optimizer is self._holder() and len(trail.steps) < _STEPS:
+            now = self._read(self.tensor)
+            state = self._state() if self._stale else {}
+            stale = {key: (kept, state[key]) for key, kept in self._stale.items() if key in state}
+            trail.steps.append(SampledStep(self._recent[-1], now, stale))
+
+    def _meet(self, optimizer: Optimizer) -> None:
+        """Find out whether an optimizer holds the tensor, a copy of it, or neither, as that of another member does."""
+        trail = self._trail
+        if not self.tensor.requires_grad:  # no gradient shows its steps
+            trail.note(self._read(self.tensor))
+        if optimizer in self._others:
+            return
+        self._others.add(optimizer)
+        alike = [each for group in optimizer.param_groups for each in group["params"] if self._is_alike(each)]
+        for each in alike:
+            if each is self.tensor or _is_alias(self.tensor, each):
+                self.is_used = True
+                self._holder = weakref.ref(optimizer)
+                self._parameter = each
+                self._name = type(optimizer).__name__
+                trail.is_plain = type(optimizer).__module__.startswith("torch.optim.")
+                return
+        if len(trail.points) == 1 and (self.is_used or not self.tensor.requires_grad):
+            rounded = (torch.from_numpy(self._read(each)).to(self.tensor.dtype).double().numpy() for each in alike)
+            if any(np.array_equal(each, trail.old) for each in rounded):
+                trail.has_master = True
+                self._name = type(optimizer).__name__
+
+
+def _is_alias(tensor: Tensor, parameter: Tensor) -> bool:
+    if tensor.requires_grad or not tensor.layout == parameter.layout == torch.strided:
+        return False
+    return local_part(tensor).data_ptr() == local_part(parameter).data_ptr()
+
+
+def _tell(reference: weakref.ref[TensorProbe], method: Callable[[TensorProbe, Any], None], news: object) -> None:
+    if torch.compiler.is_compiling() or (probe := reference()) is None:
+        return
+    if not (probe.tensor.is_cuda and torch.cuda.is_current_stream_capturing()):  # a read would break a CUDA graph
+        with np.errstate(all="ignore"):
+            method(probe, news)
+
+
+def _tell_all(method: Callable[[TensorProbe, Any], None], optimizer: Optimizer, *_: object) -> None:
+    if torch.compiler.is_compiling() or isinstance(getattr(optimizer, "optimizer", None), Optimizer):
+        return  # the latter wraps another one, whose step follows
+    for reference in _listening.copy():
+        _tell(reference, method, optimizer)
+
+
+# These two stay, since a step fails if another thread adds or removes one of torch's global hooks meanwhile.
+register_optimizer_step_pre_hook(partial(_tell_all, TensorProbe._before_step))
+register_optimizer_step_post_hook(partial(_tell_all, TensorProbe._after_step))

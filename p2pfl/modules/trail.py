@@ -40,8 +40,8 @@ class Trail:
     """The loaded values, and those after each change."""
     earlier: list[Sample] = field(default_factory=list)
     """The values before the last steps of the round before."""
-    first_move: float | None = None
-    """The length of the loop's very first step."""
+    longest_move: float = 0
+    """The length of the longest step seen in this loop, apart from returns to old values."""
     gradient: Sample | None = None
     """At the loaded values."""
     has_master: bool = False
@@ -52,9 +52,8 @@ class Trail:
 
     def note(self, values: Sample) -> None:
         """Add the present values, if they have changed."""
-        if not np.array_equal(values, self.points[-1]):
-            if self.first_move is None:
-                self.first_move = min(_length(values - self.old), _length(values - self.points[0]))
+        if move := _length(values - self.points[-1]):
+            self.longest_move = max(self.longest_move, min(move, _length(values - self.old)))
             self.points.append(values)
 
     def undoing(self, now: Sample) -> str:
@@ -84,12 +83,12 @@ class Trail:
         step = _length(first - self.old)
         if step <= _ROUNDING * _length(first):  # a solver finds the same optimum again
             return False
-        if self.gradient is not None and _share(self.old - first, self.gradient) > 0:
-            return True
+        if self.gradient is not None and _share(self.old - first, self.gradient, tolerance=0.005) > 0:
+            return True  # with more tolerance, one step in a round with a high momentum would pass
         following = [_length(end - start) for start, end in pairwise(self.points[1:4])]
         is_steady = len(following) == 2 and all(step / 3 < each < step * 3 for each in following)
-        # A method like Newton's also leaps and then crawls, but has done so from its very first step.
-        return is_steady and _length(first - loaded) > 2 * max(step, *following, self.first_move or 0)
+        # A method like Newton's also leaps and then crawls, but it has leapt as far before there was a mean.
+        return is_steady and _length(first - loaded) > 2 * self.longest_move
 
     def _pulling_state(self) -> str:
         """The stale state towards which a step moves part of the way. A moving average has the share 1, or none."""
@@ -97,7 +96,8 @@ class Trail:
         for before, after, stale in self.steps:
             for key, (kept, renewed) in stale.items():
                 if np.array_equal(renewed, after):  # as at the end of Lookahead's cycle
-                    pulls = last_move.any() and 0.15 < _share_beside(after - before, kept - before, last_move) < 0.9
+                    is_leap = 0 < 1.5 * _length(last_move) < _length(after - before)
+                    pulls = is_leap and 0.15 < _share(after - before, kept - before, tolerance=0.5) < 0.9
                 else:  # as in a schedule-free step, whose gradient also moves the copy
                     pulls = 0 < _share_beside(after - before, kept - before, renewed - kept) < 0.9
                 if pulls and _length(after - before) > 10 * _ROUNDING * _length(after):
@@ -126,10 +126,10 @@ def _factor(move: Sample, direction: Sample) -> float:
     return float(move @ direction) / (float(direction @ direction) or 1)
 
 
-def _share(move: Sample, direction: Sample) -> float:
+def _share(move: Sample, direction: Sample, tolerance: float = _CLOSE) -> float:
     """The multiple of a direction that a move is; 0 if it goes elsewhere."""
     factor = _factor(move, direction)
-    return factor if _length(move - factor * direction) < _CLOSE * _length(move) else 0
+    return factor if _length(move - factor * direction) < tolerance * _length(move) else 0
 
 
 def _share_beside(move: Sample, direction: Sample, other: Sample) -> float:

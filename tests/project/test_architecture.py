@@ -61,7 +61,7 @@ LEARNING = {
 }
 CONFINED = {  # library -> folders or modules that may import it
     "torch": {"journal.state", "modules", *LEARNING},  # the journal loads it only for a state that has its tensors
-    "numpy": {"wire.arrays", "topology", "journal", "sums", "privacy", "consensus", "group", *LEARNING},
+    "numpy": {"wire.arrays", "topology", "journal", "modules", "sums", "privacy", "consensus", "group", *LEARNING},
     "nacl": {"crypto"},
     "networkx": {"topology"},
     "aiohttp": {"link.web", "node", "host.status.routes", "app", "studies"},

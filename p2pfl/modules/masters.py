@@ -9,16 +9,22 @@ from itertools import chain
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError
 
-__all__ = ["refresh_masters", "refuse_partitioned"]
+__all__ = ["refresh_masters", "refuse_partitioned", "without_engine"]
 
 _WITHOUT_ZERO = (  # for float16 and bfloat16: the module that defines the optimizer, and its class
     ("deepspeed.runtime.fp16.fused_optimizer", "FP16_Optimizer"),
     ("deepspeed.runtime.fp16.unfused_optimizer", "FP16_UnfusedOptimizer"),
 )
+
+
+def without_engine(module: nn.Module) -> nn.Module:
+    """The module within DeepSpeed's engine, which puts a level into the names; any other module as it is."""
+    engine: Any = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", ())
+    return module.get_submodule("module") if isinstance(module, engine) else module
 
 
 def refuse_partitioned(tensors: Iterable[object]) -> None:

@@ -51,7 +51,7 @@ class TensorProbe:
         self._end: Sample | None = None  # the values before the first step that is not in the trail
         self._unhook: Callable[[], object] = lambda: None
         if last is not None and last._shape == self._shape:
-            self._trail.longest_move = last._trail.first_move
+            self._trail.longest_move = last._trail.longest_move
             self._trail.earlier = list(last._recent)
             self._stale = last._state()
 

@@ -21,7 +21,8 @@ from p2pfl.learn.course_names import Naming, best_namings
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.own_weights import Shapes, add_change, check_shapes
 from p2pfl.learn.params import Layout, typed_as
-from p2pfl.learn.tensor_kinds import HALF_TYPES, Constants, ModelTensor, exchanged, tensors_of
+from p2pfl.learn.tensor_kinds import HALF_TYPES, Constants, ModelTensor, exchanged, freeze_quantized, tensors_of
+from p2pfl.modules.buffers import is_blank
 from p2pfl.modules.load_watch import LoadWatch
 from p2pfl.modules.names import named_tensors
 from p2pfl.modules.shards import is_sharded, local_part, region_of, slices_of, whole_of, write_part
@@ -31,6 +32,7 @@ __all__ = ["OwnModule", "part_for"]
 log = logging.getLogger("p2pfl.app")
 
 _SIGNIFICANT_BITS = {torch.bfloat16: 8, torch.float16: 11}
+_ROUNDED = 2**-8  # the relative error of bfloat16, in which a site may keep or get a buffer
 _FREEZE_LATER = "leave it trainable in the course's model and until you have joined, and freeze it within the rounds"
 
 
@@ -49,6 +51,7 @@ class OwnModule:
 
     def __init__(self, module: nn.Module) -> None:
         """Raises ConfigError for parameters that float32 cannot hold, and if none trains."""
+        freeze_quantized(module)
         Layout.of(module)
         self.module = module
         self.watch = LoadWatch()
@@ -129,6 +132,17 @@ class OwnModule:
                 tensor = tensors[name]
                 write_part(tensor, typed_as(tensor, part_for(name, tensor, torch.from_numpy(array))))
                 self._loaded_as[name] = tensor.dtype
+
+    def other_buffers(self, weights: Mapping[str, Floats]) -> list[str]:
+        """See `OwnModel.other_buffers`. It asks no other rank."""
+        found = []
+        for name, tensor in self.tensors().items():
+            if name in weights and not self._slots[name].is_parameter and not is_sharded(tensor):
+                own = tensor.detach().cpu().float().flatten()
+                given = torch.from_numpy(weights[name]).flatten()
+                if not is_blank(own.numpy()) and (own - given).norm() > _ROUNDED * own.norm():
+                    found.append(name)
+        return found
 
     def check_unsent(self) -> None:
         """Raise ConfigError if a tensor is gone or resized, or if one has changed that the course does not send."""

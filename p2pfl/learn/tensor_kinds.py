@@ -24,12 +24,13 @@ from torch.nn.parameter import is_lazy
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.module_state import ModuleState, Writes, memory_of
+from p2pfl.modules.kinds import state_tensors
 from p2pfl.modules.names import named_tensors
 from p2pfl.modules.shards import local_part
 
 __all__ = [
-    "HALF_TYPES", "Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "is_same", "keep_local",
-    "tensors_of", "undone", "watched", "widen",
+    "HALF_TYPES", "Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "freeze_quantized", "is_same",
+    "keep_local", "tensors_of", "undone", "watched", "widen",
 ]  # fmt: skip
 
 Kind = Literal["trained", "averaged", "local", "constant"]
@@ -94,6 +95,14 @@ def widen(each: ModelTensor) -> None:
 def keep_local(each: ModelTensor) -> None:
     """Take a buffer out of the vector and out of the constants."""
     vars(each.layer).setdefault(_DECIDED, {})[each.key] = "local"
+
+
+def freeze_quantized(module: nn.Module) -> None:
+    """Take the buffers of frozen, quantized layers out of the vector. A course that has them still averages them."""
+    frozen = {id(tensor) for tensor, kind in state_tensors(module).values() if kind == "frozen"}
+    for each in named_tensors(module):
+        if id(each.tensor) in frozen and not each.is_parameter:
+            vars(each.layer).setdefault(_DECIDED, {})[each.key] = "constant"
 
 
 def _kind(each: ModelTensor) -> Kind:

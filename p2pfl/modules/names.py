@@ -13,6 +13,7 @@ from typing import NamedTuple
 from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError
+from p2pfl.modules.masters import refuse_partitioned
 
 __all__ = ["NamedTensor", "bare", "named_tensors", "plain_name", "plain_state"]
 
@@ -102,8 +103,9 @@ def _is_instance(layer: nn.Module, home: str, name: str) -> bool:
 def _settle(module: nn.Module) -> None:
     """Make a sharded module show its shards. After a forward without a backward, it shows a copy that it then drops.
 
-    Raises ConfigError for torch's first FSDP, whose flat parameters have no names.
+    Raises ConfigError for torch's first FSDP, whose flat parameters have no names, and for ZeRO-3.
     """
+    refuse_partitioned(module.parameters())
     if "torch.distributed.fsdp" not in sys.modules:
         return
     for layer in module.modules():

@@ -137,6 +137,12 @@ class Policy:
         """The limits for epsilon that are set."""
         return [name for name in _LIMITS if getattr(self, name)]
 
+    @property
+    def hiding_rules(self) -> list[str]:
+        """The rules that a site breaks if its values leave without masks or noise."""
+        noise = ['require = "noise"'] if self.require == "noise" else []
+        return [*self.sum_rules, *noise, *self.epsilon_rules]
+
     def allows_column(self, name: str) -> bool:
         """Whether a column may be used. Letter case and spaces do not matter."""
         return not self.columns or name_key(name) in map(name_key, self.columns)

@@ -41,6 +41,7 @@ from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require
+from p2pfl.host.status.words import size
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec
@@ -252,6 +253,11 @@ class ArrayClient:
     def _enter(self, course: CourseText, kept: OpenRun, trainers: Sequence[int]) -> None:
         shape, seat = course.terms, kept.mark.seat
         self._display.lines(_scaling_notes(course, shape.data.standardise), "WARNING: ")
+        if self._script is not None and (layout := ArrayLayout(course.layout)).numel:
+            self._display.line(
+                f"the course shares {layout.numel:,} numbers of the model: {size(4 * layout.numel)} in a round, before "
+                "masks or compression"
+            )
         if self._entered is not None:
             self._entered(JoinedCourse(seat, shape.trains[seat], shape, kept.folder.path, trainers, course.state))
 

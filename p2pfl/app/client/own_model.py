@@ -73,6 +73,10 @@ class OwnModel:
                 check_layout(self._first.layout, self._first.trainable)
             return self._first
 
+    def other_buffers(self, weights: Mapping[str, Floats]) -> list[str]:
+        """The names of the buffers that the script has filled with other values than these."""
+        return [] if self.module is None or self._is_changed else self.module.other_buffers(weights)
+
     def load(self, weights: Mapping[str, Floats]) -> None:
         """Copy these weights into the model."""
         with self._changing:

@@ -24,6 +24,7 @@ from p2pfl.app.client.client_thread import (
 )
 from p2pfl.app.client.keyword_options import as_keywords
 from p2pfl.app.client.own_model import OwnModel
+from p2pfl.app.client.weight_checks import WeightChecks
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.errors import ConfigError, P2pflError
 from p2pfl.learn.arrays import Floats
@@ -88,6 +89,7 @@ class OwnSite:
     def __init__(self, client: ClientThread, model: OwnModel) -> None:
         self._client = client
         self._model = model
+        self._checks = WeightChecks(model)
         self._asked: TrainingRequest | EvaluationRequest | None = None
         self._ended: RunFolder | None = None
         self._is_masked = True  # until the course is known
@@ -118,7 +120,11 @@ class OwnSite:
             case JoinedCourse():
                 self._is_masked = item.shape.settings.privacy != "plain"
                 return SiteSeat.of(item)
-            case TrainingRequest() | EvaluationRequest():
+            case TrainingRequest():
+                self._checks.check_given(item.weights, item.round)
+                self._asked = item
+                return item
+            case EvaluationRequest():
                 self._asked = item
                 return item
             case RunFolder():
@@ -147,6 +153,7 @@ class OwnSite:
             for name, array in training.weights.items():  # the program may mend the model, and try again
                 array[...] = begun[name]
             raise
+        self._checks.note_update(training.weights)
         if num_examples > 0 and not has_trained:
             self._warn_of_zero(training)
         self._answer((num_examples, dict(metrics), steps))
@@ -182,6 +189,7 @@ class OwnSite:
         assert self._ended is not None, "only then is there a result"
         final = load_file(self._ended.path / "model.safetensors")
         self._model.weights.check({name: array.shape for name, array in final.items()}, None)
+        self._checks.check_variances(final)
         return final
 
     def end_run(self) -> None:

@@ -20,6 +20,7 @@ from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import draft_of
 from p2pfl.app.host.joining.description import DescribeData, DraftServer
 from p2pfl.app.host.joining.first_model import first_of_client, stored_first
+from p2pfl.app.host.joining.given_buffers import with_checked_buffers
 from p2pfl.app.host.joining.listed_seats import ListedSeats
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, store_course
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, JointPreparation, Offer
@@ -120,7 +121,7 @@ class Founder:
             self.opener.check_external_model(config, trains=seat in holders)
         first = await asyncio.to_thread(stored_first, before)
         if first is None and code is not None and code.first is not None:
-            first = await asyncio.to_thread(code.first)
+            first = with_checked_buffers(await asyncio.to_thread(code.first), self.policy)
         if first is not None:
             return await self.opener.bare(config, seat, first, like)
         if blank:

@@ -149,7 +149,7 @@ def _abilities(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach
 
 def _first_weights(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     """No mask and no noise covers them, and the site's code may have trained them before."""
-    rules = (*policy.sum_rules, *[_NOISE] * (policy.require == "noise"), *policy.epsilon_rules)
+    rules = policy.hiding_rules
     if site.gives_model and rules and not site.own_course:
         yield Breach(
             rules[0],

@@ -87,6 +87,8 @@ class GroupCall:
     """The answer to `join`; see RunRound."""
     dominates: bool = False
     """Whether it has nearly all the weight of its mean."""
+    unequal: Collection[int] = ()
+    """For a mean of buffers, the numbers of the leaves that differ among the members, as the ranges say."""
     is_closed: bool = False
     """Whether its program has gone on, and may change a tree that it has only lent."""
 
@@ -149,6 +151,8 @@ class CallVector:
         with self._ending_call():
             await on_thread_if(self.sum.is_long, encoding.check, addend, unpacked)
         self._check_policy(addend.weight)
+        if self.call.id.is_opening:
+            self.call.unequal = encoding.unequal_leaves(unpacked)
         self._note_share(_most_share(own, float(unpacked[0])))
         self._rounding = self._rounding or self._secret()
         fitting, noise = fit_ranges(self.node, ranges, own.extents, self._rounding)

@@ -209,5 +209,5 @@ class CallWait:
 def _next_call(calls: Reports) -> str:
     """The name under which paces know the call that most members make."""
     made = (report.status.call for report in calls.values())
-    keys = Counter(call.key for call in made if call is not None and call.operation != "rounds")
+    keys = Counter(call.key for call in made if call is not None and not call.is_opening)
     return max(keys, key=keys.__getitem__, default="")

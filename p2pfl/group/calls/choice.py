@@ -91,6 +91,8 @@ class CallChoice:
         return [peer for call in others if self._is_mistaken(call) for peer in self._callers[call]]
 
     def _is_mistaken(self, call: CallId) -> bool:
+        if call.operation == "buffers":  # a latecomer gets the start that follows the others' mean
+            return self.call.operation != "rounds"
         if call.is_start and self.call.is_start and (call.operation == "rounds" or call.scope == self.call.scope):
             return False  # the committed start tells its member what differs
         if call.key == self.call.key and call.is_mean and self.call.is_mean and call.bits != self.call.bits:

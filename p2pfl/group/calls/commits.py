@@ -156,7 +156,7 @@ class Commits:
 
     def begin_sum(self, nonce: str, call: CallId, layout: TreeLayout) -> TreeSum:
         """Prepare a session for the next step. Its masks depend on the present state, so all must have the same."""
-        latest = self.state.results.get(call.key) if call.is_mean else None
+        latest = self.state.results.get(call.key) if call.is_mean and call.is_step else None
         statistics = named_statistics(layout) if latest is None or latest.loop is None else latest.loop.terms.statistics
         fragment = self.state.fragment_in(call)
         encoding = TreeEncoding(layout, call.is_mean, latest is not None, call.bits, statistics, fragment).planned()
@@ -215,7 +215,7 @@ class Commits:
     def is_in_step(self, peer_id: str) -> bool:
         """Whether a member is in the last sum. All are, until this run has made one since its last start."""
         newest = self.state.newest
-        if newest is None or newest.call.is_start or not newest.seats:
+        if newest is None or not newest.call.is_step or not newest.seats:
             return True
         return self.consensus.seats.get(peer_id) in newest.seats
 

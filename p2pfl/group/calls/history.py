@@ -15,6 +15,7 @@ from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import GroupState, LoopEnd, LoopTerms, StepResult
 from p2pfl.group.calls.round_calls import latest_result_of, may_be_result_of
 from p2pfl.group.calls.step_messages import Phase, Shortage
+from p2pfl.modules.meanings import meanings_difference
 from p2pfl.sums.trees.layout import TreeLayout
 
 __all__ = ["SHORTAGE_WORDS", "CallHistory", "Outcome", "ambiguous"]
@@ -152,6 +153,11 @@ class CallHistory:
     def outcome(self, call: GroupCall, state: GroupState) -> Outcome | None:
         """The end of a call, if this member can tell it from the state."""
         common = state.common(call.id.position.stage)
+        if call.id.operation == "buffers":  # a mean from before this call may be that of a script before its repair
+            mean = state.results.get(call.id.key)
+            return common or (
+                mean if mean is not None and mean.version > call.made_at else self._lost_loop(call, state)
+            )
         if call.id.operation == "rounds":
             return self._common_state(call, state)
         if call.id.operation == "finish":
@@ -256,9 +262,12 @@ class CallHistory:
         return self._other_first_mean(call, state)
 
     def _common_state(self, call: GroupCall, state: GroupState) -> Outcome | None:
-        stage = call.id.position.stage
-        if (common := state.common(stage)) is not None:
+        if (common := state.common(call.id.position.stage)) is not None:
             return self._other_model(call, common) or common
+        return self._lost_loop(call, state)
+
+    def _lost_loop(self, call: GroupCall, state: GroupState) -> UserError | None:
+        stage = call.id.position.stage
         if any(each.loop is not None and each.call.position.stage > stage for each in state.results.values()):
             return UserError(f"{self._run} no longer has this loop of rounds; give each loop its own name in run=")
         return None
@@ -281,6 +290,8 @@ class CallHistory:
         if result.call.layout != call.id.layout:
             difference = call.layout.difference(TreeLayout.parse(result.layout), "there") or "its tensors differ"
         elif call.terms is not None and result.loop is not None:
+            if sentence := meanings_difference(call.terms.meanings or {}, result.loop.terms.meanings or {}):
+                return InvalidTree(f"{self._run} has another model: {sentence}; or begin a new run with run=")
             difference = _other_terms(call.terms, result.loop.terms)
         if not difference:
             return None
@@ -358,6 +369,6 @@ def _other_terms(here: LoopTerms, there: LoopTerms) -> str:
         return "its frozen parameters differ"
     if here.momentum != there.momentum:
         return f"momentum is {here.momentum:g} here, and {there.momentum:g} there"
-    if here.statistics != there.statistics:
+    if here.statistics != there.statistics and not there.is_former:
         return "other tensors are buffers there"
     return ""

@@ -13,8 +13,11 @@ from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS
 
 __all__ = ["MAX_NAME", "NO_ROUND", "CallId", "Operation", "Position", "loop_key"]
 
-Operation = Literal["start_from", "average", "sum", "rounds", "round.average", "join", "finish"]
-"""`rounds` gets the common state of a loop, and `join` the round with which a member goes on."""
+Operation = Literal["start_from", "average", "sum", "buffers", "rounds", "round.average", "join", "finish"]
+"""`buffers` averages those of a new loop's model, and `rounds` gets the loop's common state.
+
+`join` gets the round with which a member goes on.
+"""
 MAX_NAME = 100
 NO_ROUND = -1
 
@@ -66,8 +69,18 @@ class CallId:
         return self.operation in ("start_from", "rounds")
 
     @property
+    def is_opening(self) -> bool:
+        """Whether it is one of the two calls that open a loop."""
+        return self.operation in ("buffers", "rounds")
+
+    @property
+    def is_step(self) -> bool:
+        """Whether it is a sum that the program has asked for, and that `group.step` counts."""
+        return self.is_sum and not self.is_opening
+
+    @property
     def is_mean(self) -> bool:
-        return self.operation in ("average", "round.average")
+        return self.operation in ("average", "buffers", "round.average")
 
     @property
     def is_sum(self) -> bool:
@@ -86,6 +99,8 @@ class CallId:
     @property
     def key(self) -> str:
         """The name under which the group keeps the latest result of such calls. A start shares it with its means."""
+        if self.operation == "buffers":
+            return f"buffers-{self.position.stage}-{self.layout}"
         if self.operation not in ("start_from", "average", "sum"):
             return loop_key(self.position.stage)
         key = f"{'sum' if self.operation == 'sum' else 'mean'}-{self.layout}"
@@ -103,6 +118,8 @@ class CallId:
         return ""
 
     def __str__(self) -> str:
+        if self.operation == "buffers":
+            return "rounds (for a model with buffers)"
         return (
             f"{self.operation} with name={self.name!r}" if self.name and self.operation != "rounds" else self.operation
         )

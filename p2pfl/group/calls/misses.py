@@ -64,7 +64,7 @@ class MissWatch:
         self._is_spectator = False  # whether its last call had no weight, and neither had any mean
 
     def note_call(self, call: GroupCall) -> None:
-        self._has_had_weight |= call.id.is_mean and not call.is_watching
+        self._has_had_weight |= call.id.is_mean and call.id.is_step and not call.is_watching
         self._is_spectator = call.is_watching and not self._has_had_weight
 
     def note_end(self, call: GroupCall) -> None:

@@ -63,7 +63,7 @@ class WorkTimer:
         worked = self._before_join + self._call_began - self._work_began
         if call.operation == "join":  # as after a long evaluation at the end of a round
             self._before_join = worked
-        if call.is_start or not call.has_tree:
+        if not call.is_step:
             return
         self.timings += 1
         self.worked_seconds = round(worked, 3)

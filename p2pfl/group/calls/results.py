@@ -48,6 +48,13 @@ class LoopTerms:
     """The numbers of the leaves that get no momentum, and no narrow words."""
     frozen: str
     """A digest of the parameters that stay at home."""
+    meanings: dict[str, str] | None = None
+    """See `meanings_of`. None in the loops of 0.6.0."""
+
+    @property
+    def is_former(self) -> bool:
+        """Whether 0.6.0 has begun the loop, so that it goes on with the tensors and statistics of that release."""
+        return self.meanings is None
 
     def __post_init__(self) -> None:
         if not 0 <= self.momentum < 1:
@@ -152,11 +159,13 @@ class GroupState:
     """The number of sums without a result."""
     lost: tuple[LostSum, ...] = ()
     """The latest of those, until their calls have results again."""
+    openings: int = 0
+    """The number of means of a new loop's buffers, which are no steps."""
 
     @property
     def sums(self) -> int:
         """The number of all sums. It names the next one in the members' pledges."""
-        return self.step + self.losses
+        return self.step + self.losses + self.openings
 
     def loss_of(self, sessions: Collection[str]) -> LostSum | None:
         return next((each for each in self.lost if each.session in sessions), None)
@@ -191,7 +200,7 @@ class GroupState:
     def after(self, result: StepResult) -> GroupState:
         """The state with one more result. That gets its numbers here, and inherits from the one that it replaces."""
         call = result.call
-        step = self.step if call.is_start else self.step + 1
+        step = self.step + call.is_step
         result = replace(result, version=self.version + 1, step=step)
         before = self.results.get(call.key)
         if before is not None:
@@ -202,13 +211,17 @@ class GroupState:
         if call.is_start and not call.is_in_round:
             result = replace(result, start=call.repeat)
         results = {key: each for key, each in self.results.items() if key != call.key}
+        if call.is_opening:  # the first weights have the mean of the buffers
+            results = {key: each for key, each in results.items() if each.call.operation != "buffers"}
         results[call.key] = result
         starts = [key for key, each in results.items() if each.start is not None]
         others = [key for key, each in results.items() if each.start is None]
         oldest = [*starts[:-KEPT_STARTS], *others[:-KEPT_RESULTS]]
         kept = {key: each for key, each in results.items() if key not in oldest}
         lost = tuple(each for each in self.lost if each.call is not None and each.call.key != call.key)
-        return GroupState(step, result.version, kept, self.forgotten + len(oldest), self.tally, self.losses, lost)
+        forgotten = self.forgotten + len(oldest)
+        openings = self.openings + (call.operation == "buffers")
+        return GroupState(step, result.version, kept, forgotten, self.tally, self.losses, lost, openings)
 
     def losing(self, loss: LostSum) -> GroupState:
         """The state after a sum without a result. Members that have revealed for it can then add again."""
@@ -228,7 +241,7 @@ class GroupState:
         tally = self.tally or MeanTally()
         if call.key == loop_key(call.position.stage) and call.position.stage != tally.stage:
             tally = MeanTally(call.position.stage)
-        if call.operation == "round.average" or not (call.is_start or self.has_loops):
+        if call.operation == "round.average" or (call.is_step and not self.has_loops):
             tally = tally.after(members)
         return replace(self, tally=tally)
 
@@ -256,13 +269,17 @@ class GroupState:
         }
         if self.tally is not None:
             state["tally"] = msgspec.json.encode(self.tally).decode()
+        if self.openings:
+            state["openings"] = self.openings
         if self.losses:
             state["losses"] = self.losses
             state["lost"] = msgspec.json.encode(self.lost).decode()
         for key, result in self.results.items():
-            facts = {each.name: getattr(result, each.name) for each in fields(_Facts)}
+            facts = msgspec.to_builtins({each.name: getattr(result, each.name) for each in fields(_Facts)})
             if not result.origin:
                 del facts["origin"]
+            if result.loop is not None and result.loop.terms.is_former:
+                del facts["loop"]["terms"]["meanings"]
             state[f"facts/{key}"] = msgspec.json.encode(facts).decode()
             state[f"layout/{key}"] = result.layout
             state["params" if result is self.newest else f"content/{key}"] = result.content
@@ -280,7 +297,9 @@ class GroupState:
             forgotten = int(state.get("forgotten", 0))
             lost = msgspec.json.decode(state.get("lost", "[]"), type=tuple[LostSum, ...])
             losses = int(state.get("losses", 0))
-            return cls(int(state["step"]), int(state.get("version", version)), results, forgotten, tally, losses, lost)
+            openings = int(state.get("openings", 0))
+            version = int(state.get("version", version))
+            return cls(int(state["step"]), version, results, forgotten, tally, losses, lost, openings)
         except (AttributeError, KeyError, TypeError, ValueError, msgspec.DecodeError) as error:
             raise RemoteProtocolError("received a state that no group can have") from error
 

@@ -3,28 +3,43 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
+from p2pfl.group.loop.first_buffers import FirstBuffers
 from p2pfl.group.loop.program import Program
 from p2pfl.group.loop.settings import LoopSettings
-from p2pfl.group.status.notices import MeanLost, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded, ZeroUpdate
+from p2pfl.group.loop.update_checks import UpdateChecks
+from p2pfl.group.status.notices import (
+    BuffersAveraged,
+    BuffersShown,
+    MeanLost,
+    ModelShared,
+    RoundsAbandoned,
+    RunFinished,
+    RunJoined,
+    WeightsDiscarded,
+)
 from p2pfl.offload import offload
+from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.fragments import has_fragments
-from p2pfl.sums.trees.layout import TreeBytes, chunks_of
+from p2pfl.sums.trees.fragments import FRAGMENTS, has_fragments
 from p2pfl.sums.trees.values import TreeAddend
 from p2pfl.sums.vectors import hash_of
+from p2pfl.text import joined
 
 __all__ = ["LoopCalls"]
+
+_WORD_BYTES = 4
 
 
 class LoopCalls:
@@ -39,7 +54,7 @@ class LoopCalls:
         self._member = program.member
         self._history = program.history
         self._lost_means = 0  # whose trainings are still in the model
-        self._has_told_of_zero = False
+        self._checks: UpdateChecks  # once the loop is open
 
     # -- what the group has committed --------------------------------------------------------------------------------
 
@@ -87,16 +102,45 @@ class LoopCalls:
         """Get the global model, which a new loop takes from the lowest seat. Call it within the program's turn."""
         name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
         identity = CallId("rounds", form.layout.digest, name, Position(self.stage))
-        own = await offload(form.layout.numel, form.layout.hash, addend.content)
-        common = await self.program.ask(GroupCall(identity, form.layout, addend, terms=terms), form)
+        first = FirstBuffers(form.layout, addend.content, terms.statistics)
+        await first.agree(self.program, self.stage)
+        has_begun = self._member.state.common(self.stage) is not None  # then no leader gets this member's weights
+        call = GroupCall(identity, form.layout, None if has_begun else TreeAddend(first.content, 1.0), terms=terms)
+        own = await offload(form.layout.numel, form.layout.hash, first.content)
+        try:
+            common = await self.program.ask(call, form)
+        finally:
+            if first.unmixed and call.given_at is not None and self._member.commits.is_masked:
+                self._member.node.emit(BuffersShown(joined(first.unmixed)))
         self.form = form
+        statistics = self._facts.terms.statistics
+        checking = partial(UpdateChecks, self._member.node, form.layout, first.content, statistics, self._settings)
+        self._checks = await offload(form.layout.numel, checking)
         finish = self._facts.finish
         is_outdated = finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds)
         self._history.begin_loop(finish if is_outdated else None)
+        await self._tell_of_replaced(own, common, first.averaged)
+
+    async def _tell_of_replaced(self, own: str, common: StepResult, averaged: list[str]) -> None:
+        """`own`: the hash of the weights that this member has offered, with the buffers that were `averaged`."""
         is_discarded = own != self._facts.first and own != await hash_of(common.content)
         if is_discarded and await self._member.site.run.note_discarded(self.stage):
             is_resuming = common.rounds > 0 and not self._member.is_new and self._former_end is None
             self._member.node.emit(WeightsDiscarded(is_resuming))
+        if averaged:
+            self._member.node.emit(BuffersAveraged(joined(averaged)))
+            await self._member.site.run.note_discarded(self.stage)  # a restart needs no second warning
+
+    def tell_what_is_shared(self, frozen_tensors: int) -> None:
+        layout = self.form.layout
+        statistics = self._facts.terms.statistics
+        buffers = sum(math.prod(leaf.shape) for at, leaf in enumerate(layout.leaves) if at in statistics)
+        size = layout.nbytes
+        if self._member.commits.is_masked:
+            size = _WORD_BYTES * TreeEncoding(layout, True, True, self._settings.bits, statistics).planned().words
+        if self._settings.overlap and has_fragments(layout):
+            size //= FRAGMENTS
+        self._member.node.emit(ModelShared(layout.numel - buffers, buffers, frozen_tensors, size))
 
     async def round_after(self, last: int | None) -> int | None:
         """The next round, if any. A member that has had the group's last one goes on; any other asks the leader."""
@@ -128,9 +172,8 @@ class LoopCalls:
         if form.layout.digest != self.form.layout.digest:
             difference = form.layout.difference(self.form.layout, "at the start of the loop")
             raise InvalidTree(f"{difference}; start with the tensors and types that training gives, in a new run")
-        if weight and not self._has_told_of_zero and self._is_unchanged(addend.content):
-            self._has_told_of_zero = True
-            self._member.node.emit(ZeroUpdate(position.round))
+        if weight:
+            self._checks.check_update(addend.content, self.common.content, position.round)
         # The basis keeps the same update out of a second sum, also after a restart.
         basis = f"{self._facts.origin} {position.stage} {position.round} {self._lost_means}"
         bits = self._settings.bits
@@ -141,15 +184,6 @@ class LoopCalls:
             basis=hashlib.blake2b(basis.encode(), digest_size=8).hexdigest(),
             is_watching=not weight,
         )
-
-    def _is_unchanged(self, content: TreeBytes) -> bool:
-        """Whether all trained leaves are those of the global model. After a training, the first chunk tells."""
-        layout = self.form.layout
-        statistics = set(self._facts.terms.statistics)
-        leaves = zip(layout.views(content), layout.views(self.common.content), strict=True)
-        trained = [(own, common) for at, ((_, own), (_, common)) in enumerate(leaves) if at not in statistics]
-        chunks = ((own[chunk], common[chunk]) for own, common in trained for chunk in chunks_of(len(own)))
-        return bool(trained) and all(np.array_equal(*pair) for pair in chunks)
 
     async def mean(self, call: GroupCall) -> StepResult | None:
         """The global model after a round's mean; None if that is lost. Call it within the program's turn."""
@@ -163,6 +197,7 @@ class LoopCalls:
             self._history.abandon_loop(call.shortage or "left")
             return self.common
         self._lost_means = 0
+        self._checks.check_mean(common.content)
         return common
 
     async def finish(self, rounds: int) -> None:

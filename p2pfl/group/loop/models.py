@@ -8,15 +8,21 @@ from __future__ import annotations
 import hashlib
 import sys
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
 from p2pfl.errors import InvalidTree
+from p2pfl.modules.load_watch import LoadWatch
+from p2pfl.modules.meanings import meanings_of
 from p2pfl.sums.trees.flat import FlatTree, write_leaf
 from p2pfl.sums.trees.layout import TreeLayout, named_statistics
+from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.wire.arrays import bytes_of
+
+if TYPE_CHECKING:
+    from p2pfl.modules.kinds import StateKind
 
 __all__ = ["SharedModel", "frozen_digest", "shared_model"]
 
@@ -26,6 +32,9 @@ class SharedModel(Protocol):
 
     state: Any
     """The model as its user sees it."""
+    is_former: bool
+    """See `LoopTerms.is_former`. Set it before the model is read."""
+    watch: LoadWatch
 
     def tree(self) -> Any:
         """The common part, as it is now."""
@@ -35,6 +44,9 @@ class SharedModel(Protocol):
 
     def frozen(self) -> dict[str, Any]:
         """The parameters that stay at home, sorted by their names."""
+
+    def meanings(self) -> dict[str, str]:
+        """See `meanings_of`."""
 
     def load(self, form: FlatTree[Any], content: Vector) -> None:
         """Give the model these numbers. `form`: that of `tree`."""
@@ -62,6 +74,8 @@ class _Module:
     """Shares the trainable parameters and the buffers of a `state_dict`. A tied tensor counts once."""
 
     def __init__(self, module: Any) -> None:
+        self.is_former = False
+        self.watch = LoadWatch()
         self._module = module
 
     @property
@@ -75,40 +89,35 @@ class _Module:
         if not isinstance(module, sys.modules["torch"].nn.Module) or bare(module) is not bare(self._module):
             raise InvalidTree("round.state is a module, which is trained in place; do not assign another one")
 
-    def _tensors(self) -> dict[str, Any]:
-        from p2pfl.modules.names import plain_state  # noqa: PLC0415 - needs torch
+    def _tensors(self, *kinds: StateKind) -> dict[str, Any]:
+        from p2pfl.modules.kinds import state_tensors  # noqa: PLC0415 - needs torch
+        from p2pfl.modules.masters import without_engine  # noqa: PLC0415 - needs torch
 
-        names: dict[int, str] = {}
-        entries = plain_state(self._module)
-        for name, tensor in entries.items():
-            names.setdefault(id(tensor), name)
-        return {name: entries[name] for name in names.values()}
+        module = self._module if self.is_former else without_engine(self._module)
+        found = state_tensors(module, by_type=self.is_former)
+        return {name: tensor for name, (tensor, kind) in found.items() if kind in kinds}
 
     def tree(self) -> dict[str, Any]:
-        shared = {name: tensor for name, tensor in self._tensors().items() if not _is_frozen(tensor)}
+        shared = self._tensors("trained", "buffer")
         if not shared:
             raise InvalidTree("the model has no trainable parameter; call requires_grad_() on those to train")
         return shared
 
     def statistics(self, layout: TreeLayout) -> tuple[int, ...]:
-        tensors = self._tensors()
-        return tuple(number for number, leaf in enumerate(layout.leaves) if not _is_parameter(tensors[leaf.name]))
+        buffers = self._tensors("buffer")
+        return tuple(number for number, leaf in enumerate(layout.leaves) if leaf.name in buffers)
 
     def frozen(self) -> dict[str, Any]:
-        return {name: tensor for name, tensor in sorted(self._tensors().items()) if _is_frozen(tensor)}
+        return dict(sorted(self._tensors("frozen").items()))
+
+    def meanings(self) -> dict[str, str]:
+        return meanings_of(self._module)
 
     def load(self, form: FlatTree[Any], content: Vector) -> None:
-        tensors = self._tensors()
-        for leaf, entries in form.layout.views(content):
-            write_leaf(tensors[leaf.name], leaf, entries)
-
-
-def _is_parameter(tensor: Any) -> bool:
-    return isinstance(tensor, sys.modules["torch"].nn.Parameter)
-
-
-def _is_frozen(tensor: Any) -> bool:
-    return _is_parameter(tensor) and not tensor.requires_grad
+        tensors = self._tensors("trained", "buffer", "frozen")  # the script may have frozen one since
+        with self.watch.loading({leaf.name: tensors[leaf.name] for leaf in form.layout.leaves}):
+            for leaf, entries in form.layout.views(content):
+                write_leaf(tensors[leaf.name], leaf, entries)
 
 
 class _Tree:
@@ -116,6 +125,8 @@ class _Tree:
 
     def __init__(self, tree: Any) -> None:
         self.state = tree
+        self.watch = LoadWatch()
+        self.is_former = False
         jax = sys.modules.get("jax")
         is_immutable = jax is not None and any(isinstance(leaf, jax.Array) for leaf in _leaves(tree))
         self._given = None if is_immutable else tree
@@ -129,8 +140,12 @@ class _Tree:
     def frozen(self) -> dict[str, Any]:
         return {}
 
+    def meanings(self) -> dict[str, str]:
+        return {}
+
     def load(self, form: FlatTree[Any], content: Vector) -> None:
-        self.state = _filled(self._given, form.rebuilt_in(self._given, content))
+        with self.watch.loading(dict(walk(self._given)[0])):
+            self.state = _filled(self._given, form.rebuilt_in(self._given, content))
 
 
 def _leaves(tree: Any) -> Iterator[Any]:

@@ -108,6 +108,12 @@ class Program:
         self._repeats.clear()
         self._node.notify_change()
 
+    @property
+    def resumes_former_loop(self) -> bool:
+        """Whether the next loop is a stored one of 0.6.0; see `LoopTerms.is_former`."""
+        common = self.member.state.common(self.position.stage + 1)
+        return common is not None and common.loop is not None and common.loop.terms.is_former
+
     def begin_loop(self, count: int) -> int:
         """Begin a loop of so many rounds. Returns its stage."""
         stage = self.position.stage + 1

@@ -29,7 +29,7 @@ from p2pfl.group.loop.phases import (
 )
 from p2pfl.group.loop.program import Program, ReadOnce, checked_weight
 from p2pfl.group.loop.settings import LoopSettings
-from p2pfl.group.status.notices import FragmentsDropped
+from p2pfl.group.status.notices import FragmentsDropped, MeanUndone
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector
 
@@ -159,12 +159,15 @@ class GroupRounds(Generic[ModelT]):
         program = await self._begin(self)
         await program.await_background()
         with program.turn():
+            self._model.is_former = program.resumes_former_loop
             self._calls = LoopCalls(program, self._settings)
             self._enter(LoopOpening())
             form, addend = await program.copy(self._borrowed, 1.0)
             frozen = await asyncio.to_thread(self._frozen_digest)
-            terms = LoopTerms(self._settings.momentum, self._model.statistics(form.layout), frozen)
+            statistics = self._model.statistics(form.layout)
+            terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
             await self._calls.open(form, addend, terms)
+            self._calls.tell_what_is_shared(len(self._model.frozen()))
         self._taken = self._calls.common
         self._enter(LoopEntered())
 
@@ -203,6 +206,8 @@ class GroupRounds(Generic[ModelT]):
         training = self._phase
         if round is not self._round or not isinstance(training, RoundTraining):
             raise UserError(f"round {round.number} is over; call round.average() once in each round")
+        if warning := self._model.watch.warning():
+            self._calls.program.member.node.emit(MeanUndone(warning))
         number = training.number
         travelling = training.travelling
         read = self._flat if self._settings.overlap else self._borrowed
@@ -268,6 +273,7 @@ class GroupRounds(Generic[ModelT]):
 
     def close(self) -> None:
         """End the loop, and load the last common state."""
+        self._model.watch.close()
         phase = self._phase
         if isinstance(phase, LoopUnopened | LoopClosed):
             return
@@ -319,6 +325,10 @@ class GroupRounds(Generic[ModelT]):
 
     def _put(self, content: Vector) -> None:
         self._model.load(self._calls.form, content)
+
+    def _global_model(self) -> tuple[FlatTree[Any], Vector]:
+        """This rank's share of the last global model. With `overlap`, the callbacks put it into checkpoints."""
+        return self._calls.form, self._taken.content
 
 
 class _LoopTask:

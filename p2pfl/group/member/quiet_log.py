@@ -7,6 +7,7 @@ import logging
 import sys
 from collections.abc import Callable, Collection
 
+from p2pfl.group.status.notices import ModelShared
 from p2pfl.node.events import (
     Event,
     HandlerFailed,
@@ -38,7 +39,7 @@ class QuietLog(Observer):
 
     Python prints warnings even if a program has not set up logging. If they go to a terminal, somebody is watching:
     then a wait for a missing host is a warning at once, and so are an unusually long wait, the loss of a peer and its
-    return. All other events keep their levels.
+    return. A terminal also gets the line that says what a loop shares. All other events keep their levels.
     """
 
     def __init__(self, node: Node, listed: Collection[str], is_member: Callable[[], bool]) -> None:
@@ -86,6 +87,8 @@ class QuietLog(Observer):
     def _log(self, level: int, event: Event) -> None:
         if log.isEnabledFor(level):
             log.log(level, "%s", without_ids(event, self._node.members))
+        elif isinstance(event, ModelShared) and self._is_terminal and not log.hasHandlers():
+            sys.stderr.write(f"{event}\n")  # without logging, Python shows only warnings
 
     def _unreached(self, event: PeerUnreached) -> None:
         is_listed = event.address in self._listed

@@ -59,6 +59,7 @@ class RankRounds(GroupRounds[ModelT]):
         call = "the next round"
         if self._share is None:
             self._loops.begin(self)
+            self._model.is_former = await self._voice.spoken(call, _resumes_former_loop)
             await self._gather(call)
             frozen = self._voice.ranks.gathered(call, self._model.frozen())
             self._frozen = await asyncio.to_thread(frozen_digest, frozen)
@@ -163,3 +164,8 @@ class RankRounds(GroupRounds[ModelT]):
 
     def _put(self, content: Vector) -> None:
         self._wanted = content
+
+
+async def _resumes_former_loop(speaker: GroupEntry) -> bool:
+    program = await speaker.admitted()
+    return program.resumes_former_loop

@@ -5,12 +5,19 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from p2pfl.group.calls.results import KEPT_RESULTS
-from p2pfl.node.events import Trouble
+from p2pfl.host.status.words import size
+from p2pfl.modules.buffers import KEEP_LOCAL
+from p2pfl.node.events import Event, Trouble
 
 __all__ = [
-    "FragmentsDropped", "MeanLost", "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten", "RoundsAbandoned",
-    "RunFinished", "RunJoined", "StartReplaced", "UnequalWeights", "WeightsDiscarded", "ZeroUpdate",
+    "SEED_OR_KEEP", "BuffersAveraged", "BuffersShown", "FragmentsDropped", "MeanLost", "MeanUndone", "ModelShared",
+    "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten", "RoundsAbandoned", "RunFinished", "RunJoined",
+    "StartReplaced", "UnequalWeights", "VarianceNegative", "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
+
+_KEEP = f"{KEEP_LOCAL}, or leave it out of your pytree"
+SEED_OR_KEEP = f"if such a buffer is random, use one seed at all sites; to keep it at its site, {_KEEP}"
+"""The cure for buffers that differ and cannot be averaged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +129,62 @@ class WeightsDiscarded(Trouble):
 
 
 @dataclass(frozen=True, slots=True)
+class ModelShared(Event):
+    """A loop has opened. Parameters and buffers are counted by their entries."""
+
+    parameters: int
+    buffers: int
+    frozen_tensors: int
+    update_bytes: int
+
+    def __str__(self) -> str:
+        frozen = f"; frozen tensors that are not sent: {self.frozen_tensors:,}" if self.frozen_tensors else ""
+        return (
+            f"the members share {self.parameters:,} parameters and {self.buffers:,} entries of buffers, in an update "
+            f"of {size(self.update_bytes)} for each round{frozen}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class BuffersAveraged(Trouble):
+    """Buffers differed among the members before any training."""
+
+    names: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the members differ in {self.names}, so all begin with the mean; to keep such a buffer at its "
+            f"site, {_KEEP}, and begin a new run"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class BuffersShown(Trouble):
+    """This member has given the first weights, with buffers that differ among the members."""
+
+    names: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the members differ in {self.names}, which cannot be averaged, so all get this member's values "
+            f"without a mask; {SEED_OR_KEEP}, and begin a new run"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class VarianceNegative(Trouble):
+    """A mean has negative entries in tensors that this member's training has never made negative."""
+
+    names: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the mean has made {self.names} negative, which your training never has; if that is a variance, "
+            "make it a buffer or give it the key running_var, so that momentum and bits spare it, and begin a new run"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class ZeroUpdate(Trouble):
     """This member's training has left the common state as it was. Under masks, no other member can see that."""
 
@@ -150,6 +213,16 @@ class UnequalWeights(Trouble):
 @dataclass(frozen=True, slots=True)
 class RanksDiffer(Trouble):
     """The ranks of this site have different copies of a trained tensor."""
+
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
+
+
+@dataclass(frozen=True, slots=True)
+class MeanUndone(Trouble):
+    """An optimizer has gone on from its own copy of the weights, and not from those that were loaded."""
 
     sentence: str
 

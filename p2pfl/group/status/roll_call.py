@@ -182,7 +182,7 @@ class GroupRollCall:
     def _passed_over(self, members: Mapping[str, object]) -> set[str]:
         """The members whose values are not in the last result, if that is a sum."""
         newest = self._commits.state.newest
-        if newest is None or newest.call.is_start:
+        if newest is None or not newest.call.is_step:
             return set()
         return {each for each in members if self._consensus.seats.get(each) not in newest.seats}
 

@@ -24,7 +24,7 @@ def latest_sum(state: GroupState) -> tuple[int, StepResult | None]:
     for result in results:
         if result.loop is not None:
             return result.rounds, result
-    return state.step, next((result for result in results if not result.call.is_start), None)
+    return state.step, next((result for result in results if result.call.is_step), None)
 
 
 class RoundRecord:

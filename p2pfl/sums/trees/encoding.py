@@ -329,6 +329,10 @@ class TreeEncoding:
             if differs and has_infinity(leaf.entries, leaf.spec):
                 raise unequal_infinity(leaf.spec.name)
 
+    def unequal_leaves(self, ranges: Doubles) -> set[int]:
+        """The numbers of the leaves of a first mean that differ among the members."""
+        return {number for number, place in self._places.items() if not self._is_equal(place.comparison, ranges)}
+
     def _is_equal(self, comparison: int | None, ranges: Doubles) -> bool:
         return comparison is not None and not ranges[self.range_count + comparison]
 

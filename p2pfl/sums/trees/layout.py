@@ -33,7 +33,8 @@ _STORAGE: dict[DType, str] = {
 }  # fmt: skip
 ALIGNED = 8
 """Each leaf begins at a multiple of so many bytes."""
-_STATISTIC = re.compile(r"(^|\.)(batch_stats\.|running_mean$|running_var$)")  # as Flax and torch name them
+# As Flax, torch and Keras name them.
+_STATISTIC = re.compile(r"(^|[./])(batch_stats\.|(running_mean|running_var|moving_mean|moving_variance)$)")
 _MAX_QUOTED = 200  # characters of a name
 
 

@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import TypeVar
 
 import msgspec
 import numpy as np
 
+from p2pfl.app.host.joining.given_buffers import with_checked_buffers
 from p2pfl.app.host.joining.offers import CourseText, ask_hub, ask_member
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, offer_data
@@ -117,6 +119,7 @@ async def offer_model(
     this model, which includes that the policy does not let it leave.
     """
 
+    @cache
     def given() -> FirstModel:
         if first is None:
             raise ConfigError(
@@ -124,7 +127,7 @@ async def offer_model(
                 "'./task.py:Net', or let a script with p2pfl.join join first"
             )
         policy.check(terms, replace(site, gives_model=True))
-        return first()
+        return with_checked_buffers(first(), policy)
 
     node, server = policy.node, FirstModelServer(given, lambda peer_id: peer_id == draft.hub and not done)
     done = not draft.lacks_description  # then the hub builds the model for these data

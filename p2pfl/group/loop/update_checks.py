@@ -1,0 +1,55 @@
+"""Looks at a member's updates and at the means for mistakes that masks would hide from everybody else."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import numpy as np
+
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.status.notices import VarianceNegative, ZeroUpdate
+from p2pfl.modules.variances import NamedValues, VarianceWatch
+from p2pfl.node.node import Node
+from p2pfl.sums.narrow import WIDE_BITS, is_narrow
+from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, chunks_of, values_of
+from p2pfl.text import joined
+
+__all__ = ["UpdateChecks"]
+
+
+class UpdateChecks:
+    """Warns once of each mistake."""
+
+    def __init__(
+        self, node: Node, layout: TreeLayout, first: TreeBytes, statistics: Collection[int], settings: LoopSettings
+    ) -> None:
+        """`first`: the weights with which this member's script has begun."""
+        self._node = node
+        self._layout = layout
+        self._statistics = set(statistics)
+        self._has_told_of_zero = False
+        floats = (leaf for at, leaf in enumerate(layout.leaves) if leaf.dtype in FLOATS and at not in self._statistics)
+        is_rounded = settings.bits < WIDE_BITS
+        at_risk = {leaf.name for leaf in floats if settings.momentum or (is_rounded and is_narrow(leaf.shape))}
+        self._variances = VarianceWatch(self._values(first, at_risk))
+
+    def check_update(self, own: TreeBytes, common: TreeBytes, round: int) -> None:
+        self._variances.note_trained(self._values(own, self._variances.names))
+        if not self._has_told_of_zero and self._is_unchanged(own, common):
+            self._has_told_of_zero = True
+            self._node.emit(ZeroUpdate(round))
+
+    def check_mean(self, common: TreeBytes) -> None:
+        if names := self._variances.made_negative(self._values(common, self._variances.names)):
+            self._node.emit(VarianceNegative(joined(names)))
+
+    def _values(self, content: TreeBytes, names: Collection[str]) -> NamedValues:
+        views = self._layout.views(content) if names else ()
+        return ((leaf.name, values_of(entries, leaf.dtype)) for leaf, entries in views if leaf.name in names)
+
+    def _is_unchanged(self, own: TreeBytes, common: TreeBytes) -> bool:
+        """Whether all trained leaves are those of the global model. After a training, the first chunk tells."""
+        leaves = zip(self._layout.views(own), self._layout.views(common), strict=True)
+        trained = [(new, old) for at, ((_, new), (_, old)) in enumerate(leaves) if at not in self._statistics]
+        chunks = ((new[chunk], old[chunk]) for new, old in trained for chunk in chunks_of(len(new)))
+        return bool(trained) and all(np.array_equal(*pair) for pair in chunks)

@@ -1,0 +1,82 @@
+"""Sorts the tensors of a module's state by what training does to them."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.modules.names import plain_state
+
+__all__ = ["StateKind", "StateTensor", "state_tensors"]
+
+StateKind = Literal["trained", "buffer", "frozen", "local"]
+"""Frozen tensors must be equal at all sites, and local ones may differ. Neither kind is sent."""
+
+_PACKED_TYPES = (torch.int8, torch.uint8, torch.int32, torch.float8_e4m3fn, torch.float8_e5m2)
+_PACKED_KEYS = ("weight", "qweight", "weight_packed", "W_q")  # of bitsandbytes, GPTQ, compressed-tensors and HQQ
+# Keras keeps all its variables as parameters, and those that no gradient trains look frozen.
+_KERAS_STATISTIC = re.compile(r"/moving_(mean|variance)$")
+_KERAS_SEED = re.compile(r"/seed_generator_state$")
+
+
+class StateTensor(NamedTuple):
+    """A tensor of a module's state. It is the module's own, and no copy."""
+
+    tensor: Tensor
+    kind: StateKind
+
+
+def state_tensors(module: nn.Module, *, by_type: bool = False) -> dict[str, StateTensor]:
+    """The tensors by their plain names. A tied one appears once.
+
+    `by_type`: take all for buffers that are no parameters, as the stored runs of 0.6.0 do.
+    """
+    state = plain_state(module)
+    first_names = {id(tensor): name for name, tensor in reversed(state.items())}
+    special = {} if by_type else _of_quantized_layers(state) | _of_keras(state)
+    return {
+        name: StateTensor(tensor, special.get(name) or _kind_by_type(tensor))
+        for name, tensor in state.items()
+        if first_names[id(tensor)] == name
+    }
+
+
+def _kind_by_type(tensor: Tensor) -> StateKind:
+    if not isinstance(tensor, nn.Parameter):
+        return "buffer"
+    return "trained" if tensor.requires_grad else "frozen"
+
+
+def _of_quantized_layers(state: dict[str, Tensor]) -> dict[str, StateKind]:
+    """The packed weights that are frozen, with the scales and offsets beside and below them."""
+    weights = {name for name, tensor in state.items() if _is_packed(name, tensor) or f"{name}.absmax" in state}
+    owners = weights | {_parent(name) for name in weights}
+    found: dict[str, StateKind] = {}
+    for name, tensor in state.items():
+        if _parent(name) in owners and _kind_by_type(tensor) == "buffer":
+            # Double quantization subtracts a mean from the scales, whose last bit depends on the processor.
+            found[name] = "local" if f"{_parent(name)}.nested_absmax" in state else "frozen"
+    return found
+
+
+def _is_packed(name: str, tensor: Tensor) -> bool:
+    is_weight = name.rpartition(".")[2] in _PACKED_KEYS and tensor.ndim > 1
+    return is_weight and tensor.dtype in _PACKED_TYPES and not tensor.requires_grad
+
+
+def _parent(name: str) -> str:
+    """bitsandbytes puts one of a weight's entries a level deeper."""
+    return name.rpartition(".")[0].removesuffix(".quant_state")
+
+
+def _of_keras(state: dict[str, Tensor]) -> dict[str, StateKind]:
+    found: dict[str, StateKind] = {}
+    for name in state:
+        if _KERAS_STATISTIC.search(name):
+            found[name] = "buffer"
+        elif _KERAS_SEED.search(name):
+            found[name] = "local"
+    return found

@@ -1,0 +1,177 @@
+"""The first weights of a loop show no member's buffers in silence."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from p2pfl import InvalidTree, Policy, PolicyError, SumLost
+from p2pfl.group.calls.step_maker import StepMaker
+from p2pfl.group.loop.first_buffers import FirstBuffers
+from p2pfl.group.status.notices import BuffersAveraged, BuffersShown, WeightsDiscarded
+from p2pfl.sums.masked.leader import MaskedSum
+from p2pfl.sums.trees.encoding import TreeEncoding
+from tests.group.members import Hosts, once, until
+
+STRICT = Policy(require="secure-sum")
+
+
+def drawn(function, *arguments):
+    return lambda number: function(*arguments, generator=torch.Generator().manual_seed(number))
+
+
+DATA = {
+    "one number": lambda number: torch.tensor(float(number)),  # among three, one member has the mean
+    "class weights of unlike sites": lambda number: 0.01 + 50 * torch.eye(10)[number],
+    "means of a site with larger units": lambda number: torch.linspace(-1, 2, 20) * (1 + 99 * (number == 0)),
+    "a long scaler": lambda number: 1 + drawn(torch.rand, 70_000)(number),
+}
+PATTERNS = {
+    "random features": drawn(torch.randn, 8, 16),
+    "random features in bfloat16": lambda number: drawn(torch.randn, 8, 16)(number).bfloat16(),
+    "a permutation": drawn(torch.randperm, 12),
+    "a count": lambda number: torch.tensor([1, 0, 2, 1][number]),  # the sender has the mean
+    "a flag": lambda number: torch.tensor(number == 2),
+    "a mask of floats": lambda number: (drawn(torch.rand, 100)(number) < 0.9).float(),
+    "a mask with -inf": lambda number: torch.full((4, 4), -math.inf).triu(number),
+}
+
+
+def starting(buffer, rounds=1, *, persistent=True):
+    """A program that returns its buffer as the loop has left it."""
+
+    async def program(group, number):
+        model = nn.ParameterDict({"w": torch.zeros(2)})
+        if (own := buffer(number)) is not None:
+            model.register_buffer("b", own, persistent=persistent)
+        async for each in group.rounds(model, rounds):
+            assert group.step == each.number, "the mean of the buffers is no step"
+            model.w.detach().add_(1)
+            await each.average()
+        return model.b
+
+    return program
+
+
+@pytest.mark.parametrize("kind", DATA)
+@pytest.mark.parametrize(("count", "policy"), [(3, None), (4, STRICT)])
+async def test_floats_that_differ_begin_as_their_mean(kind, count, policy):
+    hosts = Hosts(count, policy=policy)
+    mean = torch.stack([DATA[kind](number) for number in range(count)]).mean(0)
+    torch.testing.assert_close(await hosts.run(starting(DATA[kind])), [mean] * count)
+    assert hosts.troubles == [BuffersAveraged("b")] * count
+
+
+@pytest.mark.parametrize("kind", PATTERNS)
+async def test_a_pattern_is_one_members_and_its_sender_is_warned(kind):
+    hosts = Hosts(3)
+    found = await hosts.run(starting(PATTERNS[kind]))
+    sender = next(number for number, node in hosts.nodes.items() if node.id == hosts.groups[0].members[0])
+    assert all(each.equal(PATTERNS[kind](sender)) for each in found)
+    assert hosts.told(BuffersShown) == [BuffersShown("b")]
+    assert hosts.told(BuffersAveraged) == []
+
+
+@pytest.mark.parametrize("kind", PATTERNS)
+async def test_a_policy_that_requires_masks_refuses_a_pattern_until_it_is_equal(kind, tmp_path):
+    hosts = Hosts(4, tmp_path, policy=STRICT)
+    for error in await hosts.run(starting(PATTERNS[kind])):
+        assert isinstance(error, PolicyError)
+        assert "differ in b," in str(error)
+    equal = PATTERNS[kind](1)
+    assert all(each.equal(equal) for each in await hosts.run(starting(lambda _: equal.clone())))
+    assert hosts.told(BuffersShown | BuffersAveraged | WeightsDiscarded) == []
+
+
+async def test_a_leader_cannot_pass_buffers_off_as_equal(monkeypatch):
+    monkeypatch.setattr(TreeEncoding, "unequal_leaves", lambda *_: set())
+    found = await Hosts(4, policy=STRICT).run(starting(PATTERNS["a permutation"]))
+    assert [type(each) for each in found] == [PolicyError] * 4
+
+
+async def test_a_buffer_that_is_not_persistent_stays_at_its_site():
+    hosts = Hosts(4, policy=STRICT)
+    assert await hosts.run(starting(DATA["one number"], persistent=False)) == [0, 1, 2, 3]
+    assert hosts.troubles == []
+
+
+async def test_a_group_without_masks_begins_with_the_same_mean():
+    assert await Hosts(2, masked=False).run(starting(DATA["one number"])) == [0.5] * 2
+
+
+async def test_running_statistics_are_averaged_however_unlike_they_are():
+    async def program(group, number):
+        tree = {"w": 0.0, "running_mean": own[number].copy(), "num_batches_tracked": 2 * number}
+        async for _ in group.rounds(tree, 1):
+            return tree
+
+    own = np.random.default_rng(0).normal(size=(4, 64))
+    for tree in await Hosts(4, policy=STRICT).run(program):
+        assert tree["running_mean"] == pytest.approx(own.mean(0))
+        assert tree["num_batches_tracked"] == 3
+
+
+async def test_a_restart_neither_adds_the_buffers_again_nor_warns_again(tmp_path):
+    hosts = Hosts(3, tmp_path)
+    await hosts.run(starting(DATA["one number"]))
+    assert await hosts.run(starting(lambda number: torch.tensor(7.0 + number), 2)) == [1] * 3
+    assert hosts.told(BuffersAveraged | WeightsDiscarded) == [BuffersAveraged("b")] * 3
+
+
+@pytest.mark.parametrize("odd", [None, torch.zeros(3)])
+@pytest.mark.parametrize("seat", [0, 3])
+async def test_a_member_with_other_buffers_is_refused(odd, seat):
+    found = await Hosts(4).run(starting(lambda number: odd if number == seat else torch.tensor(5.0)))
+    assert isinstance(found.pop(seat), InvalidTree)
+    assert found == [5] * 3
+
+
+async def test_a_member_that_restarts_after_the_mean_gets_the_first_weights(monkeypatch, tmp_path):
+    real = FirstBuffers.agree
+    waiting = []
+    going_on = asyncio.Event()
+
+    async def agree(*arguments):
+        await real(*arguments)
+        waiting.append(True)
+        await going_on.wait()
+
+    monkeypatch.setattr(FirstBuffers, "agree", agree)
+    hosts = Hosts(4, tmp_path)
+    program = starting(DATA["one number"])
+    for number in range(4):
+        hosts.start(number, program)
+    await until(lambda: len(waiting) == 4)
+    await hosts.kill(3)
+    hosts.start(3, program)
+    await asyncio.sleep(20)
+    going_on.set()
+    assert await hosts.outcomes() == [1.5] * 4
+
+
+async def test_a_leader_may_die_within_the_mean(monkeypatch):
+    async def die(go_on):
+        hosts.tasks.pop(hosts.leader).cancel()
+        await asyncio.sleep(1000)
+
+    hosts = Hosts(4)
+    once(monkeypatch, StepMaker, "_propose", die)
+    assert await hosts.run(starting(DATA["one number"])) == [1.5] * 3
+
+
+@pytest.mark.parametrize("is_blank", [True, False])
+async def test_after_a_lost_mean_only_blank_buffers_leave(monkeypatch, is_blank):
+    async def kill_two(go_on):
+        for number in ((hosts.leader + 1) % 5, (hosts.leader + 2) % 5):
+            await hosts.kill(number)
+        await go_on()
+
+    hosts = Hosts(5)
+    once(monkeypatch, MaskedSum, "_reveal", kill_two)
+    found = await hosts.run(starting(lambda number: torch.tensor(1.0 if is_blank else 2.0 + number)))
+    assert [type(each) for each in found] == [torch.Tensor if is_blank else SumLost] * 3

@@ -23,6 +23,7 @@ nav:
       - Installing: how-to/install.md
       - Your PyTorch model among peers: tutorials/model.md
       - Train in rounds: how-to/rounds.md
+      - First weights: how-to/first-weights.md
       - Pre-empted jobs: how-to/preemption.md
       - Train among peers: how-to/peers.md
   - Next steps:
@@ -93,5 +94,6 @@ nav:
       - Status as JSON: reference/status.md
       - Protocol: reference/protocol.md
       - Files of a run: reference/files.md
+      - Tested stacks: reference/stacks.md
       - Glossary: reference/glossary.md
       - Coming from FederatedScope: reference/federatedscope.md

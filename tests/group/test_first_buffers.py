@@ -108,7 +108,8 @@ async def test_running_statistics_are_averaged_however_unlike_they_are():
     async def program(group, number):
         tree = {"w": 0.0, "running_mean": own[number].copy(), "num_batches_tracked": 2 * number}
         async for _ in group.rounds(tree, 1):
-            return tree
+            break
+        return tree
 
     own = np.random.default_rng(0).normal(size=(4, 64))
     for tree in await Hosts(4, policy=STRICT).run(program):

@@ -10,6 +10,7 @@ import pytest
 from p2pfl import Group, MemoryNetwork, Node, PeerLost, PeerRefused, PeerUnreached, Waiting
 from p2pfl.group.member import quiet_log
 from p2pfl.group.member.quiet_log import QuietLog
+from p2pfl.group.status.notices import ModelShared
 from p2pfl.node.events import UpdateMissing
 from tests.group.members import Hosts, all_of, until
 
@@ -175,3 +176,13 @@ async def test_outside_a_terminal_a_long_wait_is_told_only_until_it_is_usual(cap
             await push(log, Waiting("north", seconds))
         told.append(caplog.messages)
     assert told == [["waiting for north (60 s)"], [], [], ["waiting for north (210 s)"]]
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+async def test_only_a_terminal_shows_what_is_shared(monkeypatch, is_terminal):
+    written = []
+    stderr = SimpleNamespace(isatty=lambda: is_terminal, write=written.append)
+    monkeypatch.setattr(quiet_log, "sys", SimpleNamespace(stderr=stderr))
+    monkeypatch.setattr(quiet_log.log, "hasHandlers", lambda: False)
+    await push(log_of(is_member=True), line := ModelShared(1000, 0, 0, 4000))
+    assert written == [f"{line}\n"] * is_terminal

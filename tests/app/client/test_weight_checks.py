@@ -54,8 +54,9 @@ async def test_the_sender_names_its_buffers_and_a_site_with_others_is_warned(tmp
 
 
 async def test_a_policy_that_requires_masks_keeps_filled_buffers_from_leaving(tmp_path):
+    course = 'name = "fedavg"\nprivacy = "secagg"'
     with pytest.RaisesGroup(pytest.RaisesExc(p2pfl.PolicyError, match="values of largest")):
-        await run(tmp_path, [scaled(5.0) for _ in range(4)], step, 'privacy = "secagg"', require="secure-sum")
+        await run(tmp_path, [scaled(5.0) for _ in range(4)], step, course, require="secure-sum")
 
 
 def test_such_a_policy_allows_pretrained_statistics_and_sends_no_integers():

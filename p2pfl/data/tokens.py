@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,7 +16,7 @@ from p2pfl.errors import ConfigError, MissingPackage, needs_package, pip_install
 
 __all__ = [
     "PADDING", "Passages", "auto_tokenizer", "cut_notes", "has_tokenizer", "import_transformers", "open_tokenizer",
-    "padded_rows", "token_rows",
+    "padded_rows", "stop_tokens", "token_rows",
 ]  # fmt: skip
 
 PADDING = -100
@@ -53,6 +54,21 @@ def auto_tokenizer(name: str, need: str, *others: str) -> Any:
     except (OSError, ValueError) as error:
         reason = str(error).strip().splitlines()[0].rstrip(".")
         raise ConfigError(f"data.tokenizer {name!r} cannot be loaded ({reason}); name another model") from error
+
+
+def stop_tokens(name: str) -> list[int]:
+    """The tokens at which `generate` stops for this model. Empty if it has no readable settings."""
+    from huggingface_hub import hf_hub_download  # noqa: PLC0415 - optional
+
+    folder = Path(name).expanduser()
+    for settings in ("generation_config.json", "config.json"):  # in the order in which transformers looks
+        try:
+            file = folder / settings if folder.is_dir() else Path(hf_hub_download(name, settings))
+            found = json.loads(file.read_bytes()).get("eos_token_id")
+            return [found] if isinstance(found, int) else list(found or ())
+        except Exception:  # noqa: BLE001 - the hub has many errors; a note counts the answers that then lack a stop
+            continue
+    return []
 
 
 def token_rows(tokenizer: str, texts: Sequence[str], window: int) -> Tensor:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.data.text.conversations import Chat, Conversation, has_answer
 from p2pfl.data.text.messages import ROLES, Message
-from p2pfl.data.tokens import auto_tokenizer, open_tokenizer
+from p2pfl.data.tokens import auto_tokenizer, open_tokenizer, stop_tokens
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["ChatTemplate", "ChatTokens"]
@@ -28,6 +28,7 @@ class ChatTokens(NamedTuple):
     tokens: list[int]  # up to the end of the last answer, or at least one more than the window takes
     is_answer: list[bool]  # for each token
     ignored: frozenset[str] = frozenset()  # what the template leaves out
+    lacks_stop: bool = False  # whether an answer has no mark that ends it
 
 
 class ChatTemplate:
@@ -43,6 +44,8 @@ class ChatTemplate:
         self.encoder.no_truncation()
         self.encoder.no_padding()
         self._special = {number for number, token in self.encoder.get_added_tokens_decoder().items() if token.special}
+        listed = [self.encoder.decode([token], skip_special_tokens=False) for token in stop_tokens(tokenizer)]
+        self._stops: list[str] = [mark for mark in (*listed, self.tokenizer.eos_token) if mark]
 
     def encode(self, chat: Chat, window: int, where: str) -> ChatTokens:
         """The tokens of `apply_chat_template`. Raises ConfigError if the template refuses the example `where`."""
@@ -66,16 +69,28 @@ class ChatTemplate:
         encoding = self.encoder.encode(rendering.text, add_special_tokens=False)
         tokens, offsets = encoding.ids, encoding.offsets
         special = [span for token, span in zip(tokens[: window + 2], offsets, strict=False) if token in self._special]
-        is_answer = [False] * len(tokens)
+        is_answer: list[bool] = []
+        lacks_stop = False
         at = 0
         for place in rendering.answers():
             begin, stop = rendering.span(place, special)
-            while at < len(tokens) and offsets[at][0] < stop:
-                is_answer[at] = offsets[at][1] > begin
+            is_closed = any(mark in rendering.text[begin:stop] for mark in self._stops)
+            ending = "" if is_closed else self._leading_stop(rendering.after(place, stop))
+            if not rendering.text.startswith(ending, stop):  # nobody speaks after the last answer
+                encoding = self.encoder.encode(rendering.text[:stop] + ending, add_special_tokens=False)
+                tokens, offsets = encoding.ids, encoding.offsets
+            while at < len(tokens) and offsets[at][0] < stop + len(ending):
+                is_answer.append(offsets[at][1] > begin)
                 at += 1
             if at > window + 1:  # the later answers are cut off
                 break
-        return ChatTokens(tokens[:at], is_answer[:at], frozenset(rendering.ignored()))
+            lacks_stop |= not (is_closed or ending or tokens[at - 1] in self._special)
+        return ChatTokens(tokens[:at], is_answer, frozenset(rendering.ignored()), lacks_stop)
+
+    def _leading_stop(self, text: str) -> str:
+        """The stop token that begins a text, with any white space before it. In GLM, it is the next speaker's mark."""
+        mark = next((mark for mark in self._stops if text.lstrip().startswith(mark)), "")
+        return text[: text.index(mark) + len(mark)]
 
 
 class _Rendering:
@@ -146,6 +161,17 @@ class _Rendering:
         if stop - here < len(tail):
             stop = next((end for start, end in special if here <= start <= stop), stop)
         return begin, stop
+
+    def after(self, place: int, stop: int) -> str:
+        """The text after the answer that ends at `stop`. If the chat ends there, the text that a reply would add."""
+        if self.text[stop:].strip():
+            return self.text[stop:]
+        reply = {"role": "tool" if self._last_field(place) == "tool_calls" else "user", "content": "?"}
+        try:
+            longer = _Rendering(self._tokenizer, Chat([*self._messages[: place + 1], reply], self._tools or ()))
+            return longer.text[longer.span(place, [])[1] :]
+        except Exception:  # noqa: BLE001 - the template refuses a reply that the user never wrote
+            return ""
 
     def _begin(self, messages: Conversation, text: str) -> int:
         """The place in `text` at which the model takes over, to write the last of these messages."""

@@ -11,15 +11,15 @@ from p2pfl.data.text.records import Record
 from p2pfl.data.text.values import as_list, as_text, is_empty, parsed
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["Chat", "Columns", "Conversation", "has_answer"]
+__all__ = ["ANSWERS", "CHATS", "Chat", "Columns", "Conversation", "has_answer"]
 
 Conversation = list[Message]
 """Messages with `role` and `content`, as chat templates take them."""
 
-_CHATS = ("messages", "conversations", "conversation")
+CHATS = ("messages", "conversations", "conversation")
 _PROMPTS = ("instruction", "prompt", "question", "query", "input")
 _MORE = ("input", "context")
-_ANSWERS = ("output", "answer", "completion", "response", "answerkey")
+ANSWERS = ("output", "answer", "completion", "response", "answerkey")
 _CHOICES = ("choices", "options")
 
 
@@ -43,11 +43,11 @@ class Columns:
         """`source`: the file, for messages. Raises ConfigError if columns are missing."""
         self._source = source
         self._keys = {name: str(name).strip().lower() for name in names}
-        self._chat = self._first(_CHATS)
+        self._chat = self._first(CHATS)
         self._prompt = self._first(_PROMPTS)
         self._more = self._first([name for name in _MORE if name != self._prompt])
         self._choices = self._first(_CHOICES)
-        self._answer = self._first(_ANSWERS)
+        self._answer = self._first(ANSWERS)
         if self._choices:
             self._answer = self._first([*ANSWER_COLUMNS]) or self._answer
         self._readings = common_readings(())
@@ -58,7 +58,7 @@ class Columns:
         there = ", ".join(map(str, [*names][:40])) or "no columns"
         if self._prompt or self._answer:
             has, lacks = ("a prompt", "an answer") if self._prompt else ("an answer", "a prompt")
-            known = ", ".join(_ANSWERS[:4] if self._prompt else _PROMPTS[:4])
+            known = ", ".join(ANSWERS[:4] if self._prompt else _PROMPTS[:4])
             found = self._prompt or self._answer
             raise ConfigError(
                 f"{source} has {has} ({found}) but not {lacks}", remedy=f"call that column one of {known}"
@@ -96,7 +96,7 @@ class Columns:
         """The chat in a record; None if it has no prompt or no answer. `number`: of the record, for error messages."""
         where = f"{self._source}, example {number}"
         fields = self._fields(record)
-        if name := next((name for name in _CHATS if name in fields), ""):
+        if name := next((name for name in CHATS if name in fields), ""):
             messages = [message_of(each, where) for each in as_list(parsed(fields.pop(name)), where)]
         else:
             messages = self._pair(fields, where)

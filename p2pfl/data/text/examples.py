@@ -14,11 +14,18 @@ from p2pfl.data.text.chat_template import ChatTemplate
 from p2pfl.data.text.conversations import Chat, Columns, has_answer
 from p2pfl.data.text.former_chats import FormerColumns, FormerTemplate
 from p2pfl.data.text.messages import ROLES
+from p2pfl.data.text.preferences import refuse_preferences
 from p2pfl.data.text.records import RecordReader, Split
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import joined
 
 __all__ = ["Example", "ExampleReader"]
+
+_NO_STOP = (
+    "have an answer that does not teach the model to stop, as no stop token follows it (in the folder of "
+    "data.tokenizer, list the next speaker's mark under eos_token_id in generation_config.json, or end each answer "
+    "with eos_token in the chat template)"
+)
 
 
 class Example(NamedTuple):
@@ -83,6 +90,8 @@ class ExampleReader:
                 lost += 1
                 continue
             kept += 1
+            if found.lacks_stop:
+                self._counts[_NO_STOP] += 1
             for_test = place >= len(self.parts[0])
             yield Example(found.tokens[: window + 1], found.is_answer[: window + 1], is_cut, group, for_test, place)
         if not kept:
@@ -120,8 +129,11 @@ class ExampleReader:
         spec, source = self._spec, self._source
         records = [*self.parts[0], *self.parts[1]]
         names = dict.fromkeys(name for record in records for name in record)
+        read = [name for name in names if name not in spec.drop]
+        if not spec.former_reading:
+            refuse_preferences(source, records, read)
         kind = FormerColumns if spec.former_reading else Columns
-        columns = kind(source, [name for name in names if name not in spec.drop])
+        columns = kind(source, read)
         if spec.group and spec.group not in names:
             raise ConfigError(
                 f"data.group is {spec.group!r}, but {source} has no such column; it has {', '.join(names)}"

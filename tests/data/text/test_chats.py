@@ -335,3 +335,87 @@ def test_stored_runs_keep_their_reading(bench: Bench) -> None:
         both_files(bench, {"question": "?", "choices": [2, 3, 4], "answer": 2}), "CA", strict=True
     ):
         assert bench.answers(source=source, former_reading=True) == [f"{letter}</s>"]
+
+
+def open_ended(folder: Path, between: str = "", settings: str = "generation_config.json") -> Bench:
+    """As in GLM: no mark closes a turn, and only the last answer shows its reasoning."""
+    template = FULL.replace("</s>", "").replace("'\\n'", repr(between))
+    bench = Bench(folder, template.replace("m.reasoning_content", "m.reasoning_content if loop.last"))
+    bench.tokenizer.add_tokens(["<user>", "<tool>"], special_tokens=True)
+    bench.tokenizer.save_pretrained(folder / "model")
+    stops = bench.tokenizer.convert_tokens_to_ids(["</s>", "<user>", "<tool>"])
+    (folder / "model" / settings).write_text(json.dumps({"eos_token_id": stops}))
+    return bench
+
+
+@pytest.mark.parametrize(("between", "settings"), [("", "generation_config.json"), ("\n", "config.json")])
+def test_the_next_speakers_mark_ends_an_open_answer(tmp_path: Path, between: str, settings: str) -> None:
+    bench = open_ended(tmp_path, between, settings)
+    said, called = f"nine{between}<user>", f'count{{"of": "pears"}}{between}<tool>'
+    for messages, answers in (
+        (CALLING, [called, said]),
+        (CALLING[:2], [called]),
+        (THOUGHT * 2, [said, f"hm{said}"]),
+        ([ASK, SAY | {"weight": 0}, ASK, SAY], [said]),
+    ):
+        bench.write({"messages": messages})
+        assert bench.answers() == answers
+        assert not any("stop" in note for note in bench.notes())
+    (example,) = ExampleReader(bench.spec).examples()
+    assert example.tokens == bench.tokenizer.apply_chat_template([*messages, ASK])["input_ids"][: len(example.tokens)]
+
+
+def test_answers_without_a_stop_are_counted_until_the_template_closes_them(tmp_path: Path) -> None:
+    bench = open_ended(tmp_path, settings="unread.json")
+    bench.write({"messages": [ASK, SAY]})
+    (note,) = bench.notes()
+    assert note.startswith("1 of 1 examples") and "eos_token_id" in note
+    bench = open_ended(tmp_path, between="</s>")
+    assert (bench.answers(), bench.notes()) == (["nine</s>"], [])
+
+
+def test_a_template_may_refuse_a_reply_to_the_last_answer(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, "{{ raise_exception('one question only') if messages | length > 2 }}" + FULL)
+    bench.write({"messages": [ASK, SAY]})
+    assert bench.answers() == ["nine</s>"]
+
+
+WRONG = turn("assistant", "ten")
+
+
+@pytest.mark.parametrize(
+    ("record", "field"),
+    [
+        ({"prompt": "pears?", "chosen": "nine", "rejected": "ten"}, "chosen"),
+        ({"Chosen": [ASK, SAY], "Rejected": [ASK, WRONG]}, "Chosen"),
+        ({"conversations": [ASK, SAY, ASK], "chosen": SAY, "rejected": WRONG}, "chosen"),
+        (
+            {"input": {"messages": [ASK]}, "preferred_output": [SAY], "non_preferred_output": [WRONG]},
+            "preferred_output",
+        ),
+        ({"prompt": [ASK], "completion": [WRONG], "label": False}, "label"),
+        ({"prompt": "pears?", "completion": "ten", "label": 0}, "label"),
+        ({"messages": [ASK, WRONG], "label": False}, "label"),
+        ({"instruction": "pears?", "output": "ten", "kto_tag": "false"}, "kto_tag"),
+    ],
+)
+def test_preferences_are_not_read_as_chats(bench: Bench, record: dict[str, Any], field: str) -> None:
+    bench.write(record)
+    with pytest.raises(ConfigError, match=rf"\b{field}\b.*(DPO|KTO)"):
+        bench.answers(missing="drop")
+
+
+@pytest.mark.parametrize(
+    ("record", "settings"),
+    [
+        ({"messages": [ASK, SAY], "chosen": [ASK, SAY], "rejected": [ASK, WRONG]}, {}),
+        ({"prompt": "pears?", "answer": "nine", "chosen": "by Ann", "label": False}, {}),
+        ({"messages": [ASK, SAY], "label": 0}, {}),
+        ({"messages": [ASK, SAY], "kto_tag": True}, {}),
+        ({"messages": [ASK, SAY], "kto_tag": False}, {"drop": ("kto_tag",)}),
+        ({"messages": [ASK, SAY], "label": False}, {"former_reading": True}),
+    ],
+)
+def test_chats_that_only_look_like_preferences(bench: Bench, record: dict[str, Any], settings: dict[str, Any]) -> None:
+    bench.write(record)
+    assert bench.answers(**settings) == ["nine</s>"]

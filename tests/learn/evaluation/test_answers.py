@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import random
+import shutil
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -19,7 +20,7 @@ from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tokens import open_tokenizer
 from p2pfl.errors import ConfigError
-from p2pfl.learn.evaluation.answers import OVERLAPS, check_language_metrics
+from p2pfl.learn.evaluation.answers import OVERLAPS, check_language_metrics, measure_answers
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec
@@ -89,6 +90,23 @@ def test_answers_are_those_of_one_token_after_the_other(
         while len(said) < 12 and 0 not in said:
             said.append(int(following(model.module, tokens + said).argmax()))
         assert found == (tokenizer.decode(said), answer)
+
+
+def test_a_model_learns_to_stop_at_the_next_speakers_mark(speller: str, tmp_path: Path) -> None:
+    folder = shutil.copytree(speller, tmp_path / "open")
+    template = folder / "chat_template.jinja"
+    template.write_text(template.read_text().replace(" + '$'", ""))
+    (folder / "generation_config.json").write_text('{"eos_token_id": [0, 1]}')
+    model, shard = prepared(str(folder), [{"prompt": "a", "answer": "bc"}, {"prompt": "d", "answer": "e"}])
+    module = model.module.eval().requires_grad_()
+    tokens, targets = shard.dataset.batch(shard.indices)
+    optimizer = torch.optim.Adam(module.parameters(), 0.01)
+    for _ in range(60):
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(module(tokens), targets.long()).backward()
+        optimizer.step()
+    assert module.continued([[*map(SIGNS.index, "?a!")]], 9, module.ends) == [[*map(SIGNS.index, "bc?")]]
+    assert measure_answers(["exact_match"], module, shard, 2) == {"exact_match": 1}
 
 
 def test_the_choice_is_the_most_likely_letter_among_those_offered(speller: str) -> None:

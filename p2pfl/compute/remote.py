@@ -17,7 +17,6 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.utils.dlpack import from_dlpack
 
 from p2pfl.compute.accelerated import assigned
 from p2pfl.compute.cohort import outcomes
@@ -37,6 +36,7 @@ from p2pfl.learn.training.private import PrivateSteps
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import FitResult
 from p2pfl.modules.names import named_tensors
+from p2pfl.wire.arrays import tensor_over
 
 __all__ = [
     "Answer", "DeviceShare", "JobOrders", "RemoteWorker", "is_users", "opened", "orders_of", "packed_dataset",
@@ -202,7 +202,7 @@ class RemoteWorker:
     def know_dataset(self, number: int, values: Mapping[str, Any]) -> None:
         """Keep the result of `packed_dataset` under a number."""
         parts: dict[str, Any] = {
-            name: _tensor(value) if isinstance(value, np.ndarray) else value for name, value in values.items()
+            name: tensor_over(value) if isinstance(value, np.ndarray) else value for name, value in values.items()
         }
         self._known[number] = Dataset(**parts)
 
@@ -223,7 +223,7 @@ class RemoteWorker:
             accelerator = self._accelerator
         except ConfigError as error:
             return [JobFailure.of(error)] * len(orders.orders), None
-        jobs: Sequence[Job[Any]] = orders.jobs(self._known, [_tensor(vector) for vector in vectors])
+        jobs: Sequence[Job[Any]] = orders.jobs(self._known, [tensor_over(vector) for vector in vectors])
         if accelerator is not None:
             jobs = assigned(jobs, accelerator, self._share.least, together=True)
         answers = [_sealed(found) for found in outcomes(jobs)]
@@ -235,8 +235,3 @@ def _sealed(found: Outcome) -> Answer:
         return sendable(found)
     memory = None if found.memory is None else found.memory.numpy()
     return found.params.numpy(), found.num_examples, found.loss, found.steps, memory
-
-
-def _tensor(array: Array) -> Tensor:
-    """Convert an array to a tensor without a copy. Do not write to it. See `params.from_buffer` for the method."""
-    return from_dlpack(array.__dlpack__(max_version=(1, 0)))

@@ -114,7 +114,7 @@ class Dataset:
     on_disk: bool = False  # whether x is in a temporary file, and may be larger than memory
     pooled_rows: int = 0  # the training rows of all sites together, if each has its own and they know the sum; else 0
     label_scale: tuple[float, float] | None = None  # (mean, divisor), if y is (label - mean) / divisor
-    gaps: Mapping[int, npt.NDArray[np.bool]] = field(default_factory=dict)  # by feature: the rows that were filled
+    gaps: Mapping[int, npt.NDArray[np.bool_]] = field(default_factory=dict)  # by feature: the rows that were filled
     fills: tuple[float, ...] = ()  # by feature: the number in them before scaling, if all hosts use the same
     dates: tuple[str, ...] = ()  # the features that are dates, as days since 1970
     border: Border | None = None  # with `edges`: the ids of the nodes, and the edges to those of other sites

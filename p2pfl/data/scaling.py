@@ -107,7 +107,7 @@ class Scaling:
 
 def _moments(
     x: npt.NDArray[np.float32], rows: npt.NDArray[np.int64] | None
-) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.bool]]:
+) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.bool_]]:
     """For each column the mean, the mean square, and whether all its values are 0 or 1. `rows`: those that count."""
     count = len(x) if rows is None else len(rows)
     sums, squares = np.zeros(x.shape[1]), np.zeros(x.shape[1])

@@ -25,13 +25,13 @@ import torch
 from blake3 import blake3
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils.dlpack import from_dlpack
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import Laid
 from p2pfl.learn.known_hashes import known_hash
 from p2pfl.learn.tensor_kinds import HALF_TYPES, exchanged, tensors_of
 from p2pfl.sums.vectors import vector_hash
+from p2pfl.wire.arrays import tensor_over
 
 __all__ = [
     "Entry", "Layout", "as_buffer", "attach", "bind", "flatten", "from_buffer", "frozen_hash", "hash_of_named",
@@ -39,7 +39,6 @@ __all__ = [
 ]  # fmt: skip
 
 _FLOAT32 = np.dtype("<f4")
-_DLPACK = (1, 0)  # the first version with read-only memory
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,8 +200,8 @@ def from_buffer(buffer: memoryview, numel: int) -> Tensor:
         vector = origin.base
         if isinstance(vector, Tensor) and vector.shape == (numel,):
             return vector  # sent within this process
-    # Through DLPack, because torch.frombuffer warns about read-only buffers, and all buffers from links are read-only.
-    return from_dlpack(np.frombuffer(buffer, dtype=_FLOAT32).__dlpack__(max_version=_DLPACK))
+    received: Tensor = tensor_over(np.frombuffer(buffer, dtype=_FLOAT32))  # all buffers from links are read-only
+    return received
 
 
 def is_finite(tensor: Tensor) -> bool:

@@ -13,7 +13,6 @@ from typing import Self
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.dlpack import from_dlpack
 
 from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.bfloat16 import narrow, round_into, widen
@@ -22,6 +21,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.params import as_buffer, from_buffer, is_finite
 from p2pfl.rounds.messages import MODEL
 from p2pfl.sums.encoding import TensorSpan
+from p2pfl.wire.arrays import tensor_over
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, schema_bytes
 
 __all__ = ["Payload"]
@@ -124,7 +124,8 @@ class Payload:
     def packed(self, tensors: Tensors) -> Tensor:
         """Convert sent tensors back to the vector, to save it and send it again later."""
         if self.halved and len(self.sizes) == 1:
-            return from_dlpack(np.frombuffer(tensors[MODEL], np.int16).__dlpack__(max_version=(1, 0)))
+            halves: Tensor = tensor_over(np.frombuffer(tensors[MODEL], np.int16))
+            return halves
         return self.vector(tensors, finite=False)
 
     def vector(self, tensors: Tensors, *, finite: bool = True) -> Tensor:

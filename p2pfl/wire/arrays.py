@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "UNNAMED", "Array", "ArrayType", "UnfitArrayError", "array_type", "as_tensors", "bytes_of", "is_array",
-    "is_numpy_number", "is_sharded", "is_torch", "named_arrays", "schema_of", "spec_of", "to_torch",
+    "is_numpy_number", "is_sharded", "is_torch", "named_arrays", "schema_of", "spec_of", "tensor_over", "to_torch",
 ]  # fmt: skip
 
 UNNAMED = ""  # the name in the schema of an array that is not in a dict
@@ -207,7 +207,7 @@ def _numpy_scalar(dtype: DType) -> Any:
 
     if dtype == "bf16":
         return _loaded("ml_dtypes", "bfloat16")
-    return next(getattr(np, name) for name, short in _DTYPES.items() if short == dtype)
+    return next(np.dtype(name).type for name, short in _DTYPES.items() if short == dtype)
 
 
 def _to_numpy(spec: TensorSpec, buffer: memoryview, scalar: type) -> npt.NDArray[Any]:
@@ -224,5 +224,16 @@ def to_torch(spec: TensorSpec, buffer: memoryview) -> Any:
     torch = sys.modules["torch"]
     is_bfloat = spec.dtype == "bf16"
     array = _to_numpy(spec, buffer, _numpy_scalar("i16" if is_bfloat else spec.dtype))
-    tensor = torch.from_dlpack(array.__dlpack__(max_version=_DLPACK))  # `from_numpy` warns about read-only memory
+    tensor = tensor_over(array)
     return tensor.view(torch.bfloat16) if is_bfloat else tensor
+
+
+def tensor_over(array: npt.NDArray[Any]) -> Any:
+    """A `torch.Tensor` over an array that may be read-only, about which `from_numpy` would warn. Do not write to it."""
+    torch = sys.modules["torch"]
+    try:
+        return torch.from_dlpack(array.__dlpack__(max_version=_DLPACK))
+    except TypeError:  # numpy before 2.1 exports only writable arrays, so describe the same memory as one
+        interface = array.__array_interface__ | {"data": (array.ctypes.data, False)}
+        writable = types.SimpleNamespace(__array_interface__=interface, keeps_alive=array)
+        return torch.from_dlpack(sys.modules["numpy"].asarray(writable).__dlpack__())

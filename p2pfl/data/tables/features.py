@@ -57,7 +57,7 @@ class Table:
     columns: tuple[ColumnRead, ...] = ()
     notes: tuple[str, ...] = ()  # guesses of the reader, for the user to check
     lines: npt.NDArray[np.int64] | None = None  # (rows,) the line of each row
-    gaps: Mapping[int, npt.NDArray[np.bool]] = field(default_factory=dict)  # by feature: the rows that were filled
+    gaps: Mapping[int, npt.NDArray[np.bool_]] = field(default_factory=dict)  # by feature: the rows that were filled
     persons: npt.NDArray[np.int64] | None = None  # (rows,)
     all_lines: npt.NDArray[np.int64] | None = None  # also those of the rows that were left out
     timeline: RowUnits | None = None

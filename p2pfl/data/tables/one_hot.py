@@ -34,7 +34,7 @@ class EncodedColumn:
     values: npt.NDArray[Any]  # a number for each row; for categories, the index of the feature that is one
     told: ColumnRead
     notes: tuple[str, ...] = ()
-    gaps: npt.NDArray[np.bool] | None = None  # the rows of a column of numbers that are filled
+    gaps: npt.NDArray[np.bool_] | None = None  # the rows of a column of numbers that are filled
     changes: tuple[DataChange, ...] = ()
 
 

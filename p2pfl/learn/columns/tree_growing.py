@@ -86,7 +86,8 @@ def histograms(
     same shape, to which the sums are added in place.
     """
     shape = values.shape[1], many * layout.cells
-    found = np.zeros(shape, np.int64) if onto is None else onto.transpose(2, 0, 1).reshape(shape, copy=False)
+    found = np.zeros(shape, np.int64) if onto is None else onto.transpose(2, 0, 1).reshape(shape)
+    assert onto is None or not onto.size or np.may_share_memory(found, onto), "a copy would lose the sums"
     taken, step = np.flatnonzero(nodes >= 0), max(1, _BLOCK // max(1, cells.shape[1]))
     for start in range(0, len(taken), step):
         rows = taken[start : start + step]

@@ -90,7 +90,7 @@ class _CuriousPassive(LogisticPassiveParty):
 
     def _unmasked(self, numbers: Sequence[int]) -> Floats:
         gradient = super()._unmasked(numbers)
-        self.views.of_labels.append(np.linalg.lstsq(self._part.trained.T, gradient)[0].astype(np.float64))
+        self.views.of_labels.append(np.linalg.lstsq(self._part.trained.T, gradient, rcond=None)[0].astype(np.float64))
         return gradient
 
 

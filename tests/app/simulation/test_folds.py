@@ -83,7 +83,7 @@ def test_the_sites_have_the_errors_of_least_squares(capsys: pytest.CaptureFixtur
     for site in range(3):
         held = frame.filter(site=site)
         rest = frame.filter(~pl.col("who").is_in(held["who"].to_list()))
-        weights = np.linalg.lstsq(rest["one", "mark", "dose"].to_numpy(), rest["label"].to_numpy())[0]
+        weights = np.linalg.lstsq(rest["one", "mark", "dose"].to_numpy(), rest["label"].to_numpy(), rcond=None)[0]
         errors.append(
             np.sqrt(np.mean((held["one", "mark", "dose"].to_numpy() @ weights - held["label"].to_numpy()) ** 2))
         )

@@ -127,7 +127,9 @@ def test_a_condition_has_a_slope_for_either_group():
     result = fit("age ~ I(lwt > 120):lwt")
     assert list(column(result, "p").index) == ["(intercept)", "I(lwt > 120)=FALSE:lwt", "I(lwt > 120)=TRUE:lwt"]
     matrix = np.column_stack([1 + 0 * BIRTHS.lwt, BIRTHS.lwt * (BIRTHS.lwt <= 120), BIRTHS.lwt * (BIRTHS.lwt > 120)])
-    assert column(result, "estimate").tolist() == pytest.approx(np.linalg.lstsq(matrix, BIRTHS.age)[0].tolist())
+    assert column(result, "estimate").tolist() == pytest.approx(
+        np.linalg.lstsq(matrix, BIRTHS.age, rcond=None)[0].tolist()
+    )
 
 
 def test_without_an_intercept_each_level_has_its_mean():

@@ -247,7 +247,7 @@ def test_a_label_of_numbers_gives_least_squares(tmp_path: Path, l2: float, unit:
     setup = prepare(load_config(of_numbers(tmp_path, unit, rounds=70, l2=l2)[0]))
     x, y = joined(setup)
     rows = np.r_[np.c_[x, np.ones(len(x))], np.sqrt(l2) * np.eye(6, 7)]
-    expected = np.linalg.lstsq(rows, np.r_[y, np.zeros(6)])[0]
+    expected = np.linalg.lstsq(rows, np.r_[y, np.zeros(6)], rcond=None)[0]
     found = setup.layout.views(simulate(setup).params.numpy())
     coefficients = [*(found[f"{seat}.1.weight"][0] for seat in range(3)), found["0.1.bias"]]
     np.testing.assert_allclose(np.concatenate(coefficients) / unit, expected / unit, atol=2e-5)

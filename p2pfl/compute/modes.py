@@ -6,6 +6,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
+from p2pfl.modules.internals import call_internal
+
 __all__ = ["default_modes"]
 
 
@@ -41,7 +43,7 @@ def _outside_autocast() -> Iterator[None]:
     for _ in range(depth):
         torch.autocast_decrement_nesting()
     try:
-        with torch._C._DisableAutocast():
+        with call_internal(torch, "_C._DisableAutocast"):
             yield
     finally:
         for _ in range(depth):

@@ -21,6 +21,7 @@ from p2pfl.compute.worker_pool import Portable, WorkerPool, shared_vectors
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import require
 from p2pfl.learn.model import Model
+from p2pfl.modules.internals import internal
 
 __all__ = ["Processes", "available_cpus"]
 
@@ -110,7 +111,7 @@ class _Forks(WorkerPool[Forked]):
 
     def _shared(self, jobs: Sequence[Job[Any]]) -> list[Job[Any]]:
         """The jobs, with their common vectors in shared memory. Calls with the same model share its copy."""
-        wanted = {(vector, vector._version) for vector in shared_vectors(jobs)}  # a tensor's hash is its identity
+        wanted = {(each, internal(each, "_version")) for each in shared_vectors(jobs)}  # tensors hash by identity
         self._copies = {key: copy for key, copy in self._copies.items() if key in wanted}
         self._copies |= {key: self._arena.copy(key[0]) for key in wanted - self._copies.keys()}
         copies = {vector: copy for (vector, _), copy in self._copies.items()}

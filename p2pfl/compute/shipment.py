@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, TypedStorage, UntypedStorage
 
 from p2pfl.compute.shared_memory import nameless_file
+from p2pfl.modules.internals import call_internal, internal
 
 __all__ = ["Shipment"]
 
@@ -90,7 +91,7 @@ class _Packer(ForkingPickler):
     def reducer_override(self, obj: Any) -> Any:
         if isinstance(obj, Tensor):
             return obj.__reduce_ex__(_PROTOCOL)  # type: ignore[no-untyped-call]  # in torch
-        if isinstance(obj, TypedStorage) and (storage := obj._untyped_storage).device.type == "cpu":
+        if isinstance(obj, TypedStorage) and (storage := internal(obj, "_untyped_storage")).device.type == "cpu":
             return _typed, (self._storages.setdefault(_address(storage), storage), obj.dtype)
         if not isinstance(obj, UntypedStorage) or obj.device.type != "cpu":
             return NotImplemented
@@ -118,5 +119,6 @@ def _copied(content: bytes) -> TypedStorage:
 
 def _typed(storage: UntypedStorage | TypedStorage, dtype: torch.dtype = torch.uint8) -> TypedStorage:
     """torch rebuilds tensors from typed storages, so an untyped one arrives as a storage of bytes."""
-    raw = storage._untyped_storage if isinstance(storage, TypedStorage) else storage
-    return TypedStorage(wrap_storage=raw, dtype=dtype, _internal=True)  # type: ignore[no-untyped-call]  # in torch
+    raw = internal(storage, "_untyped_storage") if isinstance(storage, TypedStorage) else storage
+    typed: TypedStorage = call_internal(torch, "TypedStorage", wrap_storage=raw, dtype=dtype, _internal=True)
+    return typed

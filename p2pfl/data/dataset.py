@@ -10,7 +10,6 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map
 
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.conversions import Conversions
@@ -25,6 +24,7 @@ from p2pfl.data.schema import FieldKind
 from p2pfl.data.shift import Shift
 from p2pfl.data.transforms import ColumnChange
 from p2pfl.errors import ConfigError
+from p2pfl.modules.pytrees import tree_map
 
 __all__ = ["Batch", "Border", "Dataset", "Origin", "Shard", "Store", "widened"]
 

@@ -17,6 +17,8 @@ from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 from torch.nn.modules import module as global_hooks
 
+from p2pfl.modules.internals import internal
+
 __all__ = [
     "Graph", "accumulates", "carry_hooks", "gradients_of", "hooked", "nodes", "put_hooks", "take_hooks", "uses_of",
 ]  # fmt: skip
@@ -73,12 +75,12 @@ def gradients_of(loss: Tensor, weights: Sequence[Tensor]) -> tuple[Tensor | None
 def hooked(module: nn.Module) -> str:
     """Describes the first parameter or layer with a gradient hook; empty if there is none."""
     for name, weight in module.named_parameters():
-        if weight.requires_grad and (weight._backward_hooks or _after(weight)):
+        if weight.requires_grad and (internal(weight, "_backward_hooks") or _after(weight)):
             return f"{name} has a gradient hook"
     for name, layer in module.named_modules():
-        if layer._backward_hooks or layer._backward_pre_hooks:
+        if internal(layer, "_backward_hooks") or internal(layer, "_backward_pre_hooks"):
             return f"{name or 'the module'} has a gradient hook"
-    everywhere = global_hooks._global_backward_hooks or global_hooks._global_backward_pre_hooks
+    everywhere = any(internal(global_hooks, name) for name in ("_global_backward_hooks", "_global_backward_pre_hooks"))
     return "all modules have a gradient hook" if everywhere else ""
 
 
@@ -100,7 +102,7 @@ def carry_hooks(module: nn.Module, twin: nn.Module, copied: dict[int, Any]) -> N
 def take_hooks(weight: Tensor) -> tuple[list[Any], list[Any]]:
     """Remove the gradient hooks of a parameter, and return them: torch drops them on the way to another process."""
     hooks = _hooks(weight)
-    for registered in weight._backward_hooks or {}, _after(weight):
+    for registered in internal(weight, "_backward_hooks") or {}, _after(weight):
         registered.clear()
     return hooks
 
@@ -114,8 +116,8 @@ def put_hooks(weight: Any, hooks: tuple[list[Any], list[Any]]) -> None:
 
 
 def _hooks(weight: Tensor) -> tuple[list[Any], list[Any]]:
-    return [*(weight._backward_hooks or {}).values()], [*_after(weight).values()]
+    return [*(internal(weight, "_backward_hooks") or {}).values()], [*_after(weight).values()]
 
 
 def _after(weight: Tensor) -> dict[int, Any]:
-    return getattr(weight, "_post_accumulate_grad_hooks", None) or {}
+    return internal(weight, "_post_accumulate_grad_hooks") or {}

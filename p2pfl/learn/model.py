@@ -17,7 +17,6 @@ from weakref import ref
 
 import torch
 from torch import Tensor, UntypedStorage, nn
-from torch.utils._pytree import tree_map_only
 
 from p2pfl.data.dataset import Batch, Dataset
 from p2pfl.data.expected_schema import kind_of
@@ -46,6 +45,8 @@ from p2pfl.learn.tasks.table import TASKS, task_name
 from p2pfl.learn.tasks.task import LOSSES, Loss, Task
 from p2pfl.learn.tasks.usual import ClassificationTask, RegressionTask
 from p2pfl.learn.tensor_kinds import Constants, ModelTensor, carry_kinds, tensors_of, watched
+from p2pfl.modules.internals import internal
+from p2pfl.modules.pytrees import tree_map_only
 
 __all__ = ["LOSSES", "Loss", "Model", "build_model", "build_module", "task_of", "trial_batches"]
 
@@ -186,7 +187,7 @@ class Model:
     def is_sound(self, flat: Tensor) -> bool:
         """Whether all numbers of a vector are finite. A vector that several clients share is checked once."""
         found = self._sound.get((flat.data_ptr(), flat.numel()))
-        if found is not None and found[0]() is not None and found[1] == flat._version:
+        if found is not None and found[0]() is not None and found[1] == internal(flat, "_version"):
             return True
         if not is_finite(flat):
             return False
@@ -196,7 +197,7 @@ class Model:
     def found_sound(self, flat: Tensor) -> None:
         """Remember that all numbers of a vector are finite, until it is gone or written to."""
         at = flat.data_ptr(), flat.numel()  # messages pass on other tensor objects over the same memory
-        self._sound[at] = ref(flat.untyped_storage(), lambda _: self._sound.pop(at, None)), flat._version
+        self._sound[at] = ref(flat.untyped_storage(), lambda _: self._sound.pop(at, None)), internal(flat, "_version")
 
     def copy(self, device: torch.device | None = None) -> Model:
         """A copy of the model with its own module, for another thread or, if `device` is given, for another device.

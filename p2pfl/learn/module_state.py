@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pfl.learn.seeded import seed_words
+from p2pfl.modules.internals import internal
 
 __all__ = ["ModuleState", "UncompiledMode", "Writes", "computed", "memory_of"]
 
@@ -113,7 +113,7 @@ class ModuleState:
         return kept.values()
 
 
-class UncompiledMode(TorchDispatchMode):  # type: ignore[no-untyped-call]  # torch has no types here
+class UncompiledMode(internal("torch.utils._python_dispatch", "TorchDispatchMode")):  # type: ignore[misc]  # is Any
     """A mode that sees each operation of torch, without the import of torch's compiler, which takes seconds.
 
     While one is active, code must not be compiled by torch.compile.
@@ -130,7 +130,7 @@ class Writes(UncompiledMode):
 
     def __init__(self, *tensors: Tensor, keep: bool = False) -> None:
         """`keep`: copy each tensor before the first write, for `undo`."""
-        super().__init__()  # type: ignore[no-untyped-call]  # torch's
+        super().__init__()
         self._unwritten: dict[int, list[Tensor]] = {}
         for tensor in tensors:
             self._unwritten.setdefault(memory_of(tensor), []).append(tensor)
@@ -149,10 +149,11 @@ class Writes(UncompiledMode):
             tensor.copy_(first)
 
     def __torch_dispatch__(self, func: Any, types: object, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
-        if func._schema.is_mutable and self._unwritten:
-            names = [argument.name for argument in func._schema.arguments]
+        if internal(func, "_schema.is_mutable") and self._unwritten:
+            arguments = internal(func, "_schema.arguments")
+            names = [argument.name for argument in arguments]
             by_name = dict(zip(names, args, strict=False)) | (kwargs or {})
-            self._note([by_name[one.name] for one in func._schema.arguments if one.is_write and one.name in by_name])
+            self._note([by_name[one.name] for one in arguments if one.is_write and one.name in by_name])
         return func(*args, **(kwargs or {}))
 
     def _note(self, value: object) -> None:

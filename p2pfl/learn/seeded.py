@@ -198,8 +198,10 @@ def _devices() -> dict[str, Any]:
     torch = _torch()
     if torch is None:
         return {}
+    from p2pfl.modules.internals import call_internal  # noqa: PLC0415 - loads torch
+
     found = {} if getattr(torch.mps, "_default_mps_generator", None) is None else {"mps:0": torch.mps}
-    for kind in "cuda", "xpu", torch._C._get_privateuse1_backend_name():  # the last is that of a plug-in
+    for kind in "cuda", "xpu", call_internal(torch, "_C._get_privateuse1_backend_name"):  # that of a plug-in
         backend: Any = vars(torch).get(kind)
         if hasattr(backend, "get_rng_state") and hasattr(backend, "is_initialized") and backend.is_initialized():
             found |= {f"{kind}:{at}": backend for at in range(backend.device_count())}

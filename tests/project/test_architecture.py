@@ -102,6 +102,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "AbsenceWords", "_ShortageWords", "Wanted", "CourseKind",  # frozen declarations
     "_Catalogue",  # of names
     "default_modes",  # a decorator
+    "internal",  # imports a private member of torch
     "sys.meta_path.insert",  # the one exception: the finder of moved modules
 }  # fmt: skip
 

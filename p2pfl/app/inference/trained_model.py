@@ -46,6 +46,7 @@ from p2pfl.learn.module_state import computed
 from p2pfl.learn.params import attach
 from p2pfl.learn.start import unsettled
 from p2pfl.learn.tensor_kinds import tensors_of
+from p2pfl.modules.internals import internal
 from p2pfl.modules.paths import plain_keys
 from p2pfl.tables.vertical.column_noise import noise_sizes
 
@@ -349,7 +350,7 @@ def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs) -> nn.M
 
 def scales_of(module: nn.Module) -> tuple[Scaling | None, tuple[float, float] | None]:
     """The scales of the features and of the label that `with_scaling` has given to a module."""
-    hooks = (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
+    hooks = (*internal(module, "_forward_pre_hooks").values(), *internal(module, "_forward_hooks").values())
     scales = {hook.func: hook.args[0] for hook in hooks if isinstance(hook, partial) and hook.args}
     return scales.get(_scale_first), scales.get(_scale_back)
 
@@ -359,7 +360,7 @@ def without_scaling(module: nn.Module) -> nn.Module:
     copied = computed(module)
     twin = deepcopy(module, copied)
     carry_hooks(module, twin, copied)
-    for hooks in (twin._forward_pre_hooks, twin._forward_hooks):
+    for hooks in (internal(twin, "_forward_pre_hooks"), internal(twin, "_forward_hooks")):
         for key, hook in [*hooks.items()]:
             scales = isinstance(hook, partial) and hook.func in (_encode_first, _scale_first, _scale_back)
             if scales or isinstance(hook, TokenizerBatches):

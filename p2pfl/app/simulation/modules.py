@@ -16,6 +16,7 @@ from p2pfl.app.inference.trained_model import inputs_of, trains_in_part, with_sc
 from p2pfl.compute.modes import default_modes
 from p2pfl.errors import require
 from p2pfl.learn.params import attach
+from p2pfl.modules.internals import internal
 
 __all__ = ["ModuleMaker"]
 
@@ -54,7 +55,7 @@ class ModuleMaker:
 
 
 def _hooks(module: nn.Module) -> int:
-    return len(module._forward_pre_hooks) + len(module._forward_hooks)
+    return len(internal(module, "_forward_pre_hooks")) + len(internal(module, "_forward_hooks"))
 
 
 def _warn_of_scaling(*_: object) -> None:

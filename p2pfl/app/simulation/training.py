@@ -19,6 +19,7 @@ from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.job import Compute
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.errors import require
+from p2pfl.modules.internals import internal
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.server import Server
 from p2pfl.sim.faults.invariants import checked
@@ -50,7 +51,7 @@ class SimulatedTraining:
         self.meter = FlopMeter(before.flops, self._compute)
         self.soundness = Soundness(setup)
         self.only_asked = setup.algorithm.roles == (Server, Trainer)
-        self._writes = setup.model.initial._version  # torch counts them
+        self._writes = internal(setup.model.initial, "_version")  # torch counts them
 
     def begin_world(self) -> Compute:
         """The compute of a new world, which has an event loop of its own."""
@@ -75,7 +76,7 @@ class SimulatedTraining:
     def model(self, by_seat: Mapping[int, Tensor]) -> Tensor:
         """Combine the models of the nodes into the model of the result. Raises ConfigError if it would be wrong."""
         shared = "course.name: the algorithm has written to learner.model.initial, which all nodes share; clone it"
-        require(self._setup.model.initial._version == self._writes, shared)
+        require(internal(self._setup.model.initial, "_version") == self._writes, shared)
         held, variants = [*by_seat.values()], self._setup.variants
         if not self._setup.algorithm.has_model:
             return self._setup.model.initial

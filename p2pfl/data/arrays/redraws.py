@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 
 from p2pfl.data.arrays.streams import Given, is_stream
+from p2pfl.modules.pytrees import tree_leaves
 
 __all__ = ["draws_anew", "frozen_notes", "indexed", "parts_of"]
 

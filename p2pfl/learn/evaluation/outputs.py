@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map
 
 from p2pfl.data.dataset import Batch, Shard
 from p2pfl.data.tokens import PADDING
@@ -17,6 +16,7 @@ from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.model import LOSSES, Model
 from p2pfl.learn.prototypes import record_inputs
 from p2pfl.modules.paths import layer_named
+from p2pfl.modules.pytrees import tree_map
 
 __all__ = ["Outputs", "evaluated_batches", "joined", "on_host", "outputs_for", "predictions_of"]
 

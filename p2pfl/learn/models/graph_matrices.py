@@ -16,6 +16,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.weak import WeakIdKeyDictionary
 
+from p2pfl.modules.internals import internal
+
 __all__ = ["Adjacency", "SparseMatrix", "adjacency_of", "projected", "sparse_if_thin"]
 
 _THIN = 0.1  # features count as sparse up to this share of numbers that are not zero
@@ -133,7 +135,7 @@ def projected(x: Tensor | SparseMatrix, layer: nn.Linear) -> Tensor:
 def _once(tensor: Tensor, key: tuple[int, ...], make: Callable[[], Any]) -> Any:
     if tensor.is_inference():  # has no version, so a change would go unnoticed
         return make()
-    key, found = (*key, tensor._version), _MADE.get(tensor)
+    key, found = (*key, internal(tensor, "_version")), _MADE.get(tensor)
     if found is None or found[0] != key:
         found = _MADE[tensor] = key, make()
     return found[1]

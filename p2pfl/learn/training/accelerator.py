@@ -22,6 +22,7 @@ from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.model import Model
 from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.training.transfers import upload
+from p2pfl.modules.internals import internal
 
 __all__ = ["Accelerator", "Cause", "DeviceUsage", "devices_of", "is_out_of_memory", "parse_device"]
 
@@ -168,9 +169,9 @@ class Accelerator:
     def params(self, vector: Tensor, round: int) -> Tensor:
         """A copy of a vector on this device, for reading. The latest is kept: the clients of a round share it."""
         kept = self._latest.get(vector)
-        if kept is None or kept[0] != (round, vector._version):
+        if kept is None or kept[0] != (round, internal(vector, "_version")):
             self._latest.clear()
-            kept = self._latest[vector] = (round, vector._version), upload(vector, self.device)
+            kept = self._latest[vector] = (round, internal(vector, "_version")), upload(vector, self.device)
         return kept[1]
 
     def model(self, model: Model) -> Model:
@@ -230,7 +231,7 @@ class Accelerator:
     def split(self, module: nn.Module, batch_size: int, error: Exception) -> int:
         """Double the number of parts, after the memory did not suffice. Raises ComputeError if that is impossible."""
         pieces = 2 * self.pieces(module)
-        if any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in module.modules()):
+        if any(isinstance(layer, internal(nn.modules.batchnorm, "_BatchNorm")) for layer in module.modules()):
             raise self.full(
                 "batches cannot be divided because of batch normalisation; lower train.batch_size"
             ) from error

@@ -31,6 +31,7 @@ from p2pfl.learn.training.progress import TrainingProgress
 from p2pfl.learn.training.sgd_step import Part, Split, StepCoefficients, parts_of
 from p2pfl.learn.training.train import Fetch, Fit, FitResult
 from p2pfl.learn.training.transfers import upload
+from p2pfl.modules.internals import call_internal
 
 __all__ = ["cohort_parts", "cohort_results", "stacked", "suits", "together", "width_of"]
 
@@ -166,7 +167,7 @@ def stacked(vectors: Sequence[Tensor], device: torch.device) -> Tensor:
     if all(vector is vectors[0] for vector in vectors):
         matrix[:, :length].copy_(vectors[0])
     else:
-        torch._foreach_copy_(list(matrix[:, :length].unbind(0)), list(vectors))
+        call_internal(torch, "_foreach_copy_", list(matrix[:, :length].unbind(0)), list(vectors))
     return matrix
 
 
@@ -199,7 +200,7 @@ class _MemoryLayout:
     def write(self, parameters: Sequence[Tensor], matrix: Tensor) -> None:
         """Write parameters that `read` returned back into the rows."""
         if self.apart:
-            torch._foreach_copy_(self._views(matrix), list(parameters))
+            call_internal(torch, "_foreach_copy_", self._views(matrix), list(parameters))
 
     def _views(self, matrix: Tensor) -> list[Tensor]:
         rows = self.layout.rows(matrix)

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pfl.modules.internals import call_internal
+
 __all__ = ["Activation", "elu", "gelu", "leaky_relu", "log_softmax", "logistic", "relu", "sigmoid", "silu", "tanh"]
 
 _aten = torch.ops.aten
@@ -76,7 +78,7 @@ def log_softmax() -> Activation:
     return Activation(
         "log_softmax",
         lambda z: torch.log_softmax(z, 2),
-        lambda d, _, a: _aten._log_softmax_backward_data.default(d, a, 2, a.dtype),
+        lambda d, _, a: call_internal(_aten, "_log_softmax_backward_data.default", d, a, 2, a.dtype),
     )
 
 

@@ -18,6 +18,7 @@ from p2pfl.data.stores.fields import Fields, Uneven
 from p2pfl.data.tokens import PADDING
 from p2pfl.learn.model import Model
 from p2pfl.learn.module_state import UncompiledMode
+from p2pfl.modules.internals import internal
 
 __all__ = ["longest_flops", "sketched_flops", "training_flops"]
 
@@ -77,7 +78,7 @@ class _Counter(UncompiledMode):
     """Adds up the operations that run while it is active."""
 
     def __init__(self, *, sketch: bool = False) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self.total = 0
         self._sketch = sketch
 
@@ -85,7 +86,7 @@ class _Counter(UncompiledMode):
         self, func: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         named = dict(kwargs or {})
-        packet = func._overloadpacket
+        packet = internal(func, "_overloadpacket")
         if self._sketch and packet in _PRODUCTS and func is packet.default and _is_large(*args[-2:]):
             out = args[-2].new_ones(*args[-2].shape[:-1], args[-1].shape[-1])  # not zeros, by which a model may divide
         else:

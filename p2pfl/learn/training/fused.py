@@ -28,6 +28,7 @@ from p2pfl.learn.training.batches import batches, repeated
 from p2pfl.learn.training.progress import TrainingProgress
 from p2pfl.learn.training.sgd_step import Part, StepCoefficients, parts_of
 from p2pfl.learn.training.train import Fit, FitResult, mean_loss, require_company, training_task
+from p2pfl.modules.internals import call_internal, internal
 
 __all__ = ["fit_fused", "large_layers"]
 
@@ -125,8 +126,8 @@ class _Layer:
 
 def _transformed(device: str) -> bool:
     """Whether torch transforms operations here in other ways than by differentiation: vmap, autocast, forward mode."""
-    functional = torch._C._functorch.peek_interpreter_stack() is not None
-    return functional or torch.is_autocast_enabled(device) or forward_ad._current_level >= 0
+    functional = call_internal(torch, "_C._functorch.peek_interpreter_stack") is not None
+    return functional or torch.is_autocast_enabled(device) or internal(forward_ad, "_current_level") >= 0
 
 
 @contextlib.contextmanager

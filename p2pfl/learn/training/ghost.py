@@ -19,13 +19,13 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch._C import _functorch
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.nn import functional
 from torch.nn.modules import module as global_hooks
 
 from p2pfl.learn.gradients import uses_of
 from p2pfl.learn.models.resnet import ResidualBlock, ResNet
+from p2pfl.modules.internals import call_internal, internal
 
 __all__ = ["Formed", "Shares", "is_row_by_row", "known_layers", "only", "shares_of", "unit_by_unit", "zeroed"]
 
@@ -185,8 +185,9 @@ _RULES: Mapping[type, Callable[[Any, Tensor, Tensor, int], _Found]] = {
 
 
 def _is_altered(layer: nn.Module) -> bool:
-    everywhere = global_hooks._global_forward_hooks or global_hooks._global_forward_pre_hooks
-    return bool(everywhere or layer._forward_hooks or layer._forward_pre_hooks or "forward" in vars(layer))
+    everywhere = internal(global_hooks, "_global_forward_hooks") or internal(global_hooks, "_global_forward_pre_hooks")
+    own = internal(layer, "_forward_hooks") or internal(layer, "_forward_pre_hooks")
+    return bool(everywhere or own or "forward" in vars(layer))
 
 
 def is_row_by_row(module: nn.Module) -> bool:
@@ -216,13 +217,14 @@ def unit_by_unit(module: nn.Module, layers: Sequence[nn.Module], x: Tensor) -> A
     """The outputs for `x` (units, rows, ...), from a forward that sees one unit. Only `layers` get all rows at once."""
 
     def forward(own: Tensor) -> Any:
-        level = _functorch.current_level()
+        level = call_internal(torch, "_C._functorch.current_level")
 
         def join(layer: nn.Module, given: tuple[Tensor, ...]) -> Tensor:
-            return _functorch._remove_batch_dim(given[0], level, len(x), 0).flatten(0, 1)
+            return call_internal(torch, "_C._functorch._remove_batch_dim", given[0], level, len(x), 0).flatten(0, 1)
 
         def part(layer: nn.Module, given: tuple[Tensor, ...], output: Tensor) -> Tensor:
-            return _functorch._add_batch_dim(torch.unflatten(output, 0, (len(x), -1)), 0, level)
+            by_example = torch.unflatten(output, 0, (len(x), -1))
+            return call_internal(torch, "_C._functorch._add_batch_dim", by_example, 0, level)
 
         with ExitStack() as hooks:
             for layer in layers:
@@ -256,15 +258,16 @@ def shares_of(
         least = 1 if isinstance(layer, nn.Embedding) else layer.weight.dim()
         least += isinstance(layer, nn.LayerNorm)
         if given and output.requires_grad and given[0].dim() >= least:
-            output = output.clone() if output._is_view() else output  # writing to a view would bypass its edge
-            calls.append(_Call(layer, given[0].detach(), given[0]._version, get_gradient_edge(output)))
+            if call_internal(output, "_is_view"):  # writing to a view would bypass its edge
+                output = output.clone()
+            calls.append(_Call(layer, given[0].detach(), internal(given[0], "_version"), get_gradient_edge(output)))
         return output
 
     with ExitStack() as hooks:
         for layer in layers:
             hooks.enter_context(layer.register_forward_hook(note, prepend=True))
         loss = loss_of()
-    if not calls or any(call.inputs._version != call.version for call in calls):
+    if not calls or any(internal(call.inputs, "_version") != call.version for call in calls):
         return None
     uses, places = uses_of(loss), {id(weight): at for at, weight in enumerate(weights) if weight.requires_grad}
     shares: Shares = {}

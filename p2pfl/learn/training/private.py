@@ -52,6 +52,7 @@ from p2pfl.learn.training.ghost import (
     zeroed,
 )
 from p2pfl.learn.training.transfers import upload
+from p2pfl.modules.internals import internal
 from p2pfl.modules.names import bare
 from p2pfl.modules.paths import tensor_paths
 from p2pfl.privacy.noise import Keyed, Secret, Source, uniform
@@ -93,7 +94,7 @@ def check_private(model: Model, shard: Shard | None, task: Task) -> None:
     """Raise ConfigError if the gradient of one example depends on others, or if the model keeps what it sees."""
     for name, layer in model.module.named_modules():
         require(
-            not isinstance(layer, nn.modules.batchnorm._BatchNorm),
+            not isinstance(layer, internal(nn.modules.batchnorm, "_BatchNorm")),
             f"{_FOR_EXAMPLES}, but the layer {name!r} of the model normalises by the whole batch; replace batch "
             "normalisation by group or layer normalisation",
         )

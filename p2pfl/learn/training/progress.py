@@ -36,6 +36,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.optimizers import restore
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
+from p2pfl.modules.internals import internal
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -251,7 +252,7 @@ def _attributes(module: nn.Module) -> Sequence[object]:
     def value_of(value: object) -> object:
         match value:
             case Tensor():
-                return id(value), 0 if id(value) in known else value._version
+                return id(value), 0 if id(value) in known else internal(value, "_version")
             case list() | tuple() | deque():
                 return [value_of(one) for one in value]
             case dict():

@@ -26,6 +26,7 @@ from p2pfl.learn.training.optimizers import climb, norm, optimizer_of, slots_of,
 from p2pfl.learn.training.private import Clipper, PrivateSteps, secret_number
 from p2pfl.learn.training.progress import Checkpoints, TrainingProgress
 from p2pfl.learn.training.transfers import copy_on, upload
+from p2pfl.modules.internals import call_internal
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -392,7 +393,7 @@ def _sgd(work: Fit, flat: Tensor, start: Tensor, weights: list[Tensor]) -> Stepp
                 total.add_(anchor, alpha=-scale * spec.proximal)
             if drift is not None:
                 total.add_(drift, alpha=scale)
-            torch._foreach_add_(targets, gradients, alpha=scale)
+            call_internal(torch, "_foreach_add_", targets, gradients, alpha=scale)
             if spec.momentum:
                 vector.add_(total, alpha=-lr)
 

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.modules.pytrees import tree_leaves
 
 __all__ = ["is_same", "joined_tests"]
 

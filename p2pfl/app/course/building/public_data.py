@@ -10,7 +10,6 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
 from p2pfl.app.course.model_inputs import ModelInputs
 from p2pfl.data.arrays.arrays import is_channels_last, with_usual_names
@@ -22,6 +21,7 @@ from p2pfl.data.files import read_npz
 from p2pfl.data.limits import within_memory
 from p2pfl.data.specs import DataSpec, is_table
 from p2pfl.errors import ConfigError, require
+from p2pfl.modules.pytrees import tree_leaves
 
 __all__ = ["PublicExamples", "public_examples", "set_aside"]
 

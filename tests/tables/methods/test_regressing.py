@@ -11,7 +11,6 @@ from functools import cache
 
 import msgspec
 import pytest
-from numpy._core._multiarray_umath import __cpu_dispatch__
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
@@ -100,7 +99,8 @@ async def test_exact_times_need_the_consent_of_the_hosts(tmp_path, options, limi
 @pytest.mark.slow
 def test_the_bytes_do_not_depend_on_the_code_that_numpy_and_blas_choose_for_the_cpu():
     program = f"import {__name__} as own; print(b''.join(map(own.expected, own.COURSES)).hex())"
-    plain = {"NPY_DISABLE_CPU_FEATURES": " ".join(__cpu_dispatch__), "OPENBLAS_CORETYPE": "Nehalem"}
+    features = np.show_config("dicts")["SIMD Extensions"].get("found", ())
+    plain = {"NPY_DISABLE_CPU_FEATURES": " ".join(features), "OPENBLAS_CORETYPE": "Nehalem"}
     plain["GLIBC_TUNABLES"] = "glibc.cpu.hwcaps=-AVX2,-FMA"
     done = subprocess.run([sys.executable, "-c", program], env=os.environ | plain, capture_output=True, check=True)
     assert bytes.fromhex(done.stdout.decode()) == b"".join(map(expected, COURSES))

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
+import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from datetime import timedelta
 from functools import cache
 from itertools import count
@@ -14,8 +17,9 @@ from typing import Any
 import torch.distributed as dist
 
 from p2pfl.errors import CallCancelled, RankLost, UserError
+from p2pfl.modules.internals import call_internal
 from p2pfl.modules.launch import has_other_ranks
-from p2pfl.modules.ranks import Ranks
+from p2pfl.modules.ranks import LONGEST_DAYS, Ranks
 
 __all__ = ["meet_ranks"]
 
@@ -23,7 +27,7 @@ log = logging.getLogger("p2pfl.node")
 
 _LONE_SECONDS = 60.0  # ranks that run the same lines come sooner, since wrapping a model makes them wait for each other
 _LOOK_SECONDS = 0.02
-_LONGEST_DAYS = 30  # a rank may evaluate or save for hours; a dead one closes its connection at once
+_CONNECT_SECONDS = 30.0  # all ranks have just met, so a link that works is there within moments
 
 
 def meet_ranks(site: str, *, needs_all: bool = False, is_cancelled: Callable[[], bool] = bool) -> Ranks | None:
@@ -38,21 +42,56 @@ def meet_ranks(site: str, *, needs_all: bool = False, is_cancelled: Callable[[],
     if not has_other_ranks():
         return None
     try:
-        store, rank, size = _job()
+        store, rank, size = _interruptible(_job, is_cancelled)
         meeting = _Meeting(store, rank, size)
         numbers = meeting.ranks_of(site, needs_all, is_cancelled)
-        if len(numbers) == 1:
-            return None
-        own = _within(f"gloo {numbers[0]}", meeting.store)
-        return Ranks(dist.ProcessGroupGloo(own, numbers.index(rank), len(numbers), timedelta(_LONGEST_DAYS)), numbers)
     except RuntimeError as error:
         raise RankLost(f"the ranks of this site cannot reach each other ({error}); start all of them again") from None
+    if len(numbers) == 1:
+        return None
+    own = _within(f"gloo {numbers[0]}", meeting.store)
+    seconds = 1.5 * _CONNECT_SECONDS  # gloo's own error says more, but it retries some steps past its deadline
+    try:
+        gloo = _interruptible(lambda: _connected(own, numbers.index(rank), len(numbers)), is_cancelled, seconds)
+    except RuntimeError as error:
+        raise RankLost(
+            f"rank {rank} cannot connect to the other ranks of this site ({error}); on every rank, set "
+            "GLOO_SOCKET_IFNAME to a network interface that reaches the others, such as eth0, or lo on one host"
+        ) from None
+    return Ranks(gloo, numbers)
+
+
+def _connected(store: Any, place: int, size: int) -> Any:
+    gloo: Any = dist.ProcessGroupGloo(store, place, size, timedelta(seconds=_CONNECT_SECONDS))
+    gloo.barrier().wait()  # the short deadline holds until all ranks are connected
+    call_internal(gloo, "_set_default_timeout", timedelta(LONGEST_DAYS))
+    return gloo
+
+
+def _interruptible(work: Callable[[], Any], is_cancelled: Callable[[], bool], seconds: float = math.inf) -> Any:
+    """Torch ignores Ctrl-C while it connects, so that is done on a thread that can be left behind."""
+    outcome = Future[Any]()
+
+    def run() -> None:
+        try:
+            outcome.set_result(work())
+        except Exception as error:  # noqa: BLE001 - the caller raises it
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, name="p2pfl ranks", daemon=True).start()
+    late = time.monotonic() + seconds
+    while not wait([outcome], _LOOK_SECONDS).done:
+        if is_cancelled():
+            raise CallCancelled("the wait for the other ranks was cancelled")
+        if time.monotonic() > late:
+            raise RuntimeError(f"no answer within {seconds:.0f} seconds")
+    return outcome.result()
 
 
 def _job() -> tuple[Any, int, int]:
     """The store, this process's rank, and the number of ranks."""
     if dist.is_initialized():
-        return dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size()
+        return call_internal(dist, "distributed_c10d._get_default_store"), dist.get_rank(), dist.get_world_size()
     return _launchers_store(), int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 
 

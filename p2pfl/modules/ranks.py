@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import builtins
 import math
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
+from datetime import timedelta
 from typing import Any, TypeVar
 
 import orjson
@@ -18,14 +18,14 @@ import torch
 from torch import Tensor
 
 from p2pfl import errors
-from p2pfl.errors import CallCancelled, P2pflError, RankLost, UserError
-from p2pfl.modules.shards import Region, TensorPart, slices_of
-from p2pfl.wire.arrays import bytes_of, is_sharded
+from p2pfl.errors import CallCancelled, ConfigError, P2pflError, RankLost, UserError
+from p2pfl.modules.regions import Region, check_cover, shape_of, slices_of
+from p2pfl.modules.shards import TensorPart
 
-__all__ = ["Ranks"]
+__all__ = ["LONGEST_DAYS", "Ranks"]
 
 KeyT = TypeVar("KeyT", str, int)
-_SAMPLE = 1000  # entries; ranks that train apart differ in nearly all
+LONGEST_DAYS = 30  # a rank may evaluate or save for hours; a dead one closes its connection at once
 _TICK_SECONDS = 0.25  # while the site waits for others, its ranks notice a dead rank or Ctrl-C within this time
 
 
@@ -106,7 +106,7 @@ class Ranks:
 
         A sharded tensor is put together in host memory. Any other is the speaker's own, and no copy.
         """
-        for name, (part, _, shape), regions in self._shards(call, tensors):
+        for name, (part, _, shape, _), regions in self._shards(call, tensors):
             senders = [place for place, region in enumerate(regions) if regions.index(region) == place]
             if not self.speaks:
                 if self._place in senders:
@@ -115,9 +115,10 @@ class Ranks:
                 yield name, part
             else:
                 whole = torch.empty(shape, dtype=part.dtype, device="cpu")
-                whole[slices_of(regions[0])] = part.cpu()
-                for place in senders[1:]:
-                    whole[slices_of(regions[place])] = self._received(regions[place], part.dtype, place)
+                for place in senders:
+                    values = self._received(regions[place], part.dtype, place) if place else part.cpu()
+                    if values.numel():
+                        whole[slices_of(regions[place])] = values
                 yield name, whole
 
     def scattered(
@@ -129,7 +130,7 @@ class Ranks:
     ) -> Iterator[tuple[KeyT, Tensor]]:
         """For each tensor, this rank's part of the speaker's values for it, in host memory. See `write_part`.
 
-        `wholes`: is read only by the speaker, whose parts are views of it. `dtype`: theirs, if not the tensors'.
+        `wholes`: is read only by the speaker, whose parts may be views of it. `dtype`: theirs, if not the tensors'.
         """
         for name, shard, regions in self._shards(call, tensors):
             if self.speaks:
@@ -139,18 +140,6 @@ class Ranks:
             else:
                 yield name, self._received(regions[self._place], dtype or shard.part.dtype, 0)
 
-    def drift_warning(self, call: str, tensors: Mapping[str, Any]) -> str:
-        """A warning if the ranks have different copies of a trained tensor, judged by a sample; otherwise empty."""
-        trained = {name: each for name, each in tensors.items() if isinstance(each, Tensor) and each.requires_grad}
-        first, *others = self.exchange(call, {name: _sampled(each) for name, each in trained.items()})
-        for name in first:
-            if any(other.get(name) != first[name] for other in others):
-                return (
-                    f"the ranks of this site have trained {name} apart, and only the first one's training counts; wrap "
-                    "the model in DistributedDataParallel, or shard it, after you have added all trainable layers"
-                )
-        return ""
-
     def broadcast(self, values: Tensor) -> None:
         """Copy the speaker's entries into the others' tensors, which must be contiguous, and in host memory."""
         self._run(lambda gloo: gloo.broadcast(_bytes(values), 0))
@@ -158,18 +147,31 @@ class Ranks:
     def _shards(
         self, call: str, tensors: Mapping[KeyT, Tensor | TensorPart]
     ) -> list[tuple[KeyT, TensorPart, list[Region]]]:
-        """This rank's part of each tensor, and the regions of all. Raises UserError if the ranks' tensors differ."""
-        shards = {name: TensorPart.of(str(name), tensor) for name, tensor in tensors.items()}
+        """This rank's part of each tensor, and the regions of all.
+
+        Raises UserError on all ranks, before any entry has moved, unless the parts make up the same whole tensors.
+        """
+        shards: dict[KeyT, TensorPart] = {}
+        problem = ""
+        try:
+            shards = {name: TensorPart.of(str(name), tensor) for name, tensor in tensors.items()}
+        except ConfigError as error:
+            problem = str(error)
         kinds = [f"{name} {shard.shape} {shard.part.dtype}" for name, shard in shards.items()]
-        told = self.exchange(call, [kinds, [shard.region for shard in shards.values()]])
-        for number, (other, _) in zip(self._numbers, told, strict=True):
+        told = self.exchange(call, [kinds, [shard.region for shard in shards.values()], problem])
+        if problems := [problem for _, _, problem in told if problem]:
+            raise ConfigError(problems[0])
+        for number, (other, _, _) in zip(self._numbers, told, strict=True):
             if other != told[0][0]:
                 unlike = min(set(other) ^ set(told[0][0]), default="the order of the tensors")
                 raise UserError(
                     f"rank {self._numbers[0]} and rank {number} differ in {unlike}; give {call} the same tensors on "
                     "every rank, whole or sharded"
                 )
-        return [(name, shards[name], [regions[at] for _, regions in told]) for at, name in enumerate(shards)]
+        found = [(name, shards[name], [regions[at] for _, regions, _ in told]) for at, name in enumerate(shards)]
+        for _, shard, regions in found:
+            check_cover(shard.name, shard.shape, regions)
+        return found
 
     # -- gloo --------------------------------------------------------------------------------------------------------
 
@@ -184,7 +186,7 @@ class Ranks:
             self._run(lambda gloo: gloo.send([raw], place, 0))
 
     def _received(self, region: Region, dtype: torch.dtype, place: int) -> Tensor:
-        shape = [stop - start for start, stop in region]
+        shape = shape_of(region)
         values = torch.empty(shape, dtype=dtype, device="cpu")
         if math.prod(shape):
             self._run(lambda gloo: gloo.recv([_bytes(values)], place, 0))
@@ -193,7 +195,7 @@ class Ranks:
     def _run(self, begin: Callable[[Any], Any]) -> None:
         if self._gloo is not None:
             try:
-                begin(self._gloo).wait()
+                begin(self._gloo).wait(timedelta(LONGEST_DAYS))  # `send` and `recv` would keep the deadline for connecting
             except RuntimeError:  # gloo has no class of its own for a closed connection
                 self.close()
             else:
@@ -203,15 +205,6 @@ class Ranks:
 
 def _bytes(values: Tensor) -> Tensor:
     return values.view(-1).view(torch.uint8)
-
-
-def _sampled(tensor: Tensor) -> int | None:
-    """A checksum of some entries; None for a shard."""
-    if is_sharded(tensor):
-        return None
-    entries = tensor.detach().reshape(-1)
-    sample = entries[:: 1 + len(entries) // _SAMPLE].cpu()
-    return zlib.crc32(bytes_of(sample).data)
 
 
 def _described(error: BaseException) -> tuple[list[str], str]:

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from p2pfl.errors import ConfigError
+from p2pfl.modules.internals import call_internal, internal
+from p2pfl.modules.regions import Region, incomplete, region_of, slices_of
 from p2pfl.wire.arrays import is_sharded
 
 __all__ = [
     "Region", "TensorPart", "is_sharded", "local_part", "region_of", "sharding_of", "slices_of", "whole_of",
     "write_part",
 ]  # fmt: skip
-
-Region = list[list[int]]
-"""The start and the stop of a part in each dimension."""
 
 
 class TensorPart(NamedTuple):
@@ -28,25 +26,23 @@ class TensorPart(NamedTuple):
     region: Region
     shape: tuple[int, ...]
     """That of the whole."""
+    name: str
 
     @classmethod
     def of(cls, name: str, tensor: Tensor | TensorPart) -> TensorPart:
         """Makes no copy. Raises ConfigError."""
         if isinstance(tensor, TensorPart):
             return tensor
-        return cls(local_part(tensor), region_of(name, tensor), tuple(tensor.shape))
+        return cls(local_part(tensor), region_of(name, tensor), tuple(tensor.shape), name)
 
     @property
     def is_whole(self) -> bool:
         return tuple(self.part.shape) == self.shape
 
-    @staticmethod
-    def refusal(name: str) -> str:
+    @property
+    def refusal(self) -> str:
         """The sentence for a process that needs the whole tensor, but works alone."""
-        return (
-            f"{name} is sharded over ranks that are not part of this site; run the same lines on every rank, with the "
-            "same peers, listen and folder, and without a node of your own"
-        )
+        return incomplete(self.name)
 
 
 def local_part(tensor: Tensor) -> Tensor:
@@ -56,40 +52,27 @@ def local_part(tensor: Tensor) -> Tensor:
     return part
 
 
-def region_of(name: str, tensor: Any) -> Region:
-    """The place of `local_part` in the whole tensor, as torch's checkpoints record it. Raises ConfigError."""
-    if not is_sharded(tensor):
-        return [[0, size] for size in tensor.shape]
-    if any(placement.is_partial() for placement in tensor.placements):
-        raise ConfigError(f"{name} is a sum over ranks that torch has not made yet; pass its full_tensor()")
-    (chunk,) = tensor.__create_chunk_list__()
-    return [[start, start + size] for start, size in zip(chunk.offsets, chunk.sizes, strict=True)]
-
-
-def slices_of(region: Region) -> tuple[slice, ...]:
-    """The index that takes a region out of the whole tensor."""
-    return tuple(slice(start, stop) for start, stop in region)
-
-
 def whole_of(name: str, tensor: Tensor) -> Tensor:
     """A tensor for a process that works alone, without a copy. Raises ConfigError if other ranks have parts of it."""
     shard = TensorPart.of(name, tensor)
     if not shard.is_whole:
-        raise ConfigError(shard.refusal(name))
+        raise ConfigError(shard.refusal)
     return shard.part
 
 
 def sharding_of(tensor: Any) -> Callable[[Tensor], Tensor]:
-    """A function that makes a tensor like this sharded one from a rank's part. It needs no other rank."""
-    from torch.distributed.tensor import DTensor  # noqa: PLC0415 - takes a second, unless the caller has loaded it
+    """A function that makes a tensor like this sharded one from a rank's part. It needs no other rank.
 
-    mesh, placements = tensor.device_mesh, tensor.placements
-    return partial(
-        DTensor.from_local, device_mesh=mesh, placements=placements, shape=tensor.shape, stride=tensor.stride()
-    )
+    The part stays on its device. `DTensor.from_local` would move an offloaded one to the thread's current device, which
+    on p2pfl's threads is the first one for every rank.
+    """
+    spec = internal(tensor, "_spec")
+    return lambda part: call_internal("torch.distributed.tensor", "DTensor", part, spec, requires_grad=False)
 
 
 def write_part(tensor: Tensor, values: Tensor) -> None:
     """Copy values from any device into `local_part`. The tensor stays the same object, so optimizers keep it."""
-    with torch.no_grad():
-        local_part(tensor).copy_(values)
+    part = local_part(tensor)
+    if part.numel() or values.numel():  # torch gives empty shards various shapes
+        with torch.no_grad():
+            part.copy_(values)

@@ -22,6 +22,14 @@ def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_membe
     assert [output.count("pass the weights 1, 2,") for output in outputs] == [0, 0, 1, 0, 0]
     assert [output.count("have trained 1.bias apart") for output in outputs] == [1, 0, 1, 0, 0]
     assert sum(output.count("apart, and only") for output in outputs) == 2
+    assert not any("different values" in output for output in outputs)
+
+
+@pytest.mark.preloaded("pytest", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp", *GROUP)
+def test_shards_copies_and_the_link_of_four_ranks_are_checked(tmp_path):
+    hosts = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    codes, outputs = run_job("tests.group.checked_job", 4, tmp_path, *hosts)
+    assert codes == [0] * 4, "\n".join(outputs)
 
 
 EARLY = """

@@ -30,6 +30,7 @@ class OwnModel:
 
     def __init__(self, model: nn.Module | MutableMapping[str, Any]) -> None:
         """Raises ConfigError if no course can train it."""
+        self.given = model
         self.module: OwnModule | None = None
         self.weights: OwnWeights
         self._read: Callable[[], FirstModel]

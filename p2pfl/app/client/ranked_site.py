@@ -33,6 +33,7 @@ from p2pfl.errors import CallCancelled, ComputeError, ConfigError, RankLost
 from p2pfl.learn.arrays import Floats
 from p2pfl.learn.seeded import SecretSeed
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.modules.copies import RankCopies
 from p2pfl.modules.meeting import meet_ranks
 from p2pfl.modules.names import named_tensors
 from p2pfl.modules.ranks import Ranks
@@ -106,12 +107,18 @@ class _Rank(OwnSite, ABC):
         self._ranks = ranks
         self._seeds = RankSeeds(ranks)
         self._waiting: Future[Any] | None = None
-        self._has_warned_of_copies = False
+        self._copies = RankCopies(ranks, partial(log.warning, "%s"))
+        self._has_got_weights = False
         self._has_hung_up = threading.Event()
 
     @property
     def speaks(self) -> bool:
         return self._ranks.speaks
+
+    def start(self) -> None:
+        self._copies.refuse_plain_shards(_NEXT, self._model.given)
+        if self.speaks:
+            self._client.start(sends_errands=True)
 
     def next(self) -> News:
         return self._passed_on(self._wait())
@@ -155,14 +162,8 @@ class _Rank(OwnSite, ABC):
         for _, refusal in told:
             if refusal is not None:
                 raise ConfigError(refusal)
-        self._compare_copies()
+        self._copies.check_training(_DONE, self._model.given)
         return [count for count, _ in told]
-
-    def _compare_copies(self) -> None:
-        if not self._has_warned_of_copies and (warning := self._ranks.drift_warning(_DONE, self._own_tensors())):
-            self._has_warned_of_copies = True
-            if self.speaks:
-                log.warning("%s", warning)
 
     def _failures(self, rating: Rating | Exception) -> list[str]:
         """The errors of an evaluation on any rank."""
@@ -171,6 +172,9 @@ class _Rank(OwnSite, ABC):
 
     def _parts(self, shapes: Mapping[str, tuple[int, ...]], arrays: Mapping[str, Floats]) -> dict[str, Floats]:
         """This rank's part of each of the speaker's arrays."""
+        if not self._has_got_weights:  # no sooner, since a script may wrap its model in DDP after it has joined
+            self._has_got_weights = True
+            self._copies.check_start(_NEXT, self._model.given)
         own = {} if self._model.module is None else self._model.module.tensors()
         forms = {name: torch.empty(shape, dtype=torch.float32, device="meta") for name, shape in shapes.items()}
         forms |= {name: own[name] for name in shapes if is_sharded(own.get(name))}
@@ -187,9 +191,6 @@ class _SpeakingRank(_Rank):
     """The rank that has the site's node."""
 
     _has_warned_of_counts = False
-
-    def start(self) -> None:
-        self._client.start(sends_errands=True)
 
     def _wait(self) -> Item:
         item, arrived = self._client.next(), Future[None]()
@@ -271,9 +272,6 @@ class _FollowingRank(_Rank):
 
     _shapes: Mapping[str, tuple[int, ...]] | None = None
     _final: Mapping[str, Floats] | None = None
-
-    def start(self) -> None:
-        return None
 
     def close(self, last_round: int | None = None) -> None:
         return None

@@ -19,6 +19,7 @@ from p2pfl.group.ranks.rounds import RankRounds
 from p2pfl.group.ranks.trees import SplitTree
 from p2pfl.group.ranks.voice import SiteVoice, seen_through
 from p2pfl.node.node import Node
+from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ class RankEntry:
         self._ranks = ranks
         self._speaker = GroupEntry(options) if ranks.speaks else None
         self._voice = SiteVoice(ranks, self._speaker)
+        self._copies = self._voice.copies()
         self._loop = LastLoop()
         self._process = os.getpid()
 
@@ -122,6 +124,9 @@ class RankEntry:
 
         async def make() -> Vector:
             await asyncio.to_thread(tree.gather, call)
+            if tree.is_valid and asked.operation != "sum":  # a sum is never loaded as weights
+                check = self._copies.check_start if asked.operation == "start_from" else self._copies.check_training
+                await asyncio.to_thread(check, call, dict(walk(asked.tree)[0]))
             await self._voice.spoken(call, speak, asked.weight)
             tree.release()
             return await asyncio.to_thread(tree.scatter, call, result)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
@@ -15,7 +16,6 @@ from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.ranks.trees import SplitTree
 from p2pfl.group.ranks.voice import SiteVoice
-from p2pfl.group.status.notices import RanksDiffer
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
@@ -42,7 +42,7 @@ class RankRounds(GroupRounds[ModelT]):
         self._wanted: Vector | None = None  # the speaker's loop has put it into the model, during the present call
         self._given_out: Vector | None = None  # the speaker's common state, of which all have their shares
         self._share: tuple[FlatTree[Any], Vector] | None = None
-        self._has_told_of_copies = False
+        self._copies = voice.copies()
         self._has_left = False  # on this rank
 
     async def _admitted(self, _: GroupRounds[Any]) -> Program:
@@ -61,6 +61,8 @@ class RankRounds(GroupRounds[ModelT]):
             self._loops.begin(self)
             self._model.is_former = await self._voice.spoken(call, _resumes_former_loop)
             await self._gather(call)
+            await self._compare(self._copies.refuse_plain_shards, call)
+            await self._compare(self._copies.check_start, call)
             frozen = self._voice.ranks.gathered(call, self._model.frozen())
             self._frozen = await asyncio.to_thread(frozen_digest, frozen)
         number = await self._spoken(call, self._speak_number)
@@ -80,7 +82,7 @@ class RankRounds(GroupRounds[ModelT]):
             valid = self._tree
             try:
                 await self._gather("round.average")
-                await self._compare_copies("round.average")
+                await self._compare(self._copies.check_training, "round.average")
                 return bool(await self._spoken("round.average", lambda: work(round, weight), weight))
             except BaseException:
                 self._tree = valid  # the next round needs the places of the shards
@@ -109,14 +111,11 @@ class RankRounds(GroupRounds[ModelT]):
         self._tree = SplitTree(self._voice.ranks, self._model.tree)
         await asyncio.to_thread(self._tree.gather, call)
 
-    async def _compare_copies(self, call: str) -> None:
-        if self._has_told_of_copies or not self._tree.is_valid:
-            return
-        tensors = dict(walk(self._model.tree())[0])
-        if warning := await asyncio.to_thread(self._voice.ranks.drift_warning, call, tensors):
-            self._has_told_of_copies = True
-            if self._voice.ranks.speaks:
-                self._speaker.node.emit(RanksDiffer(warning))
+    async def _compare(self, check: Callable[[str, Any], None], call: str) -> None:
+        if self._tree.is_valid:
+            is_module = isinstance(self.state, sys.modules["torch"].nn.Module)
+            model = self.state if is_module else dict(walk(self._model.tree())[0])
+            await asyncio.to_thread(check, call, model)
 
     async def _spoken(self, call: str, work: Callable[[], Awaitable[Any]], weight: float = 1) -> Any:
         """The result of the speaker's work. Each rank loads its share of what that has put into the model."""

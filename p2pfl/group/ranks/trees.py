@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfl.errors import InvalidTree, UserError
+from p2pfl.errors import ConfigError, InvalidTree, UserError
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
@@ -56,9 +56,12 @@ class SplitTree:
         if self._problem:
             return
         views = [] if self._content is None else list(self._layout.views(self._content))
-        for number, whole in self._ranks.gathered(call, self._shards):
-            _, entries = views[number]
-            entries.view(np.uint8)[:] = bytes_of(whole)
+        try:
+            for number, whole in self._ranks.gathered(call, self._shards):
+                _, entries = views[number]
+                entries.view(np.uint8)[:] = bytes_of(whole)
+        except ConfigError as error:
+            self._problem = str(error)
         for number, shard in self._shards.items():  # from here on, only their types and places matter
             self._shards[number] = shard._replace(part=shard.part.new_empty(0))
 

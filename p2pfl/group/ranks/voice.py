@@ -12,11 +12,12 @@ import msgspec
 
 from p2pfl.errors import UserError
 from p2pfl.group.loop.entry import GroupEntry
-from p2pfl.group.status.notices import UnequalWeights
+from p2pfl.group.status.notices import RanksDiffer, UnequalWeights
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector
 
 if TYPE_CHECKING:
+    from p2pfl.modules.copies import RankCopies
     from p2pfl.modules.ranks import Ranks
 
 __all__ = ["MemberFacts", "SiteVoice", "seen_through"]
@@ -46,6 +47,7 @@ class SiteVoice:
         self.last: tuple[FlatTree[Any], Vector] | None = None
         """This rank's share of the last result."""
         self._speaker = speaker
+        self._loop = asyncio.get_running_loop()
         self._cancelled: threading.Event | None = None  # during a call
         self._has_told_of_weights = False
 
@@ -83,6 +85,16 @@ class SiteVoice:
             news.set_result([result, [node.id, node.name, *known]])
         except Exception as error:  # noqa: BLE001 - every rank raises it
             news.set_exception(error)
+
+    def copies(self) -> RankCopies:
+        """New checks of the ranks' copies. They run on any thread, and warn through the speaker's node."""
+        from p2pfl.modules.copies import RankCopies  # noqa: PLC0415 - needs torch
+
+        return RankCopies(self.ranks, lambda sentence: self._loop.call_soon_threadsafe(self._warn, sentence))
+
+    def _warn(self, sentence: str) -> None:
+        assert self._speaker is not None, "only the speaker warns"
+        self._speaker.node.emit(RanksDiffer(sentence))
 
     def _compare(self, weights: list[float]) -> None:
         if self._speaker is not None and len(set(weights)) > 1 and not self._has_told_of_weights:

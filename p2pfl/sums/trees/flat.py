@@ -78,7 +78,7 @@ class FlatTree(Generic[TreeT]):
         leaves, form = cls.form_of(tree)
         for leaf in leaves:
             if leaf.shard is not None and not leaf.shard.is_whole:
-                raise InvalidTree(leaf.shard.refusal(leaf.spec.name))
+                raise InvalidTree(leaf.shard.refusal)
         return leaves, form
 
     def _with_copies(self, leaves: list[TreeLeaf]) -> FlatTree[TreeT]:

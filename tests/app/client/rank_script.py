@@ -111,6 +111,48 @@ def apart(options: dict[str, Any]) -> dict[str, Any]:
     return {"values": values(module)}
 
 
+def unseeded(options: dict[str, Any], *, wraps: bool = True) -> dict[str, Any]:
+    """The ranks differ when they join. DDP makes them equal before the first round."""
+    module = network()
+    module[2].weight.detach().add_(dist.get_rank())
+    with p2pfl.join(model=module, **options) as rounds:
+        wrapped = nn.parallel.DistributedDataParallel(module) if wraps else module
+        for round in rounds:
+            round.done(ROWS, {"loss": train(wrapped, round, 0)})
+    return {"values": values(module)}
+
+
+def plain_shards(options: dict[str, Any]) -> dict[str, Any]:
+    module: Any = network()
+    module.tp_size = 2
+    module[2].weight.detach().add_(dist.get_rank())
+    with p2pfl.join(model=module, **options):
+        return {}
+
+
+def interleaved(options: dict[str, Any]) -> dict[str, Any]:
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.tensor import distribute_tensor
+    from torch.distributed.tensor.placement_types import _StridedShard
+
+    mesh = init_device_mesh("cpu", (2,))
+
+    def packed(weight: Any) -> Any:
+        return distribute_tensor(weight.detach(), mesh, [_StridedShard(1, split_factor=2)], src_data_rank=None)
+
+    module = network()
+    module[0].weight = nn.Parameter(packed(module[0].weight), requires_grad=False)
+    module[2].weight = nn.Parameter(packed(module[2].weight))
+    for round in p2pfl.join(model=module, **options):
+        plain = network()
+        nn.utils.vector_to_parameters(torch.tensor(values(module)), plain.parameters())
+        train(plain, round, 0)
+        shards = {f"{layer}.weight": packed(plain[layer].weight) for layer in (0, 2)}
+        module.load_state_dict(plain.state_dict() | shards)
+        round.done(ROWS)
+    return {"values": values(module)}
+
+
 def leaving(options: dict[str, Any]) -> dict[str, Any]:
     """The first rank leaves while the second waits for it in a collective of the program."""
     module = shard(network())
@@ -212,6 +254,10 @@ def killed(options: dict[str, Any]) -> dict[str, Any]:
 PLAYS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
     "sharded": sharded,
     "apart": apart,
+    "unseeded": unseeded,
+    "unequal": lambda options: unseeded(options, wraps=False),
+    "plain_shards": plain_shards,
+    "interleaved": interleaved,
     "half": lambda options: sharded(options, torch.bfloat16),
     "sharded_late": sharded_late,
     "replicated": replicated,

@@ -120,6 +120,7 @@ async def test_a_sharded_site_starts_a_course_and_all_ranks_follow_it(job: Job, 
         ("sharded", "scaffold", ""),
         ("sharded_late", "fedprox", "mu = 2.0"),
         ("replicated", "fedavg", ""),
+        ("interleaved", "fedavg", ""),
         ("in_background", "fedavg", ""),
     ],
 )
@@ -143,6 +144,26 @@ async def test_ranks_that_train_apart_are_warned_once(job: Job, tmp_path: Path) 
     first, second = await beside(job, "apart", client, hub)
     assert first["values"] == second["values"]
     assert job.log.read_text().count("apart, and only") == 1
+
+
+async def test_ranks_are_warned_if_they_still_differ_at_the_first_round(job: Job, tmp_path: Path) -> None:
+    for play, warnings in (("unseeded", 0), ("unequal", 1)):
+        hub, client = places(tmp_path / play)
+        first, second = await beside(job, play, client, hub)
+        assert first["values"] == second["values"]
+        assert job.log.read_text().count("different values of 2.weight") == warnings
+
+
+async def test_plain_shards_do_not_start_a_course(job: Job, tmp_path: Path) -> None:
+    hub, client = places(tmp_path)
+    waiting = asyncio.create_task(alone(client, 1))
+    try:
+        first, second = await job.play("plain_shards", hub)
+    finally:
+        waiting.cancel()
+        await asyncio.wait([waiting])
+    assert first == second
+    assert first["error"] == "ConfigError" and "2.weight" in first["sentence"]
 
 
 async def test_a_break_waits_for_no_rank_and_each_goes_back(job: Job, tmp_path: Path) -> None:

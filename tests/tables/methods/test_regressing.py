@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack
 from functools import cache
 
 import msgspec
+import numpy as np
 import pytest
 
 from p2pfl.app.course.build import prepare

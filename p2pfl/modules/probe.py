@@ -96,7 +96,9 @@ class TensorProbe:
         return {key: self._read(value) for key, value in state.items() if self._is_alike(value)}
 
     def _is_alike(self, value: object) -> bool:
-        return isinstance(value, Tensor) and value.is_floating_point() and value.shape == self.tensor.shape
+        if not isinstance(value, Tensor) or torch.nn.parameter.is_lazy(value):  # a lazy one has no shape yet
+            return False
+        return value.is_floating_point() and value.shape == self.tensor.shape
 
     def _on_gradient(self, gradient: Tensor | None) -> None:
         self.is_used = True

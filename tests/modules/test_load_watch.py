@@ -1,0 +1,241 @@
+"""An optimizer's own copy of the weights is named once, its cure works, and healthy training hears nothing."""
+
+import asyncio
+import copy
+import io
+import pickle
+import weakref
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import ASGD, LBFGS, SGD, Adam
+
+import p2pfl
+from p2pfl.crypto.signing import IdentitySigner
+from p2pfl.modules.load_watch import LoadWatch
+from tests.app.client.sites import files
+from tests.end_to_end.process import free_port
+from tests.modules import optimizers as ways
+
+
+def foreign(kind, **settings):
+    """As from another library, since the classes of torch.optim are trusted."""
+    return partial(type("Foreign", (kind,), {"__module__": __name__}), **settings)
+
+
+COPIES = {  # how it is made, and the words for its copy
+    "masters": (partial(ways.Masters, kind=Adam, lr=0.01), "master weights"),
+    "masters by hand": (partial(ways.MastersByHand, lr=0.2), "master weights"),
+    "scaled masters by hand": (partial(ways.MastersByHand, lr=0.01, scaled=True), "master weights"),
+    "masters in the state": (partial(ways.WithState, rule=ways.master, lr=0.2), "master weights"),
+    "lookahead": (partial(ways.Lookahead, kind=Adam, lr=0.01), "slow weights"),
+    "lookahead in the state": (partial(ways.WithState, rule=ways.slow, lr=0.2), "['z']"),
+    "schedule-free": (partial(ways.WithState, rule=ways.schedule_free, lr=0.2), "['z']"),
+}
+HEALTHY = {
+    "sgd": partial(SGD, lr=2),  # nearly solves it in one step
+    "asgd": partial(ASGD, lr=0.5),
+    "lbfgs": foreign(LBFGS, max_iter=3),
+    "adam": foreign(Adam, lr=0.05),
+    "momentum": foreign(SGD, lr=0.5, momentum=0.5, weight_decay=0.1),
+    "by hand": partial(ways.ByHand, lr=2),
+    "scaled by hand": partial(ways.ByHand, lr=0.05, scaled=True),
+    "projected": partial(ways.Projected, lr=0.5),
+    "moving average": partial(ways.WithState, rule=ways.moving_average, lr=0.5),
+    "snapshot": partial(ways.WithState, rule=ways.snapshot, lr=0.5),
+    "anchor": partial(ways.WithState, rule=ways.anchor, lr=0.5),
+}
+
+
+class Site:
+    def __init__(self, model, make, x, y):
+        self.model, self.x, self.y = copy.deepcopy(model), x, y
+        self.optimizer = make(self.model.parameters())
+
+    def loss(self):
+        self.model.zero_grad()
+        loss = (self.model(self.x) - self.y).square().mean()
+        loss.backward()
+        return loss
+
+    def train(self, steps=5):
+        for _ in range(steps):
+            self.optimizer.step(self.loss)
+
+
+def two_sites(make, *, has_converged=False):
+    torch.manual_seed(5)
+    model = nn.Linear(8, 4, bias=False)
+    x = torch.randn(2, 64, 8)
+    y = x @ torch.randn(2, 8, 4) * 0.4
+    if has_converged:
+        model.weight.data.copy_(torch.linalg.lstsq(x.flatten(0, 1), y.flatten(0, 1)).solution.T)
+    return [Site(model, make, *data) for data in zip(x, y, strict=True)]
+
+
+def warnings_of(sites, train, *, is_state_dict=False, rounds=8):
+    """Those of the first site, in FedAvg."""
+    watch, found = LoadWatch(), []
+    for _ in range(rounds):
+        mean = sum(site.model.weight.detach() for site in sites) / len(sites)
+        for _ in range(2):  # as at the end of one round and at the start of the next
+            with watch.loading(sites[0].model.state_dict(keep_vars=not is_state_dict)):
+                for site in sites:
+                    site.model.weight.data.copy_(mean)
+        for site in reversed(sites):
+            train(site)
+        found.append(watch.warning())
+    return [each for each in found if each]
+
+
+@pytest.mark.parametrize("name", COPIES)
+def test_a_copy_is_named_once(name):
+    make, words = COPIES[name]
+    (warning,) = warnings_of(two_sites(make), Site.train)
+    assert "optimizer" in warning
+    assert "'weight'" in warning
+    assert words in warning
+
+
+@pytest.mark.parametrize("name", ["masters", "lookahead", "schedule-free"])
+def test_a_copy_is_found_through_a_state_dict(name):
+    assert warnings_of(two_sites(COPIES[name][0]), Site.train, is_state_dict=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "steps"), [("masters", 1), ("masters by hand", 1), ("schedule-free", 1), ("lookahead", 33)]
+)
+def test_a_copy_is_found_in_the_second_round_of_any_length(name, steps):
+    assert warnings_of(two_sites(COPIES[name][0]), partial(Site.train, steps=steps), rounds=2)
+
+
+@pytest.mark.parametrize("has_converged", [False, True])
+@pytest.mark.parametrize("name", COPIES)
+def test_both_cures_end_the_warning(name, has_converged):
+    make, _ = COPIES[name]
+
+    def copying(site):
+        site.optimizer.cure()
+        site.train()
+
+    def building(site):
+        site.optimizer = make(site.model.parameters())
+        site.train()
+
+    for train in (copying, building):
+        assert not warnings_of(two_sites(make, has_converged=has_converged), train)
+
+
+@pytest.mark.parametrize("has_converged", [False, True])
+@pytest.mark.parametrize("name", HEALTHY)
+def test_healthy_training_may_return_to_its_old_weights(name, has_converged):
+    for steps in (1, 5, 12):
+        assert not warnings_of(two_sites(HEALTHY[name], has_converged=has_converged), partial(Site.train, steps=steps))
+
+
+def test_a_closed_form_fit_is_healthy():
+    def fit(site):
+        for _ in range(4):
+            site.loss()
+            rows = torch.randperm(64)[:40]
+            site.model.weight.data.copy_(torch.linalg.lstsq(site.x[rows], site.y[rows]).solution.T)
+
+    assert not warnings_of(two_sites(SGD), fit)
+
+
+def test_a_pull_after_every_step_is_the_users_wish():
+    def train(site):
+        for _ in range(5):
+            site.train(1)
+            site.model.weight.data.lerp_(getattr(site, "personal", torch.zeros(4, 8)), 0.3)
+        site.personal = site.model.weight.detach().clone()
+
+    assert not warnings_of(two_sites(HEALTHY["asgd"]), train)
+
+
+def watching(model):
+    watch = LoadWatch()
+    with watch.loading(dict(model.named_parameters())):
+        pass
+    return watch
+
+
+@pytest.mark.slow
+def test_a_watched_module_can_be_copied_saved_and_compiled():
+    model = nn.Linear(8, 4)
+    watch = watching(model)
+    torch.save(model, io.BytesIO())
+    assert b"p2pfl" not in pickle.dumps(model)
+    assert not copy.deepcopy(model).weight._backward_hooks
+    torch.compile(model, backend="eager", fullgraph=True)(torch.ones(8)).sum().backward()
+    torch.compile(SGD(model.parameters()).step, backend="eager")()
+    assert not watch.warning()
+
+
+@pytest.mark.parametrize("end", [LoadWatch.close, LoadWatch.warning, None])
+def test_nothing_is_left_behind(end):
+    model = nn.Linear(8, 4)
+    watch = watching(model)
+    assert model.weight._backward_hooks
+    if end is None:
+        watch = None
+    else:
+        end(watch)
+    assert not model.weight._backward_hooks
+    weight = weakref.ref(model.weight)
+    del model, watch
+    assert weight() is None
+
+
+def test_sparse_gradients_lazy_layers_and_new_sizes_do_no_harm():
+    model = nn.Embedding(8, 4, sparse=True)
+    watch = watching(model)
+    model(torch.arange(3)).sum().backward()
+    SGD([*nn.LazyLinear(2).parameters(), model.weight]).step()
+    model.weight.data = torch.zeros(2, 4)
+    assert not watch.warning()
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("form", [lambda model: model, nn.Module.state_dict, lambda model: [*model.parameters()]])
+def test_a_group_warns_only_the_member_with_a_copy(form, overlap, caplog):
+    async def member(network, name, site):
+        transport = network.transport(signer=IdentitySigner(p2pfl.Identity.generate()))
+        async with (
+            p2pfl.Node(transport=transport, listen=name) as node,
+            p2pfl.Group(node, peers=["north", "south"], masked=False) as group,
+        ):
+            async for round in group.rounds(form(site.model), 6, overlap=overlap):
+                site.train()
+                await round.average()
+        assert not site.model.weight._backward_hooks
+
+    async def main():
+        network = p2pfl.MemoryNetwork()
+        north, south = two_sites(COPIES["masters"][0])[0], two_sites(Adam)[1]
+        await asyncio.gather(member(network, "north", north), member(network, "south", south))
+
+    p2pfl.run_virtual(main())
+    assert caplog.text.count("master weights") == 1
+
+
+@pytest.mark.slow
+def test_a_course_warns_only_the_site_with_a_copy(tmp_path, caplog):
+    course, hub = tmp_path / "course.toml", f"127.0.0.1:{free_port()}"
+    course.write_text('course = { name = "fedavg", rounds = 3, server_trains = true }\ntopology.n = 2\n')
+
+    async def script(seat, site, **options):
+        async with p2pfl.join(hub, site.model, **options, **files(tmp_path, seat)) as rounds:
+            async for round in rounds:
+                site.train()
+                round.done(64)
+        assert not site.model.weight._backward_hooks
+
+    async def main():
+        first, second = two_sites(COPIES["masters"][0])[0], two_sites(Adam)[1]
+        await asyncio.gather(script(0, first, course=course, listen=hub), script(1, second))
+
+    asyncio.run(main())
+    assert caplog.text.count("master weights") == 1

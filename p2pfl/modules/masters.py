@@ -45,7 +45,7 @@ def refresh_masters(tensors: Collection[Tensor]) -> None:
             tensor.set_full_hp_param(tensor.detach())
         elif tensor.requires_grad and tensor.dtype in (torch.float16, torch.bfloat16):
             unlinked.add(id(tensor))
-    if unlinked:
+    if unlinked and sys.modules["deepspeed"].comm.is_initialized():  # trainers import it also if they do not use it
         for optimizer in _optimizers_without_zero():
             groups = getattr(optimizer, "fp16_groups", ())  # missing if its constructor has failed
             if not unlinked.isdisjoint(map(id, chain(*groups))):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,7 @@ _STEPS = 24  # more than a cycle of Lookahead, which has 5 to 20
 _BATCHES = 256  # three steps fit in, also with accumulated gradients
 
 _listening: set[weakref.ref[TensorProbe]] = set()
+_registering = threading.Lock()
 
 
 class TensorProbe:
@@ -59,6 +61,8 @@ class TensorProbe:
         """The tensor has been loaded."""
         self.stop()
         self._trail.points = [self._read(self.tensor)]
+        with _registering:
+            _register_once()
         reference = weakref.ref(self, _listening.discard)
         _listening.add(reference)
         if self.tensor.requires_grad:  # shows the steps of an optimizer that is not one of torch.optim
@@ -180,6 +184,8 @@ def _tell_all(method: Callable[[TensorProbe, Any], None], optimizer: Optimizer, 
         _tell(reference, method, optimizer)
 
 
-# These two stay, since a step fails if another thread adds or removes one of torch's global hooks meanwhile.
-register_optimizer_step_pre_hook(partial(_tell_all, TensorProbe._before_step))
-register_optimizer_step_post_hook(partial(_tell_all, TensorProbe._after_step))
+@cache
+def _register_once() -> None:
+    """These two stay, since a step fails if another thread adds or removes one of torch's global hooks meanwhile."""
+    register_optimizer_step_pre_hook(partial(_tell_all, TensorProbe._before_step))
+    register_optimizer_step_post_hook(partial(_tell_all, TensorProbe._after_step))

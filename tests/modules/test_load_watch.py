@@ -3,7 +3,6 @@
 import asyncio
 import copy
 import io
-import pickle
 import weakref
 from functools import partial
 
@@ -163,11 +162,12 @@ def watching(model):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # within torch.compile
 def test_a_watched_module_can_be_copied_saved_and_compiled():
     model = nn.Linear(8, 4)
     watch = watching(model)
-    torch.save(model, io.BytesIO())
-    assert b"p2pfl" not in pickle.dumps(model)
+    torch.save(model, file := io.BytesIO())
+    assert b"p2pfl" not in file.getvalue()
     assert not copy.deepcopy(model).weight._backward_hooks
     torch.compile(model, backend="eager", fullgraph=True)(torch.ones(8)).sum().backward()
     torch.compile(SGD(model.parameters()).step, backend="eager")()
@@ -215,7 +215,9 @@ def test_a_group_warns_only_the_member_with_a_copy(form, overlap, caplog):
     async def main():
         network = p2pfl.MemoryNetwork()
         north, south = two_sites(COPIES["masters"][0])[0], two_sites(Adam)[1]
-        await asyncio.gather(member(network, "north", north), member(network, "south", south))
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(member(network, "north", north))
+            tasks.create_task(member(network, "south", south))
 
     p2pfl.run_virtual(main())
     assert caplog.text.count("master weights") == 1
@@ -235,7 +237,9 @@ def test_a_course_warns_only_the_site_with_a_copy(tmp_path, caplog):
 
     async def main():
         first, second = two_sites(COPIES["masters"][0])[0], two_sites(Adam)[1]
-        await asyncio.gather(script(0, first, course=course, listen=hub), script(1, second))
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(script(0, first, course=course, listen=hub))
+            tasks.create_task(script(1, second))
 
     asyncio.run(main())
     assert caplog.text.count("master weights") == 1

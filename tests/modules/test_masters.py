@@ -1,7 +1,7 @@
 """Stand-ins for DeepSpeed's master weights. tests/stacks/ runs the real ones."""
 
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
@@ -38,6 +38,7 @@ class WithoutZero:
 @pytest.fixture(autouse=True)
 def deepspeed(monkeypatch):
     package = ModuleType("deepspeed")
+    package.comm = SimpleNamespace(is_initialized=lambda: True)
     package.DeepSpeedEngine = Engine
     package.FP16_UnfusedOptimizer = WithoutZero
     for name in ("deepspeed", "deepspeed.runtime.fp16.unfused_optimizer"):

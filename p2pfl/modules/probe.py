@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -25,8 +24,8 @@ _ENTRIES = 256
 _STEPS = 24  # more than a cycle of Lookahead, which has 5 to 20
 _BATCHES = 256  # three steps fit in, also with accumulated gradients
 
-_listening: set[weakref.ref[TensorProbe]] = set()
-_registering = threading.Lock()
+_listening: dict[weakref.ref[TensorProbe], None] = {}
+_registered: dict[str, object] = {}
 
 
 class TensorProbe:
@@ -61,16 +60,15 @@ class TensorProbe:
         """The tensor has been loaded."""
         self.stop()
         self._trail.points = [self._read(self.tensor)]
-        with _registering:
-            _register_once()
-        reference = weakref.ref(self, _listening.discard)
-        _listening.add(reference)
+        _register_once()
+        reference = weakref.ref(self, _forget)
+        _listening[reference] = None
         if self.tensor.requires_grad:  # shows the steps of an optimizer that is not one of torch.optim
             hook = unserializable_hook(partial(_tell, reference, TensorProbe._on_gradient))  # type: ignore[no-untyped-call]
             self._unhook = weakref.finalize(self, self.tensor.register_hook(hook).remove)  # type: ignore[no-untyped-call]
 
     def stop(self) -> None:
-        _listening.discard(weakref.ref(self))
+        _forget(weakref.ref(self))
         self._unhook()
 
     def finding(self) -> tuple[str, str]:
@@ -169,6 +167,10 @@ def _is_alias(tensor: Tensor, parameter: Tensor) -> bool:
     return local_part(tensor).data_ptr() == local_part(parameter).data_ptr()
 
 
+def _forget(reference: weakref.ref[TensorProbe]) -> None:
+    _listening.pop(reference, None)
+
+
 def _tell(reference: weakref.ref[TensorProbe], method: Callable[[TensorProbe, Any], None], news: object) -> None:
     if torch.compiler.is_compiling() or (probe := reference()) is None:
         return
@@ -184,8 +186,10 @@ def _tell_all(method: Callable[[TensorProbe, Any], None], optimizer: Optimizer, 
         _tell(reference, method, optimizer)
 
 
-@cache
 def _register_once() -> None:
     """These two stay, since a step fails if another thread adds or removes one of torch's global hooks meanwhile."""
+    claim = object()
+    if _registered.setdefault("hooks", claim) is not claim:  # atomic, so only one thread gets past
+        return
     register_optimizer_step_pre_hook(partial(_tell_all, TensorProbe._before_step))
     register_optimizer_step_post_hook(partial(_tell_all, TensorProbe._after_step))

@@ -195,7 +195,7 @@ class Ranks:
     def _run(self, begin: Callable[[Any], Any]) -> None:
         if self._gloo is not None:
             try:
-                begin(self._gloo).wait(timedelta(LONGEST_DAYS))  # `send` and `recv` would keep the deadline for connecting
+                begin(self._gloo).wait(timedelta(LONGEST_DAYS))  # else `send` and `recv` keep the short deadline
             except RuntimeError:  # gloo has no class of its own for a closed connection
                 self.close()
             else:

@@ -1,0 +1,42 @@
+"""The stacks that `make test-stacks` runs, and what it expects of each.
+
+A script has two functions, which both take the stack's options: `federated(group, site)` trains with p2pfl and returns
+the final weights; `by_hand(site)` is a site for the oracle in fedavg.py.
+"""
+
+from dataclasses import dataclass, field
+
+FLOAT32 = 1e-3  # sums in another order differ in their last bits, which Adam enlarges
+BFLOAT16 = 0.05  # p2pfl rounds each mean to 8 significant bits, and the oracle does not
+
+
+@dataclass(frozen=True)
+class Stack:
+    script: str
+    options: dict = field(default_factory=dict)
+    ranks: tuple[int, ...] = (1, 1, 1)
+    tolerance: float = FLOAT32
+    message: str = ""
+    """A pattern for the warning that each site must get."""
+    cure: dict = field(default_factory=dict)
+    """The options with which the script then follows that message."""
+
+
+ZERO1 = {"zero_optimization": {"stage": 1}}
+ZERO2 = {"zero_optimization": {"stage": 2}}
+BF16 = {"bf16": {"enabled": True}}
+FP32_GRADIENTS = {"data_types": {"grad_accum_dtype": "fp32"}}  # DeepSpeed then takes another class of optimizer
+
+STACKS = {
+    "zero1": Stack("with_deepspeed", ZERO1, (2, 1, 1)),
+    "zero2": Stack("with_deepspeed", ZERO2, (2, 1, 1)),
+    "bf16": Stack("with_deepspeed", BF16, (2, 1, 1), BFLOAT16),
+    "zero1-bf16": Stack("with_deepspeed", ZERO1 | BF16 | FP32_GRADIENTS, (2, 1, 1), BFLOAT16),
+    "trainer-zero1": Stack("with_trainer", ZERO1, (2, 1, 1)),
+    "trainer-zero2-bf16": Stack("with_trainer", ZERO2 | BF16, (2, 1, 1), BFLOAT16),
+    "lightning-zero2": Stack("with_lightning", ZERO2, (2, 1, 1)),
+    "qlora": Stack("with_qlora"),
+    "llama-tp": Stack("with_tensor_parallelism", ranks=(2, 2, 1)),
+    "keras": Stack("with_keras"),
+    "schedule-free": Stack("with_schedule_free", message="AdamWScheduleFree.*'z'", cure={"copies_weights": True}),
+}

@@ -19,7 +19,6 @@ from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
 
 from p2pfl.errors import ConfigError
@@ -114,7 +113,7 @@ def _kind(each: ModelTensor) -> Kind:
         return decided
     if each.is_parameter:
         return "constant"
-    if each.key == "num_batches_tracked" and (isinstance(layer, _NormBase) or hasattr(layer, "running_mean")):
+    if each.key == "num_batches_tracked" and hasattr(layer, "running_mean"):
         return "local"
     if tensor.is_floating_point():
         return "constant" if _is_plain(tensor) and not _is_bounded(tensor) else "averaged"

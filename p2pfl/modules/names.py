@@ -13,6 +13,7 @@ from typing import NamedTuple
 from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError
+from p2pfl.modules.internals import internal
 from p2pfl.modules.masters import refuse_partitioned
 
 __all__ = ["NamedTensor", "bare", "named_tensors", "plain_name", "plain_state"]
@@ -91,7 +92,10 @@ def bare(module: nn.Module) -> nn.Module:
 def _wrapped_child(layer: nn.Module) -> str | None:
     for home, name, child in _WRAPPERS:
         if _is_instance(layer, home, name):
+            internal(layer, child)  # raises if the child has another name now
             return child
+        if child.startswith("_") and child in layer._modules and type(layer).__module__.startswith("torch."):
+            return child  # torch has renamed or moved a private class
     return None
 
 

@@ -77,7 +77,8 @@ class TensorProbe:
         self.is_used = True
         now = self._read(self.tensor)
         with np.errstate(all="ignore"):  # the training may have diverged
-            self._trail.note(now)
+            if len(self._trail.points) <= 3:  # otherwise the rest of the round would count as one long step
+                self._trail.note(now)
             return self._name, self._trail.undoing(now if self._end is None else self._end)
 
     def _read(self, tensor: Tensor) -> Sample:

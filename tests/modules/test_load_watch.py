@@ -104,7 +104,8 @@ def test_a_copy_is_found_through_a_state_dict(name):
 
 
 @pytest.mark.parametrize(
-    ("name", "steps"), [("masters", 1), ("masters by hand", 1), ("schedule-free", 1), ("lookahead", 33)]
+    ("name", "steps"),
+    [("masters", 1), ("masters by hand", 1), ("schedule-free", 1), ("lookahead", 33), ("scaled masters by hand", 100)],
 )
 def test_a_copy_is_found_in_the_second_round_of_any_length(name, steps):
     assert warnings_of(two_sites(COPIES[name][0]), partial(Site.train, steps=steps), rounds=2)

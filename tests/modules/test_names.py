@@ -38,3 +38,9 @@ def test_a_wrapped_module_has_the_names_and_tensors_of_the_bare_one(name):
 def test_the_bare_module_is_within_all_outer_wrappers():
     model = network()
     assert bare(compiled(nn.DataParallel(checkpoint_wrapper(model)))) is model
+
+
+def test_a_private_wrapper_that_torch_has_renamed_is_still_found(monkeypatch):
+    wrapped = checkpoint_wrapper(nn.Linear(1, 1))
+    monkeypatch.delattr(f"{checkpoint_wrapper.__module__}.ActivationWrapper")
+    assert type(bare(wrapped)) is nn.Linear

@@ -14,6 +14,7 @@ from p2pfl.errors import ConfigError, NoUpdates, require
 from p2pfl.group.group import BlockingGroup, Group
 from p2pfl.integrations.pace import PlannedRound, StepPlanner, TrainerLength
 from p2pfl.integrations.runs import TrainerCourse, TrainerGroup, TrainerRun
+from p2pfl.modules.meanings import attach_meanings
 
 if TYPE_CHECKING:
     from torch import nn
@@ -23,6 +24,8 @@ __all__ = ["Exchange", "Peers"]
 log = logging.getLogger("p2pfl.app")
 
 Peers = Group | BlockingGroup | str | Sequence[str] | None
+
+_OF_ROUNDS = {"momentum": 0, "bits": 32, "overlap": False}  # the defaults of `Group.rounds`
 
 
 class Exchange:
@@ -39,9 +42,10 @@ class Exchange:
         model: nn.Module | None,
         evaluate: Evaluate | None,
         options: NodeKeywords,
+        of_rounds: Mapping[str, float],
     ) -> None:
         """`every_steps`: exchange after so many steps of the optimizer; None: after each epoch. `model`: the part of
-        the trainer's model that is shared; None: all of it. For the others, see `join`.
+        the trainer's model that is shared; None: all of it. For the others, see `join` and `Group.rounds`.
 
         Raises ConfigError.
         """
@@ -49,10 +53,13 @@ class Exchange:
             every_steps is None or every_steps > 0,
             f"every_steps is {every_steps}; it must be at least 1, or None to exchange after each epoch",
         )
+        self._of_rounds = {name: value for name, value in of_rounds.items() if value != _OF_ROUNDS[name]}
         if isinstance(peers, Group | BlockingGroup):
             if options:
                 raise ConfigError(f"{min(options)} is an option of courses; with a group, give options to p2pfl.Group")
             require(evaluate is None, "evaluate is an option of courses; with a group, let the trainer evaluate")
+        elif self._of_rounds:
+            raise ConfigError(f"{min(self._of_rounds)} is an option of groups; pass a p2pfl.Group, or leave it out")
         self.every_steps = every_steps
         self.planned: PlannedRound | None = None
         """The round under way; None once the run is over."""
@@ -72,13 +79,18 @@ class Exchange:
         """Whether this site is between `begin` and `end`."""
         return self._run is not None
 
-    def begin(self, model: nn.Module, length: TrainerLength, step: int) -> None:
+    @property
+    def is_in_course(self) -> bool:
+        """Whether the run that has begun is a course."""
+        return isinstance(self._run, TrainerCourse)
+
+    def begin(self, model: nn.Module, length: TrainerLength, step: int, tokenizer: object = None) -> None:
         """Join, load the weights of the first round, and plan it. A trainer that starts over stays in its round.
 
         `step`: the trainer's count. Raises NoUpdates if the run has rounds left, and the trainer no steps.
         """
         with self._leaving_on_error():
-            run = self._run or self._open(model, length)
+            run = self._run or self._open(model, length, tokenizer)
             self._length = length
             self.planned = None
             if self._number is None:
@@ -98,6 +110,11 @@ class Exchange:
                     "the %s in any case",
                     run.kind, run.rounds - self._number, reach, length.setting, run.kind,
                 )  # fmt: skip
+
+    def begin_batch(self) -> None:
+        """Call it before each batch. With `overlap`, the model has the global weights from an exchange until then."""
+        if isinstance(self._run, TrainerGroup):
+            self._run.restore_own()
 
     def is_due(self, step: int, *, ends_epoch: bool) -> bool:
         """Whether the round's steps have been made. Steps after the end of the run are undone after each epoch."""
@@ -147,10 +164,11 @@ class Exchange:
         """Leave the run unfinished, so that the same program resumes it."""
         self._leave(error)
 
-    def _open(self, whole: nn.Module, length: TrainerLength) -> TrainerRun:
+    def _open(self, whole: nn.Module, length: TrainerLength, tokenizer: object) -> TrainerRun:
         model = whole if self._model is None else self._model
+        attach_meanings(model, whole, tokenizer)
         if isinstance(self._peers, Group | BlockingGroup):
-            self._run = TrainerGroup(self._peers, model, length)
+            self._run = TrainerGroup(self._peers, model, length, self._of_rounds)
         else:
             self._run = TrainerCourse(join(self._peers, model, evaluate=self._evaluate, **self._options))
         self._sent = 0

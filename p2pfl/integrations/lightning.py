@@ -10,24 +10,58 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
+from importlib import import_module
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, Unpack
-
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.utilities.data import _extract_batch_size, extract_batch_size
 
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate
 from p2pfl.integrations.exchange import Exchange, Peers
 from p2pfl.integrations.pace import TrainerLength, step_scheduler
+from p2pfl.integrations.versions import check_trainer
+from p2pfl.modules.examples import ExampleCounter
 
 if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
     from torch import Tensor, nn
 
 __all__ = ["FederatedCallback"]
 
 log = logging.getLogger("p2pfl.app")
+
+_MEMBERS = (  # of a Trainer, which only a restart or a validation would miss
+    "fit_loop.epoch_progress.current.ready",
+    "fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total",
+    "fit_loop.epoch_loop.manual_optimization.optim_step_progress.total",
+    "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop._results",
+    "fit_loop._combined_loader",
+)
+
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Callback
+else:
+    _BASES = []
+    try:
+        import pytorch_lightning
+
+        _BASES += [pytorch_lightning.Callback]
+    except ImportError:
+        pass
+    try:
+        import lightning.pytorch
+
+        _BASES += [lightning.pytorch.Callback]
+    except ImportError:
+        if not _BASES:
+            raise
+
+    class Callback(*_BASES):
+        """Lightning comes as two packages, and each accepts only its own classes."""
 
 
 class FederatedCallback(Callback):
@@ -44,33 +78,49 @@ class FederatedCallback(Callback):
         *,
         every_steps: int | None = None,
         model: nn.Module | None = None,
+        momentum: float = 0,
+        bits: int = 32,
+        overlap: bool = False,
         evaluate: Evaluate | None = None,
         **options: Unpack[NodeKeywords],
     ) -> None:
         """`peers`: a `Group`, which is entered for the training; one that you have entered; or the peers of a course.
         `every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
-        LightningModule that is shared, if it is not all of it. The others are for courses; see `p2pfl.join`.
+        LightningModule that is shared, if it is not all of it. `momentum`, `bits` and `overlap` are for groups; see
+        `Group.rounds`. The others are for courses; see `p2pfl.join`.
         """
-        self._exchange = Exchange(peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options)
+        self._exchange = Exchange(
+            peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options,
+            of_rounds={"momentum": momentum, "bits": bits, "overlap": overlap},
+        )  # fmt: skip
+        self._counter: ExampleCounter
         self._epoch_steps: int | None = None
         self._counts_epochs = False  # in place of steps, if a round is an epoch of unknown length
-        self._examples = 0  # that this rank has trained on in the round
+        self._examples = 0.0  # that this rank has trained on in the round
         self._losses: Tensor | float = 0.0  # their sum, on the device
         self._has_warned = False
 
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        package = _library_of(trainer).__name__.partition(".")[0]
+        check_trainer(trainer, package, _MEMBERS, oldest="2.4", newest="2.6.6")
+
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._counter = ExampleCounter((trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1))
         self._epoch_steps = _epoch_steps(trainer)
         has_epoch_rounds = self._exchange.every_steps is None
         self._counts_epochs = has_epoch_rounds and self._epoch_steps is None and trainer.max_steps == -1
         count = trainer.current_epoch if self._counts_epochs else trainer.global_step
-        self._exchange.begin(pl_module, self._length(trainer), count)
+        of_data = getattr(getattr(trainer, "datamodule", None), "tokenizer", None)
+        self._exchange.begin(pl_module, self._length(trainer), count, getattr(pl_module, "tokenizer", of_data))
         self._follow_round(trainer, count)
+
+    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
+        self._exchange.begin_batch()
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        first_size = next(_extract_batch_size(batch), None)  # the public function warns if a batch has several sizes
-        size = first_size or extract_batch_size(batch)
+        size = sum(self._counter.count(part, loader, batch_idx) for part, loader in _by_loader(trainer, batch))
         self._examples += size
         if isinstance(outputs, Mapping) and "loss" in outputs:  # Lightning has divided it by the batches of a step
             self._losses = self._losses + outputs["loss"].float().mean() * size * trainer.accumulate_grad_batches
@@ -126,21 +176,21 @@ class FederatedCallback(Callback):
 
     def _follow_round(self, trainer: Trainer, count: int) -> None:
         """Move the step count, the epoch and the schedules on to the round that begins, or stop after the last."""
-        self._examples = 0
+        self._examples = 0.0
         self._losses = 0.0
         planned = self._exchange.planned
         if planned is None:
             trainer.should_stop = True
         elif self._counts_epochs and planned.first > count:
             _move_schedules(trainer, "epoch", count, planned.first)
-            trainer.fit_loop.epoch_progress.increment_by(planned.first - count)
+            _skip_epochs(trainer, planned.first - count)
         elif not self._counts_epochs and planned.schedule > count:
             _move_schedules(trainer, "step", count, planned.schedule)
             _skip_steps(trainer, planned.first - count)
             if self._epoch_steps is not None:
                 epochs_at = partial(_epochs_at, trainer, self._epoch_steps)
                 _move_schedules(trainer, "epoch", epochs_at(count), epochs_at(planned.schedule))
-                trainer.fit_loop.epoch_progress.increment_by(epochs_at(planned.first) - epochs_at(count))
+                _skip_epochs(trainer, epochs_at(planned.first) - epochs_at(count))
 
     def _swap(self, trainer: Trainer) -> None:
         found = dict(trainer.callback_metrics)
@@ -152,9 +202,30 @@ class FederatedCallback(Callback):
         count = trainer.global_step
         if self._counts_epochs:
             count = trainer.fit_loop.epoch_progress.current.ready
-        replicas = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1)
-        self._exchange.exchange(count, self._examples * replicas, metrics)
+        mean = partial(trainer.strategy.reduce, reduce_op="mean")
+        examples = self._counter.of_site(self._examples, mean, trainer.strategy.root_device)
+        self._exchange.exchange(count, examples, metrics)
         self._follow_round(trainer, count)
+
+
+def _library_of(trainer: Trainer) -> ModuleType:
+    is_standalone = any(each.__module__.startswith("pytorch_lightning.") for each in type(trainer).__mro__)
+    return import_module("pytorch_lightning" if is_standalone else "lightning.pytorch")
+
+
+def _by_loader(trainer: Trainer, batch: Any) -> list[tuple[Any, Any]]:
+    """The parts of a batch, each with its loader. A trainer may have a list or a dict of loaders."""
+    combined: Any = trainer.fit_loop._combined_loader
+
+    def pairs(part: Any, loaders: Any) -> list[tuple[Any, Any]]:
+        if any(loaders is each for each in combined.flattened):
+            return [] if part is None else [(part, loaders)]  # None: this loader has ended before the others
+        keys = loaders if isinstance(loaders, Mapping) else range(len(loaders))
+        return [pair for key in keys for pair in pairs(part[key], loaders[key])]
+
+    with suppress(LookupError, TypeError):  # a hook of the module has rearranged the batch
+        return pairs(batch, combined.iterables) or [(batch, None)]
+    return [(batch, None)]
 
 
 def _epoch_steps(trainer: Trainer) -> int | None:
@@ -172,12 +243,23 @@ def _epochs_at(trainer: Trainer, epoch_steps: int, step: int) -> int:
     return (step - under_way) // epoch_steps
 
 
+def _advance(tracker: object, count: int) -> None:
+    """Add to each of its counts, such as `ready` and `completed`. Lightning 2.4 has no `increment_by`."""
+    for name, value in vars(tracker).items():
+        setattr(tracker, name, value + count)
+
+
+def _skip_epochs(trainer: Trainer, epochs: int) -> None:
+    _advance(trainer.fit_loop.epoch_progress.total, epochs)
+    _advance(trainer.fit_loop.epoch_progress.current, epochs)
+
+
 def _skip_steps(trainer: Trainer, steps: int) -> None:
     loop = trainer.fit_loop.epoch_loop
     if trainer.lightning_module.automatic_optimization:
-        loop.automatic_optimization.optim_progress.optimizer.step.total.increment_by(steps)
+        _advance(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
     else:
-        loop.manual_optimization.optim_step_progress.total.increment_by(steps)
+        _advance(loop.manual_optimization.optim_step_progress.total, steps)
     loop._batches_that_stepped += steps  # the step that loggers show
 
 
@@ -196,7 +278,8 @@ def _checkpoints(trainer: Trainer) -> list[ModelCheckpoint]:
     """The callbacks that write checkpoints in this training."""
     if trainer.fast_dev_run:  # type: ignore[attr-defined]  # Lightning sets it outside the class
         return []
-    return [each for each in trainer.checkpoint_callbacks if isinstance(each, ModelCheckpoint)]
+    kind: type[ModelCheckpoint] = _library_of(trainer).callbacks.ModelCheckpoint
+    return [each for each in trainer.checkpoint_callbacks if isinstance(each, kind)]
 
 
 def _save_last(checkpoint: ModelCheckpoint, trainer: Trainer) -> None:

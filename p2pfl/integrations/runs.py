@@ -11,8 +11,10 @@ from p2pfl.errors import ConfigError, NoUpdates
 from p2pfl.group.blocking import BlockingRound
 from p2pfl.group.group import BlockingGroup, Group
 from p2pfl.integrations.pace import TrainerLength
-from p2pfl.modules.names import named_tensors
+from p2pfl.modules.masters import refresh_masters, without_engine
+from p2pfl.modules.names import named_tensors, plain_state
 from p2pfl.modules.shards import local_part, write_part
+from p2pfl.sums.trees.flat import write_leaf
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -82,8 +84,10 @@ class TrainerGroup:
 
     kind = "group"
 
-    def __init__(self, group: Group | BlockingGroup, model: nn.Module, length: TrainerLength) -> None:
-        """Raises ConfigError if the number of rounds does not follow from the trainer."""
+    def __init__(
+        self, group: Group | BlockingGroup, model: nn.Module, length: TrainerLength, options: Mapping[str, Any]
+    ) -> None:
+        """`options`: those of `Group.rounds`. Raises ConfigError if the trainer gives no number of rounds."""
         if length.round_steps is None:
             raise ConfigError(
                 "every_steps is missing, and the steps of an epoch are unknown, so a group cannot count its rounds; "
@@ -97,12 +101,14 @@ class TrainerGroup:
         self.rounds = length.rounds
         self._given = group
         self._model = model
+        self._options = options
         self._steps = length.steps
         self._needs_agreement = length.depends_on_data
         self._stack = ExitStack()
         self._loop: Iterator[BlockingRound[Any]] | None = None
         self._round: BlockingRound[Any] | None = None
         self._final: dict[str, Tensor] | None = None  # this rank's parts, once the loop has ended
+        self._own: dict[str, Tensor] = {}  # the same, while the model shows the global weights between two rounds
 
     def enter(self) -> None:
         group = self._given
@@ -113,18 +119,37 @@ class TrainerGroup:
         self._group = group
         self._step_before = group.step
         self._shared = {each.name for each in named_tensors(self._model) if each.tensor.requires_grad}
-        self._loop = iter(group.rounds(self._model, self.rounds))
+        self._rounds = group.rounds(self._model, self.rounds, **self._options)
+        self._loop = iter(self._rounds)
 
     def next_round(self) -> int | None:
         assert self._loop is not None, "the group has been entered"
         following = next(self._loop, None)
         if following is not None:
             self._round = following
+            if self._options.get("overlap"):
+                self._show_global_model()
             return following.number
         if self._round is None and self._group.step == self._step_before:
             raise NoUpdates("no round has begun, because too few members are left for a mean; start all sites again")
         self.load_newest()
         return None
+
+    def _show_global_model(self) -> None:
+        """With overlap, a site trains on from its own weights. Checkpoints and scores must not get those."""
+        tensors = plain_state(without_engine(self._model))
+        form, content = self._rounds._rounds._global_model()
+        for leaf, entries in form.layout.views(content):
+            self._own[leaf.name] = local_part(tensors[leaf.name]).to("cpu", copy=True)
+            write_leaf(tensors[leaf.name], leaf, entries)
+
+    def restore_own(self) -> None:
+        """Undo `_show_global_model`."""
+        if self._own:
+            tensors = plain_state(without_engine(self._model))
+            for name, values in self._own.items():
+                write_part(tensors[name], values)
+            self._own = {}
 
     def send(self, examples: int, metrics: Mapping[str, float]) -> bool:
         assert self._round is not None, "a round has begun"
@@ -132,6 +157,7 @@ class TrainerGroup:
         return self._round.counted
 
     def load_newest(self) -> None:
+        self._own = {}
         self._loop = None  # as `break` does; the loop then loads the common weights
         tensors = {
             each.name: each.tensor
@@ -143,6 +169,7 @@ class TrainerGroup:
         else:
             for name, values in self._final.items():
                 write_part(tensors[name], values)
+            refresh_masters(tensors.values())
 
     def leave(self, error: BaseException | None) -> None:
         try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack
 
 from accelerate.utils.memory import should_reduce_batch_size  # type: ignore[import-untyped]  # it has no types
@@ -21,6 +22,8 @@ from p2pfl.app.client.training_loop import Evaluate
 from p2pfl.errors import UserError
 from p2pfl.integrations.exchange import Exchange, Peers
 from p2pfl.integrations.pace import TrainerLength, step_scheduler
+from p2pfl.integrations.versions import check_trainer
+from p2pfl.modules.examples import ExampleCounter, length_of
 
 if TYPE_CHECKING:
     from torch import nn
@@ -30,6 +33,8 @@ __all__ = ["FederatedCallback"]
 log = logging.getLogger("p2pfl.app")
 
 _PARTS = ("_run_epoch", "_evaluate", "_finalize_training")  # all that a Trainer runs after `on_train_begin`
+_MEMBERS = (*_PARTS, "_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_train_batch_size")
+_METHODS = ("set_initial_training_values", "get_total_train_batch_size")
 
 
 class FederatedCallback(TrainerCallback):
@@ -46,15 +51,25 @@ class FederatedCallback(TrainerCallback):
         *,
         every_steps: int | None = None,
         model: nn.Module | None = None,
+        momentum: float = 0,
+        bits: int = 32,
+        overlap: bool = False,
         evaluate: Evaluate | None = None,
         **options: Unpack[NodeKeywords],
     ) -> None:
         """`peers`: a `Group`, which is entered for the training; one that you have entered; or the peers of a course.
         `every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
-        trainer's model that is shared, if it is not all of it. The others are for courses; see `p2pfl.join`.
+        trainer's model that is shared, if it is not all of it. `momentum`, `bits` and `overlap` are for groups; see
+        `Group.rounds`. The others are for courses; see `p2pfl.join`.
         """
-        self._exchange = Exchange(peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options)
+        self._exchange = Exchange(
+            peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options,
+            of_rounds={"momentum": momentum, "bits": bits, "overlap": overlap},
+        )  # fmt: skip
+        self._counter: ExampleCounter
         self._trainer: Any = None  # while it trains
+        self._replaced: dict[str, Any] = {}  # the trainer's own attributes that are wrapped; None for a method
+        self._examples = 0.0  # that this rank has trained on in the round
         self._epoch_steps: int | None = None
         self._skipped_epochs = 0.0
         self._step = 0  # at which the round has begun
@@ -68,6 +83,7 @@ class FederatedCallback(TrainerCallback):
     ) -> None:
         self._stop_watching()
         self._trainer = _calling_trainer()
+        check_trainer(self._trainer, "transformers", _MEMBERS + _METHODS, oldest="5.3", newest="5.27.1")
         self._skipped_epochs = 0.0
         self._loss_before = 0.0
         self._owes_checkpoint = self._owes_evaluation = False
@@ -79,8 +95,9 @@ class FederatedCallback(TrainerCallback):
         self._epoch_steps = None
         if has_length(loader := more["train_dataloader"]):
             self._epoch_steps = self._trainer.set_initial_training_values(args, loader)[1]
-        self._exchange.begin(more["model"], self._length(args, state), state.global_step)
+        self._exchange.begin(more["model"], self._length(args, state), state.global_step, _tokenizer(self._trainer))
         self._watch_for_errors()
+        self._watch_batches(loader)
         self._follow_round(state)
         control.should_training_stop = self._exchange.planned is None
 
@@ -139,12 +156,32 @@ class FederatedCallback(TrainerCallback):
             return run
 
         for name in _PARTS:
-            setattr(trainer, name, watched(getattr(trainer, name)))
+            self._replace(name, watched(getattr(trainer, name)))
+
+    def _watch_batches(self, loader: Any) -> None:
+        """The trainer shows callbacks no batch."""
+        trainer = self._trainer
+        of_one_rank = trainer._train_batch_size * trainer.args.gradient_accumulation_steps
+        self._counter = ExampleCounter(trainer.get_total_train_batch_size(trainer.args) / of_one_rank)
+        training_step = trainer.training_step
+
+        def counted(model: nn.Module, inputs: Any, *arguments: Any, **keywords: Any) -> Any:
+            self._exchange.begin_batch()
+            self._examples += self._counter.count(inputs, loader)
+            return training_step(model, inputs, *arguments, **keywords)
+
+        self._replace("training_step", counted)
+
+    def _replace(self, name: str, method: Callable[..., Any]) -> None:
+        self._replaced[name] = vars(self._trainer).get(name)
+        setattr(self._trainer, name, method)
 
     def _stop_watching(self) -> None:
-        if self._trainer is not None:
-            for name in _PARTS:
-                vars(self._trainer).pop(name, None)
+        for name, former in self._replaced.items():
+            vars(self._trainer).pop(name, None)
+            if former is not None:
+                setattr(self._trainer, name, former)
+        self._replaced = {}
         self._trainer = None
 
     def _follow_round(self, state: TrainerState) -> None:
@@ -165,6 +202,7 @@ class FederatedCallback(TrainerCallback):
                 self._skipped_epochs += skipped / self._epoch_steps
                 state.epoch = (state.epoch or 0) + skipped / self._epoch_steps
         self._step = state.global_step
+        self._examples = 0.0
         self._logged = {}
 
     def _total_loss(self) -> float:
@@ -183,9 +221,10 @@ class FederatedCallback(TrainerCallback):
 
     def _swap(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, loader: Any) -> None:
         steps = state.global_step - self._step
-        seen = steps * args.train_batch_size * args.gradient_accumulation_steps * args.world_size
-        if hasattr(loader.dataset, "__len__"):
-            seen = min(seen, len(loader.dataset))  # the last batch of an epoch may be smaller
+        mean = partial(self._trainer.accelerator.reduce, reduction="mean")
+        seen = self._counter.of_site(self._examples, mean, args.device)
+        if self._exchange.is_in_course:  # a policy compares it with min_rows, which more epochs must not satisfy
+            seen = min(seen, length_of(loader.dataset) or seen)
         total_loss = self._total_loss()
         metrics = self._logged | {"loss": (total_loss - self._loss_before) / steps}
         self._loss_before = total_loss
@@ -198,6 +237,13 @@ class FederatedCallback(TrainerCallback):
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
             control.should_evaluate |= args.eval_strategy == "steps"
+
+
+def _tokenizer(trainer: Trainer) -> object:
+    """Many scripts give it only to their collator."""
+    if trainer.processing_class is not None:
+        return trainer.processing_class
+    return getattr(trainer.data_collator, "tokenizer", None)
 
 
 def _calling_trainer() -> Trainer:

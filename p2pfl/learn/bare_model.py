@@ -16,6 +16,7 @@ from p2pfl.learn.params import Layout, hash_of_named
 from p2pfl.learn.state_entries import StateEntry, entries_of
 from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.tensor_kinds import ModelTensor, tensors_of
+from p2pfl.modules.meanings import meanings_of
 from p2pfl.modules.shards import whole_of
 
 __all__ = ["BareModel", "first_of", "frozen_digest"]
@@ -29,6 +30,7 @@ class BareModel(Model):
 
     frozen: str = field(default="", kw_only=True)  # see FirstModel
     state: tuple[StateEntry, ...] = field(default=(), kw_only=True)  # the same
+    meanings: dict[str, str] = field(default_factory=dict, kw_only=True)  # the same
 
     def __post_init__(self) -> None:
         return None  # there are no layers to look at
@@ -38,10 +40,16 @@ class BareModel(Model):
         """The model with this layout and these first weights. `wire`: the number format in which it is sent."""
         layout, initial = Layout.packed(first.layout, first.trainable), torch.tensor(first.params)
         task = Task(_cannot_run)
-        return cls(nn.Module(), layout, task, initial, False, [], [], wire=wire, frozen=first.frozen, state=first.state)
+        return cls(
+            nn.Module(), layout, task, initial, False, [], [],
+            wire=wire, frozen=first.frozen, state=first.state, meanings=first.meanings,
+        )  # fmt: skip
 
     def frozen_digest(self) -> str:
         return self.frozen
+
+    def meaning_digests(self) -> dict[str, str]:
+        return self.meanings
 
     def state_entries(self) -> tuple[StateEntry, ...]:
         return self.state
@@ -64,7 +72,9 @@ def first_of(module: nn.Module, whole: Callable[[str, Tensor], Tensor] = whole_o
     for name, view, tensor in zip(names, layout.views(flat), layout.tensors(module), strict=True):
         view.copy_(whole(name, tensor))
     frozen = frozen_digest(tensors_of(module), whole)
-    return FirstModel(layout.schema, layout.trainable, frozen, flat.numpy(), entries_of(module, names))
+    return FirstModel(
+        layout.schema, layout.trainable, frozen, flat.numpy(), entries_of(module, names), meanings_of(module)
+    )
 
 
 def frozen_digest(tensors: Collection[ModelTensor], whole: Callable[[str, Tensor], Tensor]) -> str:

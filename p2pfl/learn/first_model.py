@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl.errors import require
 from p2pfl.learn.arrays import ArrayLayout, Floats, Laid
@@ -23,6 +23,7 @@ class FirstModel:
     frozen: str  # the digest of the parameters that are in no vector; see `frozen_hash`
     params: Floats
     state: tuple[StateEntry, ...] = ()  # for Flower clients; see `entries_of`
+    meanings: dict[str, str] = field(default_factory=dict)  # see `meanings_of`
 
 
 def check_layout(layout: Laid, trainable: int) -> None:

@@ -46,6 +46,7 @@ from p2pfl.learn.tasks.task import LOSSES, Loss, Task
 from p2pfl.learn.tasks.usual import ClassificationTask, RegressionTask
 from p2pfl.learn.tensor_kinds import Constants, ModelTensor, carry_kinds, tensors_of, watched
 from p2pfl.modules.internals import internal
+from p2pfl.modules.meanings import meanings_of
 from p2pfl.modules.pytrees import tree_map_only
 
 __all__ = ["LOSSES", "Loss", "Model", "build_model", "build_module", "task_of", "trial_batches"]
@@ -153,6 +154,10 @@ class Model:
     def frozen_digest(self) -> str:
         """A hash of the weights that do not train; empty if there are none."""
         return self.former_frozen or frozen_hash(self.module)
+
+    def meaning_digests(self) -> dict[str, str]:
+        """See `meanings_of`."""
+        return meanings_of(self.module)
 
     def state_entries(self) -> tuple[StateEntry, ...]:
         """The entries of the module's `state_dict`."""

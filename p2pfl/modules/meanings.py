@@ -36,8 +36,8 @@ def attach_meanings(shared: nn.Module, whole: nn.Module, tokenizer: Any) -> None
     """Tell `meanings_of` what only a trainer knows: the model around the shared part, and a tokenizer or processor."""
     tokenizer = getattr(tokenizer, "tokenizer", tokenizer)
     tokens = sorted(tokenizer.get_vocab().items()) if hasattr(tokenizer, "get_vocab") else []
-    has_token_rows = any(each.ndim == 2 and len(each) >= len(tokens) for each in shared.parameters())
-    if shared is not whole and not has_token_rows:  # each site keeps its own embeddings
+    has_embeddings = any(getattr(layer, "num_embeddings", 0) >= len(tokens) for layer in shared.modules())
+    if shared is not whole and not has_embeddings:  # each site keeps its own
         tokens = []
     vars(shared)[_ATTACHED] = _digests(labels=_labels(shared, whole), vocabulary=tokens)
 

@@ -10,6 +10,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -49,6 +50,7 @@ class Site:
     seen: list[tuple[int, int, float]] = field(default_factory=list)
     """The step count, the epoch and the learning rate of each step."""
     trainer: Any = None
+    package: str = "lightning.pytorch"
 
     def loss(self, x: Tensor, step: int, epoch: float, optimizer: Any) -> Tensor:
         if step == self.fails_at:
@@ -98,12 +100,12 @@ def transformers(site: Site, peers: Any, **options: Any) -> None:
 
 
 def lightning(site: Site, peers: Any, **options: Any) -> None:
-    from lightning.pytorch import LightningModule, Trainer
-    from lightning.pytorch.callbacks import ModelCheckpoint
-
     from p2pfl.integrations.lightning import FederatedCallback
 
-    class Module(LightningModule):
+    library = import_module(site.package)
+    checkpoint = library.callbacks.ModelCheckpoint(site.folder, save_last=True, enable_version_counter=False)
+
+    class Module(library.LightningModule):
         def __init__(self) -> None:
             super().__init__()
             self.net = site.net
@@ -119,10 +121,10 @@ def lightning(site: Site, peers: Any, **options: Any) -> None:
             return [optimizer], [{"scheduler": scheduler, "interval": site.interval}]
 
     callback = FederatedCallback(peers, every_steps=site.every_steps, model=site.net, **options)
-    site.trainer = Trainer(
+    site.trainer = library.Trainer(
         accelerator="cpu", max_epochs=site.epochs if site.max_steps < 0 else -1, max_steps=site.max_steps, logger=False,
         enable_progress_bar=False, enable_model_summary=False,
-        callbacks=[callback, ModelCheckpoint(site.folder, save_last=True, enable_version_counter=False)],
+        callbacks=[callback, checkpoint],
     )  # fmt: skip
     batches: Any = DataLoader([(torch.ones(1), "a text of another length")] * site.rows, batch_size=2)
     if not site.has_length:

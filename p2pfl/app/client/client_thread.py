@@ -24,10 +24,11 @@ from p2pfl.app.host.service.process import loop_factory
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import Correction
-from p2pfl.errors import CourseError, RunReplaced, require_posix
+from p2pfl.errors import CourseError, RunReplaced, require, require_posix
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.modules.meanings import meanings_difference, meanings_of
 from p2pfl.node.events import Event, PeerJoined, PeerLost, RoundAsked, RoundEnded
 
 __all__ = ["ClientThread", "Errand", "EvaluationRequest", "Item", "ModelToRate", "ModelToTrain", "TrainingRequest"]
@@ -230,6 +231,12 @@ class ClientThread:
 
     def _check(self, course: CourseText) -> None:
         self._from_model(partial(self._weights.check, ArrayLayout(course.layout).shapes, course.frozen))
+        module = getattr(self._weights, "module", None)  # a dict of arrays has none
+        terms = course.terms
+        has_local_layers = terms.settings.private or (terms.has_personal_models and terms.algorithm != "ditto")
+        if module is not None and not has_local_layers:  # a local head may have its own labels
+            difference = meanings_difference(meanings_of(module), course.meanings)
+            require(not difference, difference)
 
     def _from_model(self, work: Callable[[], ResultT]) -> ResultT:
         """Do work that reads the model. It blocks, so the client calls it from a further thread."""

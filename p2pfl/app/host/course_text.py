@@ -57,7 +57,7 @@ def text_of(setup: Setup, hub: str, run: str, kind: DataSchema) -> CourseText:
     unsent = _unsent(setup, started=bool(setup.config.model.start))
     course = replace(draft, layout=setup.plain_layout, frozen=unsent, draft=False)
     if course.layout:
-        course = replace(course, state=setup.model.state_entries())
+        course = replace(course, state=setup.model.state_entries(), meanings=setup.model.meaning_digests())
     if setup.parts:
         return course
     if setup.config.shape.is_hubless:
@@ -128,9 +128,8 @@ def _sends_start(setup: Setup) -> bool:
 def first_model(setup: Setup) -> FirstModel:
     """The model with which a course begins. It takes long for a large model."""
     model, layout = setup.model, setup.model.layout
-    return FirstModel(
-        layout.schema, layout.trainable, model.frozen_digest(), model.initial.numpy(), model.state_entries()
-    )
+    frozen, meanings = model.frozen_digest(), model.meaning_digests()
+    return FirstModel(layout.schema, layout.trainable, frozen, model.initial.numpy(), model.state_entries(), meanings)
 
 
 def withheld_start(setup: Setup) -> str:

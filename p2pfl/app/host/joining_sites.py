@@ -189,7 +189,8 @@ class _ExternalModelHost(_Host):
 
     async def _compare(self, course: CourseText, told: FirstModel | ModelLayout) -> None:
         if (code := self.opener.code) is not None:
-            await asyncio.to_thread(code.check, replace(course, layout=told.layout, frozen=told.frozen))
+            with_model = replace(course, layout=told.layout, frozen=told.frozen, meanings=told.meanings)
+            await asyncio.to_thread(code.check, with_model)
 
     async def load(self, seated: Seated) -> Enrolled:
         course, seat, first = seated.course, seated.own.seat, self._first

@@ -234,7 +234,8 @@ class ModelRun(SeatRun):
         if self.code is not None:
             course, model = self.enrolled.courier.course, self.setup.model
             assert isinstance(model, BareModel), "own code has the module"
-            await asyncio.to_thread(self.code.check, replace(course, layout=model.layout.schema, frozen=model.frozen))
+            with_model = replace(course, layout=model.layout.schema, frozen=model.frozen, meanings=model.meanings)
+            await asyncio.to_thread(self.code.check, with_model)
             self.code.entered(replace(course, state=model.state), self.kept, holders_of(self.setup.config))
 
     def _checkpoint_seconds(self, agreed: Config[Any], seat: int) -> float:

@@ -107,6 +107,10 @@ class RankRounds(GroupRounds[ModelT]):
     def is_open(self) -> bool:
         return self._share is not None and not self._has_left
 
+    def _global_model(self) -> tuple[FlatTree[Any], Vector]:
+        assert self._share is not None, "a round has begun"
+        return self._share
+
     async def _gather(self, call: str) -> None:
         self._tree = SplitTree(self._voice.ranks, self._model.tree)
         await asyncio.to_thread(self._tree.gather, call)

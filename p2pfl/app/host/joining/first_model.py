@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TypeVar
 
@@ -52,10 +52,11 @@ class ModelLayout(Message, reveals=Reveals.FIRST_MODEL):
     state: tuple[StateEntry, ...] = ()
     withheld: str = ""
     """The hash of the first weights, if they are not sent because each host must bring them."""
+    meanings: dict[str, str] = field(default_factory=dict)
 
     def with_weights(self, params: Floats) -> FirstModel:
         """The whole first model."""
-        return FirstModel(self.layout, self.trainable, self.frozen, params, self.state)
+        return FirstModel(self.layout, self.trainable, self.frozen, params, self.state, self.meanings)
 
 
 class FetchLayout(Request[ModelLayout], reveals=Reveals.NOTHING):
@@ -100,7 +101,7 @@ class FirstModelServer:
             if is_first:
                 self.refused()
             return ModelLayout()
-        return ModelLayout(first.layout, first.trainable, first.frozen, first.state, self.withheld)
+        return ModelLayout(first.layout, first.trainable, first.frozen, first.state, self.withheld, first.meanings)
 
     @FetchWeights.handler
     async def weights(self, request: FetchWeights, peer: Peer) -> FirstWeights:
@@ -238,9 +239,9 @@ async def fetch_weights(
 
 async def store_first(journal: Journal, first: FirstModel) -> None:
     """Store the first model of a run. Raises JournalError."""
-    told = msgspec.json.encode(ModelLayout(first.layout, first.trainable, first.frozen, first.state)).decode()
+    told = ModelLayout(first.layout, first.trainable, first.frozen, first.state, meanings=first.meanings)
     await journal.keep(_WEIGHTS, {"params": first.params})
-    await journal.keep(_LAYOUT, {"layout": told})
+    await journal.keep(_LAYOUT, {"layout": msgspec.json.encode(told).decode()})
 
 
 def has_first(before: StoredRun | OpenRun | None) -> bool:

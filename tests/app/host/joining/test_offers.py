@@ -41,7 +41,7 @@ def test_the_signature_covers_every_field() -> None:
     hub, other = (IdentitySigner(Identity.generate()) for _ in range(2))
     text = CourseText("{}", "hash", hub.peer_id, "run", data=DataSchema(shape=(1,))).signed(hub)
     changes = {
-        "trial": AnnouncedTrial(1, 2, ()),
+        "trial": AnnouncedTrial(1, 2, ()), "meanings": {"labels": "x"},
         "state": (StateEntry("tied", "w"),), "first": "x", "public": "x", "only_classes": True,
         "text": "[]", "hash": "x", "registrar": other.peer_id, "run": "x", "layout": (("w", (1,), (1,)),),
         "frozen": "x", "shape": "x", "columns": ["x"], "classes": ["x"], "draft": True, "signature": "x",

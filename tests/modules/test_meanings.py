@@ -1,0 +1,77 @@
+"""Labels, vocabulary and LoRA's scaling are compared where they concern the shared weights."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from torch import nn
+
+import p2pfl
+from p2pfl.errors import ConfigError
+from p2pfl.modules.meanings import attach_meanings, meanings_difference, meanings_of
+from tests.app.client.test_training_loop import hub, mine
+
+pytestmark = pytest.mark.slow
+
+
+def bert(labels: Any = "abc", **lora: Any) -> Any:
+    from peft import LoraConfig, get_peft_model
+    from transformers import BertConfig, BertForSequenceClassification
+
+    sizes = dict.fromkeys(("vocab_size", "hidden_size", "intermediate_size", "num_attention_heads"), 4)
+    model = BertForSequenceClassification(BertConfig(**sizes, num_hidden_layers=1, id2label=dict(enumerate(labels))))
+    return get_peft_model(model, LoraConfig(r=3, task_type="SEQ_CLS", **lora)) if lora else model
+
+
+def difference(one: nn.Module, other: nn.Module) -> str:
+    return meanings_difference(meanings_of(one), meanings_of(other))
+
+
+def test_labels_count_only_with_a_shared_head() -> None:
+    assert "id2label" in difference(nn.Sequential(bert()), bert("bca", lora_alpha=8))
+    assert not difference(nn.Sequential(bert()), bert(lora_alpha=8))
+    assert not difference(bert(), bert(["LABEL_0", "LABEL_1", "LABEL_2"]))
+    model = bert("bca", lora_alpha=8)
+    attach_meanings(model.bert, model, None)
+    attach_meanings(model.classifier, model, None)
+    assert not difference(bert(), model.bert)
+    assert "id2label" in difference(bert(), model.classifier)
+
+
+@pytest.mark.parametrize("other", [{"lora_alpha": 16}, {"use_rslora": True}, {"alpha_pattern": {"query": 2}}])
+def test_each_setting_of_the_scaling_counts(other: dict[str, Any]) -> None:
+    assert min(other) in difference(bert(lora_alpha=8), bert(**other))
+
+
+def test_the_vocabulary_counts_only_with_shared_embeddings() -> None:
+    def shared(tokens: str, part: int) -> nn.Module:
+        whole = nn.Sequential(nn.Embedding(3, 2), nn.Linear(2, 8))
+        attach_meanings(whole[part], whole, SimpleNamespace(get_vocab=lambda: {at: tokens.index(at) for at in tokens}))
+        return whole[part]
+
+    assert "vocabulary" in difference(shared("abc", 0), shared("acb", 0))
+    assert not difference(shared("abc", 1), shared("acb", 1))
+
+
+@pytest.mark.sockets
+@pytest.mark.parametrize("algorithm", ["fedavg", "ditto", "fedper"])
+async def test_a_course_refuses_other_labels_unless_heads_are_local(algorithm: str, tmp_path: Path) -> None:
+    async def site(name: str, labels: str) -> None:
+        model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 3))
+        model.config = SimpleNamespace(id2label=dict(enumerate(labels)))
+        async with p2pfl.join(address, model, **mine(tmp_path / name)):
+            await asyncio.sleep(0)
+
+    course = f'[course]\nname = "{algorithm}"\n[topology]\nn = 3\n[model]\nname = "own"'
+    async with hub(tmp_path, course) as (address, _):
+        await site("first", "abc")
+        if algorithm == "fedper":
+            await site("second", "bca")
+        else:
+            with pytest.raises(ConfigError, match="id2label"):
+                await site("second", "bca")
+            await site("second", "abc")

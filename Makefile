@@ -63,19 +63,30 @@ ADD := $(BIN)/uv pip install --python $(BIN)/python --constraint constraints.txt
 	$(ADD) --no-deps --upgrade uvicorn # flwr pins one that warns, for servers that tests never start
 	touch $@
 
-# The README's ways in, from a wheel, on the newest supported Python with the lowest versions in pyproject.toml.
+# The README's ways in, from a wheel: with the lowest versions in pyproject.toml, and with the newest ones. Each takes
+# its own Python, because old versions have no wheels for a new one.
+OLDEST_PYTHON ?= python3.11
 NEWEST_PYTHON ?= python3.13
-LOWEST := build/lowest
 
-.PHONY: test-lowest
+# The arguments: a Python, a folder for its environment, and a file of constraints.
+define ways_in
+	rm -rf $(2) build/lib # setuptools would pack the files of earlier builds too
+	$(1) -m venv $(2)
+	$(2)/bin/python -I tests/project/install_torch.py $(3) $(CPU_INDEX) $(TORCH_BUILD)
+	$(2)/bin/pip wheel --no-deps --wheel-dir $(2) .
+	$(2)/bin/pip install --no-compile --constraint $(3) $(2)/*.whl
+	$(2)/bin/python -I tests/manual/ways_in.py
+endef
+
+.PHONY: test-lowest test-newest
 test-lowest:
-	rm -rf $(LOWEST) build/lib # setuptools would pack the files of earlier builds too
-	$(NEWEST_PYTHON) -m venv $(LOWEST)
-	sed -n '/^dependencies/,/^]/s/^ *"\([^>]*\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml >$(LOWEST)/constraints.txt
-	$(LOWEST)/bin/python -I tests/project/install_torch.py $(LOWEST)/constraints.txt $(CPU_INDEX) $(TORCH_BUILD)
-	$(LOWEST)/bin/pip wheel --no-deps --wheel-dir $(LOWEST) .
-	$(LOWEST)/bin/pip install --no-compile --constraint $(LOWEST)/constraints.txt $(LOWEST)/*.whl
-	$(LOWEST)/bin/python -I tests/manual/ways_in.py
+	mkdir -p build
+	sed -n '/== .win32/d; /^dependencies/,/^]/s/^ *"\([^>]*\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml >build/lowest.txt
+	$(call ways_in,$(OLDEST_PYTHON),build/lowest,build/lowest.txt)
+	build/lowest/bin/pip install --dry-run --quiet --constraint build/lowest.txt monai==1.4.0 flwr==1.30.0
+
+test-newest:
+	$(call ways_in,$(NEWEST_PYTHON),build/newest,constraints.txt)
 
 # DeepSpeed, QLoRA and other real stacks among three sites, against hand-written FedAvg. STACK=NAME chooses one.
 STACKS := build/stacks

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import tracemalloc
+import weakref
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, make_dataclass
 from typing import Any, TypeVar
@@ -21,7 +22,7 @@ from typing_extensions import TypeAliasType
 from p2pfl.errors import MessageError, RemoteProtocolError
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.wire.arrays import array_type
+from p2pfl.wire.arrays import array_type, tensor_over
 from p2pfl.wire.codec import Incoming, MismatchError, decode, encode
 from p2pfl.wire.fields import check_fields, has_tensors
 from p2pfl.wire.message import Message, Request, Stream
@@ -321,3 +322,18 @@ def test_the_wire_loads_neither_library() -> None:
         "assert not {'numpy', 'torch'} & sys.modules.keys()"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_read_only_memory_is_shared_also_with_the_dlpack_of_numpy_1():
+    class Old(np.ndarray):
+        def __dlpack__(self, *, stream=None):
+            raise BufferError("cannot export a read-only array")
+
+    array = np.frombuffer(bytes(range(6)), np.uint8).reshape(2, 3).T.view(Old)
+    tensor = tensor_over(array)
+    assert (tensor.data_ptr(), tensor.tolist()) == (array.ctypes.data, array.tolist())
+    owner = weakref.ref(array)
+    del array
+    assert owner() is not None
+    del tensor
+    assert owner() is None

@@ -71,7 +71,7 @@ def reading_result(name: str) -> Iterator[None]:
     """Raise ConfigError if the block fails because the parts of a result do not fit together."""
     try:
         yield
-    except (ArithmeticError, LookupError, ValueError) as error:
+    except (ArithmeticError, LookupError, ValueError, msgspec.ValidationError) as error:
         raise ConfigError(f"the entry {name!r} of report.json is damaged ({error}); run the course again") from error
 
 

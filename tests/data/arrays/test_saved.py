@@ -109,7 +109,8 @@ def test_images_are_scaled(colour: bool, channels: int) -> None:
     pictures = [image.new("L", (6, 4), 51), image.new("RGB", (3, 3), (51, 51, 51))]
     split = Split({"image": pictures, "label": [0, 1]}, image=Image())
     found = arrays_of(split, DataSpec(image_size=(4, 6), colour=colour)).members["x"]
-    assert (found.shape, found.dtype, found.min(), found.max()) == ((2, channels, 4, 6), np.float32, 0.2, 0.2)
+    grey = np.float32(0.2)
+    assert (found.shape, found.dtype, found.min(), found.max()) == ((2, channels, 4, 6), np.float32, grey, grey)
 
 
 @pytest.mark.parametrize(

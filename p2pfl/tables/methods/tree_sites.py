@@ -111,7 +111,7 @@ def _reading_question() -> Iterator[None]:
     """Blame the question for an error. Only checks belong in here: any other error is the site's own."""
     try:
         yield
-    except (ValueError, OverflowError) as error:
+    except (ValueError, OverflowError, msgspec.DecodeError) as error:
         raise CourseError(f"the question about trees is malformed: {error}") from error
 
 

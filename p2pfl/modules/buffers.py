@@ -13,6 +13,7 @@ KEEP_LOCAL = "register it with persistent=False"
 """The way to keep a module's buffer at its site."""
 
 _FEWEST_RANDOM = 8  # entries; shorter buffers cancel out by chance
+_MASKED = -1000  # masks for attention add -10,000 or less
 _SHORTER = 0.8  # the mean of two random vectors has 0.71 of their length, and that of more has less
 _UNRELATED = 0.5  # a cosine; random vectors have about 0, and the same statistic of two sites nearly 1
 
@@ -27,13 +28,13 @@ def survives_mean(own: npt.NDArray[Any], mean: npt.NDArray[Any], share: float) -
 
     `share`: this site's share of the mean.
     """
-    if own.size < _FEWEST_RANDOM:
-        return True
     lowest = own.min()
     highest = own.max()
-    if not lowest < 0 < highest:  # nothing cancels, however unlike the sites' class weights or scales are
-        is_mask = (lowest, highest) == (0, 1) and np.isin(own, (0, 1)).all()
-        return not is_mask
+    has_ends_of_mask = (lowest, highest) == (0, 1) or (lowest <= _MASKED and highest == 0)
+    if has_ends_of_mask and np.isin(own, (lowest, highest)).all():
+        return False
+    if own.size < _FEWEST_RANDOM or not lowest < 0 < highest:  # class weights never cancel, however unlike they are
+        return True
     own = own.astype(np.float64)
     mean = mean.astype(np.float64)
     others = mean - share * own

@@ -94,9 +94,13 @@ def _wrapped_child(layer: nn.Module) -> str | None:
         if _is_instance(layer, home, name):
             internal(layer, child)  # raises if the child has another name now
             return child
-        if child.startswith("_") and child in layer._modules and type(layer).__module__.startswith("torch."):
+        if child.startswith("_") and child in layer._modules and _is_private(type(layer)):
             return child  # torch has renamed or moved a private class
     return None
+
+
+def _is_private(kind: type) -> bool:
+    return kind.__module__.startswith("torch.") and "._" in kind.__module__
 
 
 def _is_instance(layer: nn.Module, home: str, name: str) -> bool:

@@ -44,4 +44,4 @@ class VarianceWatch:
 def _may_be_variance(name: str, values: npt.NDArray[Any]) -> bool:
     if not values.size or _TRAINED.search(name) or values.min() < 0:
         return False
-    return values.size >= _FEWEST_BY_SIGN or "var" in name or bool((values == 1).all())
+    return "var" in name or bool(values.any() if values.size >= _FEWEST_BY_SIGN else (values == 1).all())

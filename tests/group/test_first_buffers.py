@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl import InvalidTree, Policy, PolicyError, SumLost
+from p2pfl import InvalidTree, Policy, PolicyError, SumLost, UserError
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.loop.first_buffers import FirstBuffers
-from p2pfl.group.status.notices import BuffersAveraged, BuffersShown, WeightsDiscarded
+from p2pfl.group.status.notices import BuffersAveraged, BuffersShown, BuffersUncompared, WeightsDiscarded
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.trees.encoding import TreeEncoding
 from tests.group.members import Hosts, once, until
@@ -38,6 +38,9 @@ PATTERNS = {
     "a count": lambda number: torch.tensor([1, 0, 2, 1][number]),  # the sender has the mean
     "a flag": lambda number: torch.tensor(number == 2),
     "a mask of floats": lambda number: (drawn(torch.rand, 100)(number) < 0.9).float(),
+    "a short mask for attention": lambda number: -1e4 * torch.eye(4)[number],
+    "log priors of which one site lacks a class": lambda number: torch.tensor([1.0 + number, number != 2]).log(),
+    "large numbers beside -inf": lambda number: torch.tensor([-math.inf, 1e5 * (number + 1)]),
     "a mask with -inf": lambda number: torch.full((4, 4), -math.inf).triu(number),
 }
 
@@ -104,16 +107,17 @@ async def test_a_group_without_masks_begins_with_the_same_mean():
     assert await Hosts(2, masked=False).run(starting(DATA["one number"])) == [0.5] * 2
 
 
-async def test_running_statistics_are_averaged_however_unlike_they_are():
+@pytest.mark.parametrize("name", ["running_mean", "batch_stats.shift"])
+async def test_running_statistics_are_averaged_however_unlike_they_are(name):
     async def program(group, number):
-        tree = {"w": 0.0, "running_mean": own[number].copy(), "num_batches_tracked": 2 * number}
+        tree = {"w": 0.0, name: own[number].copy(), "num_batches_tracked": 2 * number}
         async for _ in group.rounds(tree, 1):
             break
         return tree
 
     own = np.random.default_rng(0).normal(size=(4, 64))
     for tree in await Hosts(4, policy=STRICT).run(program):
-        assert tree["running_mean"] == pytest.approx(own.mean(0))
+        assert tree[name] == pytest.approx(own.mean(0))
         assert tree["num_batches_tracked"] == 3
 
 
@@ -165,14 +169,49 @@ async def test_a_leader_may_die_within_the_mean(monkeypatch):
     assert await hosts.run(starting(DATA["one number"])) == [1.5] * 3
 
 
-@pytest.mark.parametrize("is_blank", [True, False])
-async def test_after_a_lost_mean_only_blank_buffers_leave(monkeypatch, is_blank):
+async def test_a_member_is_told_of_a_mean_only_if_the_sender_has_taken_it():
+    hosts = Hosts(3)
+    await hosts.run(starting(lambda number: torch.zeros(8, 16) + 0.01 if number else PATTERNS["random features"](0)))
+    assert hosts.told(BuffersShown | BuffersAveraged) == [BuffersShown("b")]
+
+
+@pytest.mark.parametrize(
+    ("values", "policy", "outcome", "warnings"),
+    [
+        ([1] * 5, None, torch.Tensor, 0),
+        ([2] * 5, None, torch.Tensor, 1),
+        ([2] * 5, STRICT, SumLost, 0),
+        (range(2, 7), None, SumLost, 0),
+    ],
+)
+async def test_after_a_lost_mean_no_buffers_leave_in_silence(monkeypatch, values, policy, outcome, warnings):
     async def kill_two(go_on):
         for number in ((hosts.leader + 1) % 5, (hosts.leader + 2) % 5):
             await hosts.kill(number)
         await go_on()
 
-    hosts = Hosts(5)
+    hosts = Hosts(5, policy=policy)
     once(monkeypatch, MaskedSum, "_reveal", kill_two)
-    found = await hosts.run(starting(lambda number: torch.tensor(1.0 if is_blank else 2.0 + number)))
-    assert [type(each) for each in found] == [torch.Tensor if is_blank else SumLost] * 3
+    found = await hosts.run(starting(lambda number: torch.tensor(float(values[number]))))
+    assert [type(each) for each in found] == [outcome] * 3
+    assert hosts.told(BuffersUncompared) == [BuffersUncompared("b")] * warnings
+
+
+@pytest.mark.parametrize("shape", [(), (1,)])
+async def test_a_restart_without_one_member_makes_no_second_mean(monkeypatch, tmp_path, shape):
+    real = FirstBuffers.agree
+
+    async def crash(*arguments):
+        await real(*arguments)
+        await asyncio.sleep(1)
+        raise MemoryError
+
+    hosts = Hosts(4, tmp_path)
+    with monkeypatch.context() as patched:
+        patched.setattr(FirstBuffers, "agree", crash)
+        await hosts.run(starting(DATA["one number"]))
+    await hosts.kill(3)
+    for number in range(3):
+        hosts.start(number, starting(lambda number: torch.full(shape, float(number))))
+    found = await hosts.outcomes()
+    assert [type(each) for each in found] == [UserError] * 3 if shape else found == [1.5] * 3

@@ -123,3 +123,14 @@ async def test_the_statistics_of_keras_are_averaged_and_its_seeds_stay():
         return variance.item(), seed.item()
 
     assert await Hosts(3).run(program) == [(3, 0), (3, 1), (3, 2)]
+
+
+async def test_a_bias_that_only_one_member_raises_is_no_variance():
+    async def program(group, number):
+        async for each in group.rounds({"b": np.zeros(16)}, 2, momentum=0.5):
+            each.state["b"] += -1 if number else 1
+            await each.average()
+
+    hosts = Hosts(3)
+    assert await hosts.run(program) == [None] * 3
+    assert hosts.troubles == []

@@ -105,10 +105,18 @@ def test_a_copy_is_found_through_a_state_dict(name):
 
 @pytest.mark.parametrize(
     ("name", "steps"),
-    [("masters", 1), ("masters by hand", 1), ("schedule-free", 1), ("lookahead", 33), ("scaled masters by hand", 100)],
+    [("masters", 1), ("masters by hand", 1), ("schedule-free", 1), ("lookahead", 33)],
 )
 def test_a_copy_is_found_in_the_second_round_of_any_length(name, steps):
     assert warnings_of(two_sites(COPIES[name][0]), partial(Site.train, steps=steps), rounds=2)
+
+
+def test_a_long_round_is_not_taken_for_a_long_step():
+    """Sites that mostly agree move much further in a round than the mean moves them."""
+    sites = two_sites(partial(ways.MastersByHand, lr=0.001, scaled=True))
+    for site in sites:
+        site.y += 0.5 * site.x[:, :4].sum(1, keepdim=True)
+    assert warnings_of(sites, partial(Site.train, steps=100), rounds=2)
 
 
 @pytest.mark.parametrize("has_converged", [False, True])

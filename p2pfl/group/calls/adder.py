@@ -67,11 +67,12 @@ class SumNotRepeated(Trouble):
     """A call that a restart makes again gets its stored result."""
 
     call: str
+    cure: str = "give the call another name in name="
 
     def __str__(self) -> str:
         return (
             f"WARNING: {self.call} gives its result from before the restart, because other members make it now, and "
-            "the difference would show their values; for a new sum, give the call another name in name="
+            f"the difference would show their values; for a new sum, {self.cure}"
         )
 
 
@@ -254,7 +255,10 @@ class CallAdder(HoldingMember):
         state = self._commits.state
         earlier = self.history.repeated(call.id, state)
         if earlier is not None and self._commits.ids_in(earlier) != set(members):
-            self._node.emit(SumNotRepeated(str(call.id)))
+            if call.id.is_step:
+                self._node.emit(SumNotRepeated(str(call.id)))
+            elif call.id == earlier.call:
+                self._node.emit(SumNotRepeated("the mean of the buffers", "begin a new run with all sites"))
             self._end(call, self.history.once_more(call, state))
             return SumObjection("the members with which it has made this call before")
         absent = self.census.ids.difference(members)

@@ -183,6 +183,8 @@ class CallHistory:
 
     def repeated(self, call: CallId, state: GroupState) -> StepResult | None:
         """The result of a call that a restart makes again with the same values. Only a loop tells that."""
+        if call.operation == "buffers":  # a repaired script may have dropped some, and kept the others
+            return next((each for each in state.results.values() if each.call.operation == "buffers"), None)
         result = state.results.get(call.key)
         if result is None or result.call.is_start or result.loop is not None:
             return None
@@ -197,6 +199,11 @@ class CallHistory:
 
     def once_more(self, call: GroupCall, state: GroupState) -> Outcome:
         """The end of such a call among other members. Of several unnamed ones, only the last has its result kept."""
+        if call.id.operation == "buffers":
+            return state.results.get(call.id.key) or UserError(
+                f"{self._run} has a mean of the buffers of other members, and its difference to a new one would show "
+                "their values; start all the same sites again"
+            )
         is_model = state.results[call.id.key].start is not None
         if not (call.id.name or is_model or self.is_unseen(call.id, state)):
             return ambiguous(call.id)

@@ -21,7 +21,6 @@ from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.update_checks import UpdateChecks
 from p2pfl.group.status.notices import (
     BuffersAveraged,
-    BuffersShown,
     MeanLost,
     ModelShared,
     RoundsAbandoned,
@@ -110,8 +109,8 @@ class LoopCalls:
         try:
             common = await self.program.ask(call, form)
         finally:
-            if first.unmixed and call.given_at is not None and self._member.commits.is_masked:
-                self._member.node.emit(BuffersShown(joined(first.unmixed)))
+            if first.exposure is not None and call.given_at is not None and self._member.commits.is_masked:
+                self._member.node.emit(first.exposure)
         self.form = form
         statistics = self._facts.terms.statistics
         checking = partial(UpdateChecks, self._member.node, form.layout, first.content, statistics, self._settings)
@@ -119,10 +118,10 @@ class LoopCalls:
         finish = self._facts.finish
         is_outdated = finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds)
         self._history.begin_loop(finish if is_outdated else None)
-        await self._tell_of_replaced(own, common, first.averaged)
+        await self._tell_of_replaced(own, common, first.averaged_in(common.content))
 
     async def _tell_of_replaced(self, own: str, common: StepResult, averaged: list[str]) -> None:
-        """`own`: the hash of the weights that this member has offered, with the buffers that were `averaged`."""
+        """`own`: the hash of the weights that this member has offered."""
         is_discarded = own != self._facts.first and own != await hash_of(common.content)
         if is_discarded and await self._member.site.run.note_discarded(self.stage):
             is_resuming = common.rounds > 0 and not self._member.is_new and self._former_end is None

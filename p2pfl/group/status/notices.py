@@ -10,9 +10,9 @@ from p2pfl.modules.buffers import KEEP_LOCAL
 from p2pfl.node.events import Event, Trouble
 
 __all__ = [
-    "SEED_OR_KEEP", "BuffersAveraged", "BuffersShown", "FragmentsDropped", "MeanLost", "MeanUndone", "ModelShared",
-    "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten", "RoundsAbandoned", "RunFinished", "RunJoined",
-    "StartReplaced", "UnequalWeights", "VarianceNegative", "WeightsDiscarded", "ZeroUpdate",
+    "SEED_OR_KEEP", "BuffersAveraged", "BuffersShown", "BuffersUncompared", "FragmentsDropped", "MeanLost",
+    "MeanUndone", "ModelShared", "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten", "RoundsAbandoned",
+    "RunFinished", "RunJoined", "StartReplaced", "UnequalWeights", "VarianceNegative", "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
 
 _KEEP = f"{KEEP_LOCAL}, or leave it out of your pytree"
@@ -168,6 +168,19 @@ class BuffersShown(Trouble):
         return (
             f"WARNING: the members differ in {self.names}, which cannot be averaged, so all get this member's values "
             f"without a mask; {SEED_OR_KEEP}, and begin a new run"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class BuffersUncompared(Trouble):
+    """This member has given the first weights, although the mean of the buffers has failed."""
+
+    names: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: too few members were left for the mean of {self.names}, so all get this member's values "
+            f"without a mask; if such a buffer comes from your data, {_KEEP}, and begin a new run"
         )
 
 

@@ -17,6 +17,8 @@ from typing import Any
 
 import numpy as np
 
+from p2pfl.modules.internals import call_internal
+
 __all__ = [
     "SecretSeed", "branching", "device_generators", "drawn_from", "reseed", "restart_loaders", "secret_seed",
     "seed_words", "seeded", "seeded_in_case", "set_device_generators",
@@ -198,8 +200,6 @@ def _devices() -> dict[str, Any]:
     torch = _torch()
     if torch is None:
         return {}
-    from p2pfl.modules.internals import call_internal  # noqa: PLC0415 - loads torch
-
     found = {} if getattr(torch.mps, "_default_mps_generator", None) is None else {"mps:0": torch.mps}
     for kind in "cuda", "xpu", call_internal(torch, "_C._get_privateuse1_backend_name"):  # that of a plug-in
         backend: Any = vars(torch).get(kind)

@@ -6,8 +6,6 @@ from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
-import torch
-
 from p2pfl.errors import UserError
 
 __all__ = ["call_internal", "internal"]
@@ -40,6 +38,6 @@ def call_internal(owner: object, member: str, /, *args: Any, **keywords: Any) ->
 def _changed(owner: object, member: str) -> UserError:
     name = owner if isinstance(owner, str) else getattr(owner, "__name__", type(owner).__name__)
     return UserError(
-        f"p2pfl needs {name}.{member}, which is missing or different in torch {torch.__version__}",
+        f"p2pfl needs {name}.{member}, which is missing or different in torch {import_module('torch').__version__}",
         remedy=f"upgrade p2pfl, or run: pip install torch=={_TESTED}",
     )

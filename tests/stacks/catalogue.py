@@ -7,7 +7,7 @@ the final weights; `by_hand(site)` is a site for the oracle in fedavg.py.
 from dataclasses import dataclass, field
 
 FLOAT32 = 1e-3  # sums in another order differ in their last bits, which Adam enlarges
-BFLOAT16 = 0.05  # p2pfl rounds each mean to 8 significant bits, and the oracle does not
+BFLOAT16 = 0.1  # each site rounds its share of a mean at random, which adds up to about 0.04
 
 
 @dataclass(frozen=True)

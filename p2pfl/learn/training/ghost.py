@@ -219,10 +219,10 @@ def unit_by_unit(module: nn.Module, layers: Sequence[nn.Module], x: Tensor) -> A
     def forward(own: Tensor) -> Any:
         level = call_internal(torch, "_C._functorch.current_level")
 
-        def join(layer: nn.Module, given: tuple[Tensor, ...]) -> Tensor:
+        def join(layer: nn.Module, given: tuple[Tensor, ...]) -> Any:
             return call_internal(torch, "_C._functorch._remove_batch_dim", given[0], level, len(x), 0).flatten(0, 1)
 
-        def part(layer: nn.Module, given: tuple[Tensor, ...], output: Tensor) -> Tensor:
+        def part(layer: nn.Module, given: tuple[Tensor, ...], output: Tensor) -> Any:
             by_example = torch.unflatten(output, 0, (len(x), -1))
             return call_internal(torch, "_C._functorch._add_batch_dim", by_example, 0, level)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,7 +12,12 @@ import torch
 from torch import nn
 
 from p2pfl import InvalidTree, Policy, PolicyError, SumLost, UserError
+from p2pfl.group.calls.choice import CallChoice
+from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.misses import MeanMissed
+from p2pfl.group.calls.results import GroupState
 from p2pfl.group.calls.step_maker import StepMaker
+from p2pfl.group.calls.step_messages import CallStatus
 from p2pfl.group.loop.first_buffers import FirstBuffers
 from p2pfl.group.status.notices import BuffersAveraged, BuffersShown, BuffersUncompared, WeightsDiscarded
 from p2pfl.sums.masked.leader import MaskedSum
@@ -34,6 +40,7 @@ DATA = {
 PATTERNS = {
     "random features": drawn(torch.randn, 8, 16),
     "random features in bfloat16": lambda number: drawn(torch.randn, 8, 16)(number).bfloat16(),
+    "long random features": drawn(torch.randn, 70_000),
     "a permutation": drawn(torch.randperm, 12),
     "a count": lambda number: torch.tensor([1, 0, 2, 1][number]),  # the sender has the mean
     "a flag": lambda number: torch.tensor(number == 2),
@@ -215,3 +222,22 @@ async def test_a_restart_without_one_member_makes_no_second_mean(monkeypatch, tm
         hosts.start(number, starting(lambda number: torch.full(shape, float(number))))
     found = await hosts.outcomes()
     assert [type(each) for each in found] == [UserError] * 3 if shape else found == [1.5] * 3
+
+
+def test_a_latecomer_is_not_refused_if_the_others_begin_without_the_mean():
+    calls = [CallId(operation, position=Position(1)) for operation in ("rounds", "rounds", "buffers")]
+    reports = [SimpleNamespace(status=CallStatus("ready", 0, Position(1), False, call), fewest=3) for call in calls]
+    choice = CallChoice(dict(enumerate(reports)), GroupState(), 3)
+    assert (choice.call, choice.mistaken) == (calls[0], [])
+
+
+async def test_a_slow_member_that_only_watches_is_not_told_of_missed_means():
+    async def program(group, number):
+        async for each in group.rounds({"w": 0.0, "running_var": 1.0}, 6):
+            await asyncio.sleep(200 if number == 3 and each.number == 2 else 1)
+            each.state["w"] += 1
+            await each.average(weight=number < 3)
+
+    hosts = Hosts(4)
+    await hosts.run(program)
+    assert hosts.told(MeanMissed) == []

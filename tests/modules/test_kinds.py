@@ -45,3 +45,9 @@ def test_a_course_begins_without_the_scales_and_a_stored_one_keeps_them():
     assert [name for name, _, _ in own.first().layout] == ["adapter"]
     own.check({"adapter": (4,), "base.scales": (4,)}, "")
     assert list(own.tensors()) == ["adapter", "base.scales"]
+
+
+def test_the_scales_of_double_quantization_are_not_compared():
+    layer = nn.Module()
+    layer.state_dict = lambda **_: {f"weight{key}": torch.ones(2) for key in ("", ".absmax", ".nested_absmax")}
+    assert [kind for _, kind in state_tensors(layer).values()] == ["frozen", "local", "local"]

@@ -47,16 +47,16 @@ if TYPE_CHECKING:
 else:
     _BASES = []
     try:
-        import pytorch_lightning
+        import lightning.pytorch
 
-        _BASES += [pytorch_lightning.Callback]
+        _BASES += [lightning.pytorch.Callback]  # first, since an outdated pytorch_lightning may lie around
     except ImportError:
         pass
     try:
-        import lightning.pytorch
+        import pytorch_lightning
 
-        _BASES += [lightning.pytorch.Callback]
-    except ImportError:
+        _BASES += [pytorch_lightning.Callback]
+    except (ImportError, AttributeError):
         if not _BASES:
             raise
 

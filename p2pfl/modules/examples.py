@@ -13,11 +13,13 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
-from torch.utils.data import BatchSampler, default_collate
+from torch.utils.data import BatchSampler, default_collate, default_convert
 
 __all__ = ["ExampleCounter", "length_of"]
 
 log = logging.getLogger("p2pfl.app")
+
+_MOST_REPEATS = 2  # of an example in an epoch, by a sampler that balances classes
 
 
 class ExampleCounter:
@@ -27,24 +29,46 @@ class ExampleCounter:
         self.replicas = replicas
         """The ranks that get different batches. Under tensor parallelism, several get the same."""
         self._has_warned = False
+        self._totals: dict[
+            int, tuple[int, int]
+        ] = {}  # the batches and examples of each loader with a sampler of its own
 
     def count(self, batch: Any, loader: Any, index: int | None = None) -> float:
         """`index`: the batch's number in its epoch, if the loader's sampler serves only this rank."""
-        if stated := _stated_size(batch):
-            return stated
         sampler: Any = getattr(loader, "batch_sampler", None)
         sampler = getattr(sampler, "batch_sampler", sampler)  # accelerate wraps it
         full: int = sampler.batch_size if type(sampler) is BatchSampler else 0
-        is_stacked = getattr(loader, "collate_fn", None) is default_collate
-        sizes = _sizes(batch, is_stacked=is_stacked)
+        collate = getattr(loader, "collate_fn", None)
+        try:
+            if stated := _stated_size(batch):
+                return stated
+            sizes = _sizes(batch, is_stacked=collate in (default_collate, default_convert))
+        except (KeyError, RuntimeError):  # a dict that serves its keys as attributes; a nested tensor
+            sizes = []
+        if (sampler is None or full == 1) and _has_single_label(batch):
+            return 1
+        if full == 1 and len(sizes) == 1 and not _has_axis(batch, 1):  # the data set's items are whole batches
+            return sizes[0]
         if full and index is not None and (rows := length_of(sampler.sampler)):
             drawn: int = min(full, rows - index % len(sampler) * full)
             has_dropped_some = len(sizes) == 1 and 1 < sizes[0] < drawn and not _has_axis(batch, drawn)
             return sizes[0] if has_dropped_some else drawn
         if full and sizes[:1] == [full]:
             return full
-        if sizes and (len(sizes) == 1 or not _may_list_examples(batch)):
+        is_clear = bool(sizes) and (len(sizes) == 1 or not _may_list_examples(batch))
+        if is_clear and (full or sampler is None or self._fits_epoch(sizes[0], loader)):
             return min(sizes[0], full or sizes[0])
+        return self._estimate(batch, loader, full)
+
+    def _fits_epoch(self, size: int, loader: Any) -> bool:
+        """False from the time when the counts have far outgrown the data set, as if the first axis is time."""
+        batches, examples = self._totals.get(id(loader), (0, 0))
+        self._totals[id(loader)] = batches + 1, examples + size
+        rows = length_of(loader.dataset)
+        steps = length_of(loader)
+        return not (rows and steps) or examples + size <= _MOST_REPEATS * rows * (1 + batches // steps)
+
+    def _estimate(self, batch: Any, loader: Any, full: int) -> float:
         estimate = full or length_of(getattr(loader, "dataset", None)) / (length_of(loader) or 1) / self.replicas or 1
         if not self._has_warned:
             self._has_warned = True
@@ -78,9 +102,20 @@ def _stated_size(batch: Any) -> int:
     if isinstance(batch, Mapping):
         if isinstance(bounds := batch.get("cu_seq_lens_q"), Tensor):
             return bounds.numel() - 1
+        if any(length_of(batch.get(name)) > 1 for name in ("input_ids", "inputs_embeds")):  # rows may share positions
+            return 0
+        if isinstance(numbers := batch.get("seq_idx"), Tensor):
+            return int(numbers.max()) + 1
         if isinstance(places := batch.get("position_ids"), Tensor) and places.ndim == 2 and len(places) == 1:
             return int((places[0, :-1].eq(0) & places[0, 1:].eq(1)).sum())  # padding has zeros too
     return 0
+
+
+def _has_single_label(batch: Any) -> bool:
+    """Whether it is one image and its class, without an axis for the batch."""
+    if not isinstance(batch, list | tuple) or len(batch) != 2 or getattr(batch[0], "ndim", 0) != 3:
+        return False
+    return isinstance(batch[1], int | float) or getattr(batch[1], "ndim", None) == 0
 
 
 def _sizes(part: Any, *, is_stacked: bool, is_whole: bool = True) -> list[int]:

@@ -34,8 +34,7 @@ def meanings_of(module: nn.Module) -> dict[str, str]:
 
 def attach_meanings(shared: nn.Module, whole: nn.Module, tokenizer: Any) -> None:
     """Tell `meanings_of` what only a trainer knows: the model around the shared part, and a tokenizer or processor."""
-    tokenizer = getattr(tokenizer, "tokenizer", tokenizer)
-    tokens = sorted(tokenizer.get_vocab().items()) if hasattr(tokenizer, "get_vocab") else []
+    tokens = _tokens(getattr(tokenizer, "tokenizer", tokenizer))
     has_embeddings = any(getattr(layer, "num_embeddings", 0) >= len(tokens) for layer in shared.modules())
     if shared is not whole and not has_embeddings:  # each site keeps its own
         tokens = []
@@ -50,14 +49,35 @@ def meanings_difference(own: Mapping[str, str], others: Mapping[str, str]) -> st
     return ""
 
 
+def _tokens(tokenizer: Any) -> list[str]:
+    """Each token with its number. Tokens may be bytes, and a tokenizer of the user's may give a list."""
+    try:
+        vocabulary = tokenizer.get_vocab()
+    except (AttributeError, NotImplementedError):
+        return []
+    if isinstance(vocabulary, Mapping):
+        return sorted(f"{number} {token}" for token, number in vocabulary.items())
+    return sorted(f"{number} {token}" for number, token in enumerate(vocabulary))
+
+
+def _named_classes(config: Any) -> dict[Any, Any]:
+    """The names by their numbers, unless they are the defaults. A script may set only one of the two directions."""
+    names = getattr(config, "id2label", None)
+    numbers = getattr(config, "label2id", None)
+    inverted = {number: name for name, number in numbers.items()} if isinstance(numbers, Mapping) else None
+    for labels in (names, inverted):
+        if isinstance(labels, Mapping) and any(name != f"LABEL_{number}" for number, name in labels.items()):
+            return dict(labels)
+    return {}
+
+
 def _labels(shared: nn.Module, whole: nn.Module) -> list[list[str]]:
     """The names of the classes of each shared head. A backbone has the same config as its head, which may be local."""
     layers = list(shared.modules())
     widths = [layer.out_features for layer in layers if hasattr(layer, "out_features")]
     found = []
     for layer in whole.modules():
-        labels = getattr(vars(layer).get("config"), "id2label", None)
-        if not isinstance(labels, Mapping) or all(name == f"LABEL_{number}" for number, name in labels.items()):
+        if not (labels := _named_classes(vars(layer).get("config"))):
             continue
         is_shared_with_head = getattr(layer, "base_model", layer) is not layer and layer in layers
         names = sorted(f"{number}={name}" for number, name in labels.items())

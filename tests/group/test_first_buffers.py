@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -227,7 +228,7 @@ async def test_a_restart_without_one_member_makes_no_second_mean(monkeypatch, tm
 def test_a_latecomer_is_not_refused_if_the_others_begin_without_the_mean():
     calls = [CallId(operation, position=Position(1)) for operation in ("rounds", "rounds", "buffers")]
     reports = [SimpleNamespace(status=CallStatus("ready", 0, Position(1), False, call), fewest=3) for call in calls]
-    choice = CallChoice(dict(enumerate(reports)), GroupState(), 3)
+    choice = CallChoice({Mock(): report for report in reports}, GroupState(), 3)
     assert (choice.call, choice.mistaken) == (calls[0], [])
 
 

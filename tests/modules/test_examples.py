@@ -36,6 +36,8 @@ COLLATORS = {
     "graphs": graphs,
     "sequences": lambda rows: pack_sequence(images(rows)),
     "patches": lambda rows: {"pixel_values": torch.zeros(99, 2), "input_ids": torch.zeros(len(rows), 7)},
+    "shared positions": lambda rows: {"input_ids": torch.zeros(len(rows), 3), "position_ids": torch.arange(3)[None]},
+    "numbered": lambda rows: {"input_ids": torch.zeros(1, len(rows)), "seq_idx": torch.arange(len(rows))[None]},
     "packed": lambda rows: {"position_ids": torch.tensor([[0, 1, 2] * len(rows) + [0, 0]])},
 }
 
@@ -70,3 +72,24 @@ def test_an_estimate_is_named_once(collate: Any, caplog: pytest.LogCaptureFixtur
     [warning] = caplog.messages
     assert "collate_fn" in warning
     assert "6.33" in warning
+
+
+class Keyed(dict):
+    __getattr__ = dict.__getitem__
+
+
+def test_a_batch_that_cannot_be_inspected_ends_no_training() -> None:
+    assert total(DataLoader(ROWS, 7, collate_fn=lambda rows: Keyed(x=images(rows)))) == 19
+
+
+@pytest.mark.parametrize("options", [{"batch_size": None}, {"collate_fn": lambda rows: rows[0]}])
+def test_the_items_of_a_data_set_may_be_batches_or_examples(options: Any, caplog: pytest.LogCaptureFixture) -> None:
+    assert total(DataLoader([(torch.zeros(8, 5, 2), torch.zeros(8, 3, 2))] * 5, **options)) == 40
+    assert total(DataLoader([(torch.zeros(3, 4, 4), 7)] * 5, **options)) == 5
+    assert not caplog.records
+
+
+def test_counts_that_outgrow_the_data_set_are_replaced(caplog: pytest.LogCaptureFixture) -> None:
+    time_first = DataLoader(ROWS, batch_sampler=BUCKETS, collate_fn=lambda rows: torch.zeros(50, len(rows)))
+    assert total(time_first) == pytest.approx(19)
+    assert len(caplog.records) == 1

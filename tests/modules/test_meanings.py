@@ -14,6 +14,7 @@ import p2pfl
 from p2pfl.errors import ConfigError
 from p2pfl.modules.meanings import attach_meanings, meanings_difference, meanings_of
 from tests.app.client.test_training_loop import hub, mine
+from tests.group.members import Hosts
 
 pytestmark = pytest.mark.slow
 
@@ -59,10 +60,13 @@ def test_the_vocabulary_counts_only_with_shared_embeddings() -> None:
 
 @pytest.mark.sockets
 @pytest.mark.parametrize("algorithm", ["fedavg", "ditto", "fedper"])
-async def test_a_course_refuses_other_labels_unless_heads_are_local(algorithm: str, tmp_path: Path) -> None:
-    async def site(name: str, labels: str) -> None:
+async def test_a_course_refuses_other_labels_unless_heads_are_local(
+    algorithm: str, tmp_path: Path, caplog: Any
+) -> None:
+    async def site(name: str, labels: str, scaling: float = 1) -> None:
         model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 3))
         model.config = SimpleNamespace(id2label=dict(enumerate(labels)))
+        model[0].scaling = {"default": scaling}
         async with p2pfl.join(address, model, **mine(tmp_path / name)):
             await asyncio.sleep(0)
 
@@ -70,8 +74,31 @@ async def test_a_course_refuses_other_labels_unless_heads_are_local(algorithm: s
     async with hub(tmp_path, course) as (address, _):
         await site("first", "abc")
         if algorithm == "fedper":
-            await site("second", "bca")
+            await site("second", "bca", scaling=4)
+            assert (caplog.text.count("id2label"), caplog.text.count("LoRA's scaling")) == (0, 1)
         else:
             with pytest.raises(ConfigError, match="id2label"):
                 await site("second", "bca")
             await site("second", "abc")
+
+
+@pytest.mark.parametrize("form", [list, lambda tokens: {token.encode(): at for at, token in enumerate(tokens)}])
+def test_a_vocabulary_may_be_a_list_or_have_bytes(form: Any) -> None:
+    def with_tokens(tokens: str) -> nn.Module:
+        attach_meanings(model := nn.Embedding(3, 2), model, SimpleNamespace(get_vocab=lambda: form(tokens)))
+        return model
+
+    assert "vocabulary" in difference(with_tokens("abc"), with_tokens("acb"))
+
+
+async def test_a_group_compares_labels_that_most_members_do_not_name() -> None:
+    async def program(group: p2pfl.Group, number: int) -> None:
+        model = nn.Linear(2, 3)
+        labels = ["", "", "", "bca", "abc", "abc"][number]
+        model.config = SimpleNamespace(label2id={name: at for at, name in enumerate(labels)})
+        async for each in group.rounds(model, 1):
+            await each.average()
+
+    found = await Hosts(6).run(program)
+    assert "id2label" in str(found.pop(3))
+    assert found == [None] * 5

@@ -105,6 +105,7 @@ class ClientThread:
         self._weights = weights
         self._script = replace(script, first=partial(self._from_model, script.first))
         self._sends_errands = False
+        self._has_told_of_meanings = False
         self._closed = Future[None]()
         self._evaluates = evaluates
         self._loop: asyncio.AbstractEventLoop
@@ -232,11 +233,16 @@ class ClientThread:
     def _check(self, course: CourseText) -> None:
         self._from_model(partial(self._weights.check, ArrayLayout(course.layout).shapes, course.frozen))
         module = getattr(self._weights, "module", None)  # a dict of arrays has none
+        own = {} if module is None else meanings_of(module)
         terms = course.terms
         has_local_layers = terms.settings.private or (terms.has_personal_models and terms.algorithm != "ditto")
-        if module is not None and not has_local_layers:  # a local head may have its own labels
-            difference = meanings_difference(meanings_of(module), course.meanings)
-            require(not difference, difference)
+        if has_local_layers:
+            own.pop("labels", None)  # a local head may have its own
+        if difference := meanings_difference(own, course.meanings):
+            require(bool(has_local_layers), difference)
+            if not self._has_told_of_meanings:
+                log.warning("%s, unless the course keeps those layers local", difference)
+            self._has_told_of_meanings = True
 
     def _from_model(self, work: Callable[[], ResultT]) -> ResultT:
         """Do work that reads the model. It blocks, so the client calls it from a further thread."""

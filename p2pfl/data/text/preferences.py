@@ -13,6 +13,7 @@ from p2pfl.errors import ConfigError
 __all__ = ["refuse_preferences"]
 
 _PREFERRED = ("chosen", "preferred_output")  # of TRL and LLaMA-Factory; of OpenAI
+_RATED = (*CHATS, "response", "output")
 _BAD = {"false", "0", "0.0"}
 _GOOD = {"true", "1", "1.0"}
 
@@ -31,12 +32,12 @@ def refuse_preferences(source: str, records: Sequence[Record], names: Collection
     for key in sorted(columns.keys() & {"kto_tag", "label"}):
         name = columns[key]
         ratings = {str(record[name]).strip().lower() for record in records if not is_empty(record.get(name))}
-        # Many files have a class in `label`. It rates the answer only in the forms of TRL and LLaMA-Factory.
-        is_rating = key == "kto_tag" or "completion" in columns or ("false" in ratings and columns.keys() & CHATS)
+        # Many files have a class in `label`. It rates the answer only in forms like those of TRL and LLaMA-Factory.
+        is_rating = key == "kto_tag" or "completion" in columns or ("false" in ratings and columns.keys() & _RATED)
         if is_rating and ratings & _BAD and ratings <= _BAD | _GOOD:
             raise ConfigError(
                 f"{source} marks answers as bad in {name}, as for KTO, but p2pfl would train the model to give them",
-                remedy="remove those examples, or rename the column if it means something else",
+                remedy="rename the column if it is a class; if it rates the answers, remove the bad examples",
             )
 
 

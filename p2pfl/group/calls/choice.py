@@ -80,6 +80,16 @@ class CallChoice:
         return any(report.status.is_ambiguous for report in self.callers.values())
 
     @property
+    def meanings(self) -> dict[str, str]:
+        """Those of a new loop. One that its callers do not know comes from others, so that these are compared too."""
+        found: dict[str, str] = {}
+        for call in sorted(self._callers, key=lambda call: (call == self.call, self._support(call))):
+            terms = next(iter(self._callers[call].values())).terms
+            if terms is not None and call.layout == self.call.layout:
+                found |= terms.meanings or {}
+        return found
+
+    @property
     def confused(self) -> list[Peer]:
         """The members that cannot know for which of several trees the next call stands."""
         return [peer for peer, report in self.callers.items() if self.is_ambiguous and report.status.has_jumped]

@@ -283,6 +283,8 @@ class StepLeader:
         choice = CallChoice(trees, state, self.maker.fewest, needs_all=self.maker.lacks_hosts)
         if (step := self._step_of(choice.callers, choice.contributors(self.maker.retries.avoided))) is None:
             return ""
+        if step.terms is not None and not step.terms.is_former:
+            step = replace(step, terms=replace(step.terms, meanings=choice.meanings))
         lost = {each.call for each in state.lost}  # they are part of the program, although they have no result
         repeating = [peer for peer in choice.mistaken if trees[peer].status.call in lost]
         if await self._end(trees, repeating, "passed"):

@@ -396,6 +396,7 @@ WRONG = turn("assistant", "ten")
         ({"prompt": [ASK], "completion": [WRONG], "label": False}, "label"),
         ({"prompt": "pears?", "completion": "ten", "label": 0}, "label"),
         ({"messages": [ASK, WRONG], "label": False}, "label"),
+        ({"prompt": "pears?", "response": "ten", "label": False}, "label"),
         ({"instruction": "pears?", "output": "ten", "kto_tag": "false"}, "kto_tag"),
     ],
 )

@@ -140,7 +140,9 @@ async def test_a_restart_neither_adds_the_buffers_again_nor_warns_again(tmp_path
 @pytest.mark.parametrize("seat", [0, 3])
 async def test_a_member_with_other_buffers_is_refused(odd, seat):
     found = await Hosts(4).run(starting(lambda number: odd if number == seat else torch.tensor(5.0)))
-    assert isinstance(found.pop(seat), InvalidTree)
+    error = found.pop(seat)
+    assert isinstance(error, InvalidTree)
+    assert str(error).startswith("b is ")
     assert found == [5] * 3
 
 
@@ -242,3 +244,21 @@ async def test_a_slow_member_that_only_watches_is_not_told_of_missed_means():
     hosts = Hosts(4)
     await hosts.run(program)
     assert hosts.told(MeanMissed) == []
+
+
+async def test_a_latecomer_is_told_which_of_its_buffers_are_replaced():
+    async def program(group, number):
+        model = nn.BatchNorm1d(2)
+        model.running_var.fill_(2)
+        model.register_buffer("b", DATA["one number"](number))
+        async for each in group.rounds(model, 3):
+            model(torch.randn(4, 2))
+            await asyncio.sleep(60)
+            await each.average()
+
+    hosts = Hosts(4)
+    for number in range(4):
+        await asyncio.sleep(120 if number == 3 else 0)
+        hosts.start(number, program)
+    assert await hosts.outcomes() == [None] * 4
+    assert hosts.told(WeightsDiscarded) == [WeightsDiscarded(buffers="b")]

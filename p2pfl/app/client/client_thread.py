@@ -239,7 +239,8 @@ class ClientThread:
         if has_local_layers:
             own.pop("labels", None)  # a local head may have its own
         if difference := meanings_difference(own, course.meanings):
-            require(bool(has_local_layers), difference)
+            anew = "if the course has begun with the wrong one, start its first site again with fresh=True"
+            require(bool(has_local_layers), f"{difference}; {anew}")
             if not self._has_told_of_meanings:
                 log.warning("%s, unless the course keeps those layers local", difference)
             self._has_told_of_meanings = True

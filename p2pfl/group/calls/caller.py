@@ -355,6 +355,8 @@ class GroupCaller(CallAdder):
             if (call.id.operation, call.id.name) == (request.call.operation, request.call.name):
                 cause = call.layout.difference(TreeLayout.parse(request.layout))
                 cause = cause or call.id.other_settings(request.call) or "this member has skipped a call"
+            elif (call.id.operation, request.call.operation) == ("rounds", "buffers"):
+                cause = TreeLayout(()).difference(TreeLayout.parse(request.layout))
             self._end(call, InvalidTree(f"{cause}; run the same program with the same model on each host"))
         return StateVersion(self._commits.state.version)
 

@@ -298,7 +298,9 @@ class CallHistory:
             difference = call.layout.difference(TreeLayout.parse(result.layout), "there") or "its tensors differ"
         elif call.terms is not None and result.loop is not None:
             if sentence := meanings_difference(call.terms.meanings or {}, result.loop.terms.meanings or {}):
-                return InvalidTree(f"{self._run} has another model: {sentence}; or begin a new run with run=")
+                return InvalidTree(
+                    f"{sentence}; if {self._run} has begun with the wrong one, pass another name in run="
+                )
             difference = _other_terms(call.terms, result.loop.terms)
         if not difference:
             return None

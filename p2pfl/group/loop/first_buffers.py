@@ -56,6 +56,19 @@ class FirstBuffers:
         leaves = list(self._whole_layout.views(first))
         return [leaves[at][0].name for at, mean in self._means.items() if np.array_equal(leaves[at][1], mean)]
 
+    def replaced_by(self, common: Vector) -> list[str]:
+        """The buffers that this member has filled, and that the group has otherwise. Running statistics always move."""
+        running = set(named_statistics(self._whole_layout))
+        leaves = list(self._whole_layout.views(common))
+        found = []
+        for number in self._numbers:
+            leaf, theirs = leaves[number]
+            own = self._entries[number]
+            is_running = number in running or leaf.name.endswith("num_batches_tracked")
+            if not (is_running or np.array_equal(own, theirs) or is_blank(values_of(own, leaf.dtype))):
+                found.append(leaf.name)
+        return found
+
     async def agree(self, program: Program, stage: int) -> None:
         """Make the mean, unless the loop has begun. Raises PolicyError, and the errors of any mean."""
         if not self._layout.numel or program.member.state.common(stage) is not None:

@@ -34,7 +34,7 @@ from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.fragments import FRAGMENTS, has_fragments
 from p2pfl.sums.trees.values import TreeAddend
 from p2pfl.sums.vectors import hash_of
-from p2pfl.text import joined
+from p2pfl.text import joined, some
 
 __all__ = ["LoopCalls"]
 
@@ -118,15 +118,16 @@ class LoopCalls:
         finish = self._facts.finish
         is_outdated = finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds)
         self._history.begin_loop(finish if is_outdated else None)
-        await self._tell_of_replaced(own, common, first.averaged_in(common.content))
+        await self._tell_of_replaced(own, common, first)
 
-    async def _tell_of_replaced(self, own: str, common: StepResult, averaged: list[str]) -> None:
+    async def _tell_of_replaced(self, own: str, common: StepResult, first: FirstBuffers) -> None:
         """`own`: the hash of the weights that this member has offered."""
         is_discarded = own != self._facts.first and own != await hash_of(common.content)
         if is_discarded and await self._member.site.run.note_discarded(self.stage):
             is_resuming = common.rounds > 0 and not self._member.is_new and self._former_end is None
-            self._member.node.emit(WeightsDiscarded(is_resuming))
-        if averaged:
+            buffers = [] if is_resuming else first.replaced_by(common.content)
+            self._member.node.emit(WeightsDiscarded(is_resuming, some(buffers)))
+        if averaged := first.averaged_in(common.content):
             self._member.node.emit(BuffersAveraged(joined(averaged)))
             await self._member.site.run.note_discarded(self.stage)  # a restart needs no second warning
 

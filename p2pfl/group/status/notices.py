@@ -15,7 +15,7 @@ __all__ = [
     "RunFinished", "RunJoined", "StartReplaced", "UnequalWeights", "VarianceNegative", "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
 
-_KEEP = f"{KEEP_LOCAL}, or leave it out of your pytree"
+_KEEP = f"{KEEP_LOCAL} everywhere, or leave it out of your pytree"
 SEED_OR_KEEP = f"if such a buffer is random, use one seed at all sites; to keep it at its site, {_KEEP}"
 """The cure for buffers that differ and cannot be averaged."""
 
@@ -115,12 +115,19 @@ class WeightsDiscarded(Trouble):
 
     is_resuming: bool = False
     """Whether it returns to rounds that it has not ended, as a trainer does that loads its checkpoint."""
+    buffers: str = ""
+    """The names of replaced buffers that may hold this site's data."""
 
     def __str__(self) -> str:
         if self.is_resuming:
             return (
                 "WARNING: the run's latest weights replace those with which this member has restarted; that is right "
                 "if you resume from a checkpoint; to train from other weights, pass another name in run="
+            )
+        if self.buffers:
+            return (
+                f"WARNING: this member's first weights differ from the run's, and are replaced, with {self.buffers}; "
+                f"{SEED_OR_KEEP}; do that before a new run, whose mean could show this site's values"
             )
         return (
             "WARNING: this member's first weights differ from the run's, and are replaced, which is harmless if they "

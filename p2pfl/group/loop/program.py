@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
@@ -20,6 +21,7 @@ from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position
 from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls, SourceLine
+from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.absences import Excuse
 from p2pfl.group.status.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced
@@ -27,7 +29,7 @@ from p2pfl.group.status.script import LoopEnding
 from p2pfl.offload import offload
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, values_of
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, named_statistics, values_of
 from p2pfl.sums.trees.values import TreeAddend, check_values, has_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import release_idle
@@ -93,6 +95,7 @@ class Program:
         self._lines: dict[str, list[Hashable]] = {}  # that have made an unnamed call, by its key; the latest last
         self._ambiguous: set[str] = set()  # keys
         self._start_norms: dict[str, float] = {}  # by key, until the first mean
+        self._variances: dict[str, VarianceCheck] = {}  # by the digests of layouts
         self._is_expected = not member.is_new and not member.has_finished  # to get results from before its start
         self._forgotten = member.state.forgotten
         self._has_told_of_forgetting = False
@@ -145,6 +148,7 @@ class Program:
             form, addend = await self.copy(read, weight)
             identity = CallId(operation, form.layout.digest, name, self.position, repeat, bits)
             call = GroupCall(identity, form.layout, addend, is_watching=not weight)
+            variances = await self._watch_variances(call)
             del addend  # the call frees it as soon as it can
             if is_in_round:
                 call.origin, call.is_ambiguous = self._round_calls.note(identity, line)
@@ -154,8 +158,22 @@ class Program:
                 result = await self._outcome(call)
                 leaves = await offload(form.layout.numel, form.separated, result.content)
                 await self._compare_with_start(identity, form.layout, result)
+                if variances is not None and (warning := variances.warning(result.content)) is not None:
+                    self._node.emit(warning)
                 self._hand_over(call, form, result)  # no wait follows, so a cancelled call has got nothing
         return form.assembled(leaves)
+
+    async def _watch_variances(self, call: GroupCall) -> VarianceCheck | None:
+        """The check for a mean with fewer bits, which has seen this call's value; None for any other call."""
+        if call.id.bits == WIDE_BITS or call.is_watching:
+            return None
+        layout = call.layout
+        own = call.addend.content
+        if layout.digest not in self._variances:
+            checking = partial(VarianceCheck, layout, own, named_statistics(layout), 0, call.id.bits)
+            self._variances[layout.digest] = await offload(layout.numel, checking)
+        self._variances[layout.digest].note_own(own)
+        return self._variances[layout.digest]
 
     def in_background(self, calling: Coroutine[Any, Any, TreeT]) -> asyncio.Task[TreeT]:
         """Make a call beside the training. The next call waits for it."""

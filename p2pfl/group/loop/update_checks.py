@@ -14,11 +14,34 @@ from p2pfl.sums.narrow import WIDE_BITS, is_narrow
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, chunks_of, values_of
 from p2pfl.text import joined
 
-__all__ = ["UpdateChecks"]
+__all__ = ["UpdateChecks", "VarianceCheck"]
+
+
+class VarianceCheck:
+    """Watches the leaves that momentum or fewer bits can make negative."""
+
+    def __init__(
+        self, layout: TreeLayout, first: TreeBytes, spared: Collection[int], momentum: float, bits: int
+    ) -> None:
+        self._layout = layout
+        floats = (leaf for at, leaf in enumerate(layout.leaves) if leaf.dtype in FLOATS and at not in spared)
+        at_risk = {leaf.name for leaf in floats if momentum or (bits < WIDE_BITS and is_narrow(leaf.shape))}
+        self._watch = VarianceWatch(self._values(first, at_risk))
+
+    def note_own(self, own: TreeBytes) -> None:
+        self._watch.note_trained(self._values(own, self._watch.names))
+
+    def warning(self, mean: TreeBytes) -> VarianceNegative | None:
+        names = self._watch.made_negative(self._values(mean, self._watch.names))
+        return VarianceNegative(joined(names)) if names else None
+
+    def _values(self, content: TreeBytes, names: Collection[str]) -> NamedValues:
+        views = self._layout.views(content) if names else ()
+        return ((leaf.name, values_of(entries, leaf.dtype)) for leaf, entries in views if leaf.name in names)
 
 
 class UpdateChecks:
-    """Warns once of each mistake."""
+    """Warns once of each mistake in a loop."""
 
     def __init__(
         self, node: Node, layout: TreeLayout, first: TreeBytes, statistics: Collection[int], settings: LoopSettings
@@ -28,24 +51,17 @@ class UpdateChecks:
         self._layout = layout
         self._statistics = set(statistics)
         self._has_told_of_zero = False
-        floats = (leaf for at, leaf in enumerate(layout.leaves) if leaf.dtype in FLOATS and at not in self._statistics)
-        is_rounded = settings.bits < WIDE_BITS
-        at_risk = {leaf.name for leaf in floats if settings.momentum or (is_rounded and is_narrow(leaf.shape))}
-        self._variances = VarianceWatch(self._values(first, at_risk))
+        self._variances = VarianceCheck(layout, first, self._statistics, settings.momentum, settings.bits)
 
     def check_update(self, own: TreeBytes, common: TreeBytes, round: int) -> None:
-        self._variances.note_trained(self._values(own, self._variances.names))
+        self._variances.note_own(own)
         if not self._has_told_of_zero and self._is_unchanged(own, common):
             self._has_told_of_zero = True
             self._node.emit(ZeroUpdate(round))
 
     def check_mean(self, common: TreeBytes) -> None:
-        if names := self._variances.made_negative(self._values(common, self._variances.names)):
-            self._node.emit(VarianceNegative(joined(names)))
-
-    def _values(self, content: TreeBytes, names: Collection[str]) -> NamedValues:
-        views = self._layout.views(content) if names else ()
-        return ((leaf.name, values_of(entries, leaf.dtype)) for leaf, entries in views if leaf.name in names)
+        if (warning := self._variances.warning(common)) is not None:
+            self._node.emit(warning)
 
     def _is_unchanged(self, own: TreeBytes, common: TreeBytes) -> bool:
         """Whether all trained leaves are those of the global model. After a training, the first chunk tells."""

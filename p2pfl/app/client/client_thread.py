@@ -234,13 +234,12 @@ class ClientThread:
         self._from_model(partial(self._weights.check, ArrayLayout(course.layout).shapes, course.frozen))
         module = getattr(self._weights, "module", None)  # a dict of arrays has none
         own = {} if module is None else meanings_of(module)
-        terms = course.terms
-        has_local_layers = terms.settings.private or (terms.has_personal_models and terms.algorithm != "ditto")
+        has_local_layers = course.terms.has_local_layers
         if has_local_layers:
             own.pop("labels", None)  # a local head may have its own
         if difference := meanings_difference(own, course.meanings):
             anew = "if the course has begun with the wrong one, start its first site again with fresh=True"
-            require(bool(has_local_layers), f"{difference}; {anew}")
+            require(has_local_layers, f"{difference}; {anew}")
             if not self._has_told_of_meanings:
                 log.warning("%s, unless the course keeps those layers local", difference)
             self._has_told_of_meanings = True

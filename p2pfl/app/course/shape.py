@@ -170,6 +170,11 @@ class CourseShape:
         return self.entry.result
 
     @property
+    def has_local_layers(self) -> bool:
+        """Whether a part of the model may stay at each site. Ditto shares a whole model beside its personal one."""
+        return bool(self.settings.private) or (self.has_personal_models and self.algorithm != "ditto")
+
+    @property
     def has_personal_models(self) -> bool:
         """Whether the sites end with different models, by the algorithm or by `course.private`."""
         return self.result == "personal models" or bool(self.settings.private)

@@ -48,7 +48,9 @@ def total(loader: Any, *, is_indexed: bool = True) -> float:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("kind", COLLATORS)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=[pytest.mark.slow] if kind == "graphs" else []) for kind in COLLATORS]
+)
 def test_batches_are_counted_with_any_sampler(kind: str, caplog: pytest.LogCaptureFixture) -> None:
     loader = DataLoader(ROWS, 7, collate_fn=COLLATORS[kind])
     assert total(loader) == total(loader, is_indexed=False) == 19

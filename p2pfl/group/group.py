@@ -14,7 +14,7 @@ from p2pfl.group.calls.round_calls import calling_line
 from p2pfl.group.loop.entry import GroupEntry, GroupStay
 from p2pfl.group.loop.program import TreeCall, checked_name, checked_weight
 from p2pfl.group.loop.rounds import GroupRounds
-from p2pfl.group.loop.settings import LoopSettings, checked_bits, checked_patience
+from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_bits, checked_patience
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.ranks.entry import RankEntry, ranks_of
 from p2pfl.host.token_file import MonitorOptions
@@ -140,20 +140,38 @@ class Group:
         await self._open_entry().ready()
 
     def rounds(
-        self, model: TreeT, count: int, *, momentum: float = 0, bits: int = 32, overlap: bool = False
+        self,
+        model: TreeT,
+        count: int,
+        *,
+        momentum: float = 0,
+        bits: int = 32,
+        overlap: bool = False,
+        local: object = (),
+        outliers: Outliers = "warn",
     ) -> GroupRounds[TreeT]:
         """The rounds of a model, until the group has made `count`. Each begins with the common state.
 
-        `model`: a torch module, whose frozen parameters stay at home; or a tree, which `round.state` then holds. The
-        first weights are one member's, and travel without a mask. `momentum`: Nesterov's, on the mean change.
+        `model`: a torch module, or a list or dict of modules, whose frozen parameters are not sent; or a tree, which
+        `round.state` then holds. The first weights are one member's, and travel without a mask. `momentum`: Nesterov's,
+        on the mean change.
 
         `bits`: for each entry of a change; see `average`. `overlap`: each round but the last averages a quarter of the
         model, while the next round trains. The members then have one model only when the loop has ended.
 
+        `local`: a list of what belongs to this site, such as its optimizer, its scheduler, a personal layer of the
+        model, or a dict. It is never sent. It is saved in the folder after each round, with the default random
+        generators, and restored when the script resumes.
+
+        `outliers`: with "warn", a member warns if its update, or that of the others, is far too long. With "skip", a
+        member whose update is far too long also withdraws from that mean. All members must pass the same.
+
         The loop raises InvalidTree if the run has another model.
         """
         entry = self._open_entry()
-        return entry.rounds(model, LoopSettings.checked(count, momentum, self._checked_bits(bits), overlap=overlap))
+        bits = self._checked_bits(bits)
+        settings = LoopSettings.checked(count, momentum, bits, overlap=overlap, local=local, outliers=outliers)
+        return entry.rounds(model, settings)
 
     async def finish(self) -> None:
         """End the loop of rounds for all members, after this member's present round."""
@@ -326,9 +344,19 @@ class BlockingGroup:
         self._thread = thread
 
     def rounds(
-        self, model: TreeT, count: int, *, momentum: float = 0, bits: int = 32, overlap: bool = False
+        self,
+        model: TreeT,
+        count: int,
+        *,
+        momentum: float = 0,
+        bits: int = 32,
+        overlap: bool = False,
+        local: object = (),
+        outliers: Outliers = "warn",
     ) -> BlockingRounds[TreeT]:
-        rounds = self._group.rounds(model, count, momentum=momentum, bits=bits, overlap=overlap)
+        rounds = self._group.rounds(
+            model, count, momentum=momentum, bits=bits, overlap=overlap, local=local, outliers=outliers
+        )
         return BlockingRounds(rounds, self._thread)
 
     def ready(self) -> None:

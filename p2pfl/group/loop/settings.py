@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from numbers import Real
+from typing import Any, Literal, get_args
 
 import numpy as np
 
 from p2pfl.errors import require
 from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS, too_few_bits
 
-__all__ = ["LoopSettings", "checked_bits", "checked_patience"]
+__all__ = ["LoopSettings", "Outliers", "checked_bits", "checked_patience", "local_objects"]
+
+Outliers = Literal["warn", "skip"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,15 +25,27 @@ class LoopSettings:
     momentum: float
     bits: int
     overlap: bool
+    local: tuple[Any, ...] = ()
+    outliers: Outliers = "warn"
 
     @classmethod
-    def checked(cls, count: int, momentum: float, bits: int, *, overlap: bool) -> LoopSettings:
+    def checked(
+        cls, count: int, momentum: float, bits: int, *, overlap: bool, local: object, outliers: Outliers
+    ) -> LoopSettings:
         """Raises ConfigError. `bits`: see `checked_bits`."""
         is_count = isinstance(count, int | np.integer) and count >= 0
         require(is_count, f"count is {count!r}; it must be a whole number of rounds, as in rounds(model, 100)")
         require(0 <= momentum < 1, f"momentum is {momentum}; it must be at least 0 and below 1")
         require(overlap in (True, False), f"overlap is {overlap!r}; it must be True or False")
-        return cls(int(count), float(momentum), bits, bool(overlap))
+        require(outliers in get_args(Outliers), f'outliers is {outliers!r:.100}; it must be "warn" or "skip"')
+        return cls(int(count), float(momentum), bits, bool(overlap), local_objects(local), outliers)
+
+
+def local_objects(local: Any) -> tuple[Any, ...]:
+    """The argument `local`, which may be one object without a list."""
+    if local is None:
+        return ()
+    return tuple(local) if isinstance(local, list | tuple | Iterator) else (local,)
 
 
 def checked_bits(bits: int, hosts: int, *, is_masked: bool) -> int:

@@ -23,7 +23,7 @@ from p2pfl.journal.disk import Disk, Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.writable import check_writable, remedy_for
 
-__all__ = ["GroupSeat", "KeptRun", "ProgramEnd"]
+__all__ = ["GroupSeat", "KeptRun", "ProgramEnd", "places_in"]
 
 _SEAT = "seat"  # in the journal
 _LEFT = "left"
@@ -65,17 +65,17 @@ class KeptRun:
         """Has the seat, the votes and the states."""
         self._folder = folder
         self._former: list[Path] = []  # the places of the runs that this one has replaced, the oldest first
-        self._home: Path | None = None
+        self.home: Path | None = None
+        """Has all that outlasts the loss of a majority."""
         if folder is not None:
-            self._home = folder / "runs" / f"{_readable(name)}-{self.tag[:8]}" if name else folder
-            place = self._present_place(self._home)
-            for each in dict.fromkeys((folder, self._home, place)):  # sent.jsonl, the pledges and the votes
+            self.home = folder / "runs" / f"{_readable(name)}-{self.tag[:8]}" if name else folder
+            place = self._present_place(self.home)
+            for each in dict.fromkeys((folder, self.home, place)):  # sent.jsonl, the pledges and the votes
                 _require_writable(each)
             self.disk = Folder(place)
 
     def _present_place(self, home: Path) -> Path:
-        later = (home / f"after-loss-{number}" for number in count(1))
-        places = [home, *takewhile(lambda place: _kept_seat(place) is not None, later)]
+        places = places_in(home)
         kept = _kept_seat(places[-1])
         if kept is not None and not set(self.gone) <= set(kept.gone):
             places.append(home / f"after-loss-{len(places)}")
@@ -92,7 +92,7 @@ class KeptRun:
 
     def journal_of_pledges(self, run: str) -> Journal | None:
         """Pledges outlast the loss of a majority, like the state that they protect. So does the member's pace."""
-        return None if self._home is None else Journal(Folder(self._home), run)
+        return None if self.home is None else Journal(Folder(self.home), run)
 
     # -- the seat ----------------------------------------------------------------------------------------------------
 
@@ -172,6 +172,12 @@ class KeptRun:
             loops = msgspec.json.encode(program_end.loops).decode()
             stayers = " ".join(program_end.stayers)
             await journal.keep(_LEFT, {"version": program_end.version, "loops": loops, "stayers": stayers})
+
+
+def places_in(home: Path) -> list[Path]:
+    """The folders with the votes of a run and of those that have replaced it, the oldest first. Raises JournalError."""
+    later = (home / f"after-loss-{number}" for number in count(1))
+    return [home, *takewhile(lambda place: _kept_seat(place) is not None, later)]
 
 
 def _require_writable(folder: Path) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -26,10 +26,21 @@ _DIFFERENCES = {
 }
 
 
-def meanings_of(module: nn.Module) -> dict[str, str]:
-    """A digest for each of "labels", "vocabulary" and "lora" that applies to a shared module."""
+def meanings_of(module: nn.Module, personal: Iterable[object] = ()) -> dict[str, str]:
+    """A digest for each of "labels", "vocabulary" and "lora" that applies to a shared module.
+
+    `personal`: its tensors that are not shared. A site with a head of its own may have its own labels.
+    """
     attached: dict[str, str] = vars(module).get(_ATTACHED, {})
-    return attached | _digests(labels=_labels(module, module), lora=_scalings(module))
+    found = attached | _digests(labels=_labels(module, module), lora=_scalings(module))
+    own = set(map(id, personal))
+    heads = [layer for layer in module.modules() if hasattr(layer, "out_features")]
+    embeddings = [layer for layer in module.modules() if hasattr(layer, "num_embeddings")]
+    embeddings.sort(key=lambda layer: layer.num_embeddings)
+    for key, layers in (("labels", heads), ("vocabulary", embeddings)):
+        if layers and any(id(tensor) in own for tensor in layers[-1].parameters()):
+            found.pop(key, None)
+    return found
 
 
 def attach_meanings(shared: nn.Module, whole: nn.Module, tokenizer: Any) -> None:

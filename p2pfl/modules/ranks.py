@@ -39,6 +39,11 @@ class Ranks:
         self._place: int = gloo.rank()
 
     @property
+    def place(self) -> int:
+        """This rank's number within its site."""
+        return self._place
+
+    @property
     def speaks(self) -> bool:
         """Whether this rank has the site's node."""
         return self._place == 0

@@ -112,6 +112,31 @@ def sites_train_as_by_fedavg():
     torch.testing.assert_close(whole(model), fedavg(3), atol=1e-5, rtol=0)
 
 
+def local_shards_return_bit_for_bit():
+    def run(name, count):
+        model = parallel(network())
+        head = getattr(model, "module", model)[4]
+        optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+        numbers = []
+        with group_of(name) as group:
+            for each in group.rounds(model, count, local=[optimizer, head]):
+                train(model, optimizer, SITE)
+                each.average()
+                numbers.append(each.number)
+        tensors = [*head.parameters(), *(each for state in optimizer.state.values() for each in state.values())]
+        return numbers, [each.to_local() if isinstance(each, DTensor) else each for each in tensors]
+
+    _, saved = run("local", 2)
+    numbers, restored = run("local", 2)
+    assert not numbers
+    torch.testing.assert_close(restored, saved, atol=0, rtol=0)
+    if RANK == 1:  # as if it was killed before its last save
+        max(Path("site0/runs").glob("local-*/local-state-*rank-1-of-2*")).unlink()
+    dist.barrier()
+    numbers, continued = run("local", 3)
+    assert numbers == [2] and continued[2] == (4 if SITE == 0 else 6), "the steps of AdamW"
+
+
 def overlapped_rounds_give_each_rank_its_share():
     def values(model):
         return torch.cat([whole(model)[name].flatten() for name in ("1.weight", "1.bias", "3.bias", "4.bias")])
@@ -261,6 +286,7 @@ if __name__ == "__main__":
     for part in (
         sites_train_as_by_fedavg,
         a_restart_loads_the_finished_model,
+        local_shards_return_bit_for_bit,
         overlapped_rounds_give_each_rank_its_share,
         trees_keep_their_kinds,
         a_lost_mean_gives_each_rank_its_own_weights_back,

@@ -22,6 +22,7 @@ def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_membe
     assert [output.count("pass the weights 1, 2,") for output in outputs] == [0, 0, 1, 0, 0]
     assert [output.count("have trained 1.bias apart") for output in outputs] == [1, 0, 1, 0, 0]
     assert sum(output.count("apart, and only") for output in outputs) == 2
+    assert [output.count("is 1 round older") for output in outputs] == [1, 0, 0, 0, 0]
     assert not any("different values" in output for output in outputs)
 
 

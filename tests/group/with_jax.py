@@ -1,5 +1,9 @@
 """Checks JAX's arrays as trees. It runs as a program, since JAX's threads could hang every later test that forks."""
 
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
 import jax
 import jax.numpy as jnp
 
@@ -28,6 +32,30 @@ async def rounds_replace_a_tree_and_never_change_it():
     assert await Hosts(3).run(program) == [([0, 0], [2, 2])] * 3
 
 
+class Moments(NamedTuple):
+    """As optax keeps its state."""
+
+    count: jax.Array
+    mean: dict
+
+
+async def a_local_dict_keeps_arrays_and_keys(folder):
+    async def program(group, number):
+        own = {"moments": Moments(jnp.zeros((), int), {"w": jnp.ones(2, jnp.bfloat16)}), "key": jax.random.key(number)}
+        async for each in group.rounds({"w": jnp.zeros(2)}, 2, local=[own]):
+            own["key"], drawn = jax.random.split(own["key"])
+            own["moments"] = Moments(own["moments"].count + 1, {"w": jax.random.normal(drawn, (2,), jnp.bfloat16)})
+            await each.average()
+        assert isinstance(own["moments"].count, jax.Array) and own["moments"].mean["w"].dtype == jnp.bfloat16
+        return int(own["moments"].count), own["moments"].mean["w"].tolist(), float(jax.random.normal(own["key"]))
+
+    hosts = Hosts(1, folder, masked=False)
+    trained = await hosts.run(program)
+    assert trained[0][0] == 2 and await hosts.run(program) == trained
+
+
 if __name__ == "__main__":
     arrays_stay_so()
     run_virtual(rounds_replace_a_tree_and_never_change_it())
+    with tempfile.TemporaryDirectory() as name:
+        run_virtual(a_local_dict_keeps_arrays_and_keys(Path(name)))

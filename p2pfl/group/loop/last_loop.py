@@ -22,7 +22,9 @@ class LastLoop:
 
     def begin(self, rounds: GroupRounds[Any]) -> None:
         if self._rounds is not None and self._rounds.is_open:
-            raise UserError("another loop of rounds is under way; end it first, or put both models into one module")
+            raise UserError("another loop of rounds is under way; end it first, or pass both models as a list")
+        if self._rounds is not None:
+            self._rounds.tell_of_dropped()
         self._rounds = rounds
 
     async def finish(self) -> None:
@@ -40,4 +42,6 @@ class LastLoop:
             if rounds.failure is not None:
                 log.error("the task with the loop of rounds has failed; a restart resumes it", exc_info=rounds.failure)
         rounds.close()
+        if error is None:
+            rounds.tell_of_dropped()
         return error

@@ -1,4 +1,4 @@
-"""A user's model in a loop of rounds: a torch module, or a tree.
+"""A user's model in a loop of rounds: a torch module, a list or dict of modules, or a tree.
 
 Loading this module loads neither torch nor JAX. A model can have their types only if its owner has loaded them.
 """
@@ -7,24 +7,24 @@ from __future__ import annotations
 
 import hashlib
 import sys
-from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
-from p2pfl.errors import InvalidTree
+from p2pfl.errors import ConfigError, InvalidTree
 from p2pfl.modules.load_watch import LoadWatch
 from p2pfl.modules.meanings import meanings_of
 from p2pfl.sums.trees.flat import FlatTree, write_leaf
 from p2pfl.sums.trees.layout import TreeLayout, named_statistics
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector, vector_hash
-from p2pfl.wire.arrays import bytes_of
+from p2pfl.wire.arrays import bytes_of, is_torch
 
 if TYPE_CHECKING:
-    from p2pfl.modules.kinds import StateKind
+    from p2pfl.modules.kinds import StateKind, StateTensor
 
-__all__ = ["SharedModel", "frozen_digest", "shared_model"]
+__all__ = ["SharedModel", "frozen_digest", "memory_of", "shared_model"]
 
 
 class SharedModel(Protocol):
@@ -32,18 +32,23 @@ class SharedModel(Protocol):
 
     state: Any
     """The model as its user sees it."""
+    module: Any
+    """The module that has all of it; None for a tree."""
     is_former: bool
     """See `LoopTerms.is_former`. Set it before the model is read."""
     watch: LoadWatch
 
     def tree(self) -> Any:
-        """The common part, as it is now."""
+        """The common part, as it is now. Raises UserError."""
+
+    def tensors(self) -> Iterable[Any]:
+        """All its tensors, shared or not."""
 
     def statistics(self, layout: TreeLayout) -> tuple[int, ...]:
         """The numbers of the leaves that are not trained by gradients."""
 
     def frozen(self) -> dict[str, Any]:
-        """The parameters that stay at home, sorted by their names."""
+        """The parameters that are frozen when the loop begins, and so are not sent, sorted by their names."""
 
     def meanings(self) -> dict[str, str]:
         """See `meanings_of`."""
@@ -52,11 +57,26 @@ class SharedModel(Protocol):
         """Give the model these numbers. `form`: that of `tree`."""
 
 
-def shared_model(model: object) -> SharedModel:
-    torch = sys.modules.get("torch")
-    if torch is not None and isinstance(model, torch.nn.Module):
-        return _Module(model)
-    return _Tree(model)
+def shared_model(model: object, personal: Sequence[Any] = ()) -> SharedModel:
+    """`personal`: see `LocalObjects.personal`. Raises UserError."""
+    kind = getattr(sys.modules.get("torch.nn"), "Module", ())
+    if isinstance(model, kind):
+        return _Module(model, model, personal)
+    if any(isinstance(leaf, kind) for leaf in _leaves(model)):
+        from p2pfl.modules.holders import holder_of  # noqa: PLC0415 - needs torch
+
+        return _Module(model, holder_of(model), personal)
+    return _Tree(model, personal)
+
+
+def memory_of(leaf: Any) -> Hashable:
+    """A key that is equal for a tensor or array and its aliases, such as its entry in a state dict."""
+    if is_torch(leaf):
+        from p2pfl.modules.shards import local_part  # noqa: PLC0415 - needs torch
+
+        part = local_part(leaf)
+        return (part.device, part.data_ptr()) if part.numel() and not part.is_sparse else id(leaf)
+    return leaf.ctypes.data if isinstance(leaf, np.ndarray) and leaf.size else id(leaf)
 
 
 def frozen_digest(tensors: Iterable[tuple[str, Any]]) -> str:
@@ -71,60 +91,92 @@ def frozen_digest(tensors: Iterable[tuple[str, Any]]) -> str:
 
 
 class _Module:
-    """Shares the trainable parameters and the buffers of a `state_dict`. A tied tensor counts once."""
+    """Shares the trainable parameters and the buffers of a `state_dict`. A tied tensor counts once.
 
-    def __init__(self, module: Any) -> None:
+    A tensor keeps the kind that it has when the loop begins, so a script may freeze layers and thaw them again.
+    """
+
+    def __init__(self, given: Any, module: Any, personal: Sequence[Any]) -> None:
+        from p2pfl.modules.personal import refuse_ties  # noqa: PLC0415 - needs torch
+
+        refuse_ties(module, personal)
         self.is_former = False
         self.watch = LoadWatch()
-        self._module = module
+        self.module = module
+        self._given = given
+        self._personal = personal
+        self._kinds: dict[str, StateKind] = {}  # from the first reading on
 
     @property
     def state(self) -> Any:
-        return self._module
+        return self._given
 
     @state.setter
-    def state(self, module: Any) -> None:
+    def state(self, model: Any) -> None:
         from p2pfl.modules.names import bare  # noqa: PLC0415 - needs torch
 
-        if not isinstance(module, sys.modules["torch"].nn.Module) or bare(module) is not bare(self._module):
+        is_module = isinstance(model, sys.modules["torch"].nn.Module)
+        if model is not self._given and not (is_module and bare(model) is bare(self.module)):
             raise InvalidTree("round.state is a module, which is trained in place; do not assign another one")
 
-    def _tensors(self, *kinds: StateKind) -> dict[str, Any]:
+    def _read(self) -> dict[str, StateTensor]:
         from p2pfl.modules.kinds import state_tensors  # noqa: PLC0415 - needs torch
         from p2pfl.modules.masters import without_engine  # noqa: PLC0415 - needs torch
+        from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
 
-        module = self._module if self.is_former else without_engine(self._module)
+        module = self.module if self.is_former else without_engine(self.module)
         found = state_tensors(module, by_type=self.is_former)
-        return {name: tensor for name, (tensor, kind) in found.items() if kind in kinds}
+        own = set(map(id, personal_tensors(self._personal)))
+        found |= {name: each._replace(kind="local") for name, each in found.items() if id(each.tensor) in own}
+        self._kinds = self._kinds or {name: kind for name, (_, kind) in found.items()}
+        return found
+
+    def _of_kinds(self, found: dict[str, StateTensor], *kinds: StateKind) -> dict[str, Any]:
+        return {name: tensor for name, (tensor, kind) in found.items() if self._kinds.get(name, kind) in kinds}
 
     def tree(self) -> dict[str, Any]:
-        shared = self._tensors("trained", "buffer")
+        found = self._read()
+        if thawed := [name for name in self._of_kinds(found, "frozen") if found[name].kind == "trained"]:
+            raise InvalidTree(
+                f"{thawed[0]} was frozen when this loop began, so it is not shared; end the loop before you unfreeze "
+                "it, and go on in a second group.rounds; or freeze it only within the loop, in a new run"
+            )
+        shared = self._of_kinds(found, "trained", "buffer")
+        if not shared and self._personal:
+            raise InvalidTree("the model has nothing to share; name only its personal layers in local, not all of it")
         if not shared:
             raise InvalidTree("the model has no trainable parameter; call requires_grad_() on those to train")
         return shared
 
+    def tensors(self) -> Iterable[Any]:
+        return [tensor for tensor, _ in self._read().values()]
+
     def statistics(self, layout: TreeLayout) -> tuple[int, ...]:
-        buffers = self._tensors("buffer")
+        buffers = self._of_kinds(self._read(), "buffer")
         return tuple(number for number, leaf in enumerate(layout.leaves) if leaf.name in buffers)
 
     def frozen(self) -> dict[str, Any]:
-        return dict(sorted(self._tensors("frozen").items()))
+        return dict(sorted(self._of_kinds(self._read(), "frozen").items()))
 
     def meanings(self) -> dict[str, str]:
-        return meanings_of(self._module)
+        from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
+
+        return meanings_of(self.module, personal_tensors(self._personal))
 
     def load(self, form: FlatTree[Any], content: Vector) -> None:
-        tensors = self._tensors("trained", "buffer", "frozen")  # the script may have frozen one since
-        with self.watch.loading({leaf.name: tensors[leaf.name] for leaf in form.layout.leaves}):
+        found = self._read()
+        with self.watch.loading({leaf.name: found[leaf.name].tensor for leaf in form.layout.leaves}):
             for leaf, entries in form.layout.views(content):
-                write_leaf(tensors[leaf.name], leaf, entries)
+                write_leaf(found[leaf.name].tensor, leaf, entries)
 
 
 class _Tree:
     """Shares all leaves. The given tree is loaded in place, unless it has JAX's immutable arrays."""
 
-    def __init__(self, tree: Any) -> None:
+    def __init__(self, tree: Any, personal: Sequence[Any]) -> None:
+        _refuse_personal(tree, personal)
         self.state = tree
+        self.module = None
         self.watch = LoadWatch()
         self.is_former = False
         jax = sys.modules.get("jax")
@@ -133,6 +185,9 @@ class _Tree:
 
     def tree(self) -> Any:
         return self.state
+
+    def tensors(self) -> Iterable[Any]:
+        return _leaves(self.state)
 
     def statistics(self, layout: TreeLayout) -> tuple[int, ...]:
         return named_statistics(layout)
@@ -146,6 +201,20 @@ class _Tree:
     def load(self, form: FlatTree[Any], content: Vector) -> None:
         with self.watch.loading(dict(walk(self._given)[0])):
             self.state = _filled(self._given, form.rebuilt_in(self._given, content))
+
+
+def _refuse_personal(tree: Any, personal: Sequence[Any]) -> None:
+    """All leaves of a tree are sent, and `local` promises the opposite."""
+    own = [each for each in personal if isinstance(each, np.ndarray)]
+    if len(own) < len(personal):
+        from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
+
+        own += personal_tensors(personal)
+    if not (places := set(map(memory_of, own))):
+        return
+    for name, leaf in walk(tree)[0]:
+        if memory_of(leaf) in places:
+            raise ConfigError(f"local has {name}, which is a leaf of the shared pytree; leave it out of that pytree")
 
 
 def _leaves(tree: Any) -> Iterator[Any]:

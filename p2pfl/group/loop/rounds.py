@@ -13,8 +13,10 @@ from typing import Any, Generic, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.group.calls.results import LoopTerms, StepResult
+from p2pfl.group.local.files import SiteRanks
+from p2pfl.group.local.state import LoopPlace
 from p2pfl.group.loop.loop_calls import LoopCalls
-from p2pfl.group.loop.models import frozen_digest, shared_model
+from p2pfl.group.loop.models import frozen_digest
 from p2pfl.group.loop.overlap import TravellingMean
 from p2pfl.group.loop.phases import (
     FragmentDue,
@@ -28,8 +30,10 @@ from p2pfl.group.loop.phases import (
     RoundTraining,
 )
 from p2pfl.group.loop.program import Program, ReadOnce, checked_weight
+from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.status.notices import FragmentsDropped, MeanUndone
+from p2pfl.node.events import Trouble
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector
 
@@ -74,12 +78,17 @@ class GroupRounds(Generic[ModelT]):
     """The rounds of one model, for `async for`. When the loop ends, the model has the last common state."""
 
     def __init__(
-        self, begin: Callable[[GroupRounds[Any]], Awaitable[Program]], model: ModelT, settings: LoopSettings
+        self,
+        begin: Callable[[GroupRounds[Any]], Awaitable[Program]],
+        model: ModelT,
+        settings: LoopSettings,
+        ranks: SiteRanks | None = None,
     ) -> None:
         """`begin`: is called before the first round."""
         self._begin = begin
         self._given = model
-        self._model = shared_model(model)
+        self._script = ScriptState(model, settings, ranks or SiteRanks(), self._emit)
+        self._model = self._script.model
         self._settings = settings
         self._phase: LoopPhase = LoopUnopened()
         self._task = _LoopTask()
@@ -112,6 +121,27 @@ class GroupRounds(Generic[ModelT]):
 
     async def advance(self) -> GroupRound[ModelT] | None:
         """Begin the next round; None if the loop has ended."""
+        await self._script.end_round()
+        round = await self._next_round()
+        if self._script.needs_restoring:
+            await self._restore(round)
+        if round is not None:
+            self._script.begin_round(round.number)
+        return round
+
+    async def _restore(self, round: GroupRound[ModelT] | None) -> None:
+        place, rounds = await self._place()
+        if await self._script.restore(place, rounds if round is None else round.number, goes_on=round is not None):
+            self._script.load(*self._global_model())  # a local object may hold the model, or master weights
+
+    async def _place(self) -> tuple[LoopPlace, int]:
+        """The place of the loop's files, and the rounds that the global model has got."""
+        common = self._calls.common
+        assert common.loop is not None, "a common state has a loop"
+        home = self._calls.program.member.site.run.home
+        return LoopPlace(None if home is None else str(home), self._calls.stage, common.loop.origin), common.rounds
+
+    async def _next_round(self) -> GroupRound[ModelT] | None:
         training = await self._next_training()
         if training is None:
             self.close()
@@ -164,6 +194,7 @@ class GroupRounds(Generic[ModelT]):
             self._enter(LoopOpening())
             form, addend = await program.copy(self._borrowed, 1.0)
             frozen = await asyncio.to_thread(self._frozen_digest)
+            await asyncio.to_thread(self._script.note_frozen)
             statistics = self._model.statistics(form.layout)
             terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
             await self._calls.open(form, addend, terms)
@@ -203,11 +234,18 @@ class GroupRounds(Generic[ModelT]):
 
     async def average(self, round: GroupRound[ModelT], weight: float) -> bool:
         """See `GroupRound.average`. Returns whether this member's change is in the mean."""
+        if round is self._round:
+            self._script.begin_average(round.number)
+        is_counted = await self._average(round, weight)
+        self._script.end_average(round.number)
+        return is_counted
+
+    async def _average(self, round: GroupRound[ModelT], weight: float) -> bool:
         training = self._phase
         if round is not self._round or not isinstance(training, RoundTraining):
             raise UserError(f"round {round.number} is over; call round.average() once in each round")
         if warning := self._model.watch.warning():
-            self._calls.program.member.node.emit(MeanUndone(warning))
+            self._emit(MeanUndone(warning))
         number = training.number
         travelling = training.travelling
         read = self._flat if self._settings.overlap else self._borrowed
@@ -274,6 +312,7 @@ class GroupRounds(Generic[ModelT]):
     def close(self) -> None:
         """End the loop, and load the last common state."""
         self._model.watch.close()
+        self._script.leave()
         phase = self._phase
         if isinstance(phase, LoopUnopened | LoopClosed):
             return
@@ -286,12 +325,19 @@ class GroupRounds(Generic[ModelT]):
         travelling = phase.travelling if isinstance(phase, RoundTraining | RoundAveraging) else None
         has_fragments = isinstance(phase, FragmentDue | RoundLost) and self._settings.overlap
         if has_fragments or travelling is not None:
-            self._calls.program.member.node.emit(FragmentsDropped())
+            self._emit(FragmentsDropped())
         if travelling is None:
             self._load(self._calls.common)
         else:  # it may have reached some members, and not yet others that leave at the same line
             travelling.cancel()
             self._load(self._taken)
+
+    def tell_of_dropped(self) -> None:
+        """See `ScriptState.tell_of_dropped`."""
+        self._script.tell_of_dropped()
+
+    def _emit(self, event: Trouble) -> None:
+        self._calls.program.member.node.emit(event)
 
     @property
     def is_open(self) -> bool:
@@ -324,7 +370,7 @@ class GroupRounds(Generic[ModelT]):
         return frozen_digest(self._model.frozen().items())
 
     def _put(self, content: Vector) -> None:
-        self._model.load(self._calls.form, content)
+        self._script.load(self._calls.form, content)
 
     def _global_model(self) -> tuple[FlatTree[Any], Vector]:
         """This rank's share of the last global model. With `overlap`, the callbacks put it into checkpoints."""

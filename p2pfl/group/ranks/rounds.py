@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from p2pfl.errors import UserError
+from p2pfl.group.local.files import SiteRanks
+from p2pfl.group.local.state import LoopPlace
 from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.last_loop import LastLoop
 from p2pfl.group.loop.models import frozen_digest
@@ -16,6 +18,7 @@ from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.ranks.trees import SplitTree
 from p2pfl.group.ranks.voice import SiteVoice
+from p2pfl.node.events import Trouble
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
@@ -33,7 +36,8 @@ class RankRounds(GroupRounds[ModelT]):
     """
 
     def __init__(self, voice: SiteVoice, loops: LastLoop, model: ModelT, settings: LoopSettings) -> None:
-        super().__init__(self._admitted, model, settings)
+        ranks = SiteRanks(voice.ranks.place, len(voice.ranks), partial(voice.ranks.exchange, "the next round"))
+        super().__init__(self._admitted, model, settings, ranks)
         self._voice = voice
         self._loops = loops
         self._speaker: GroupEntry
@@ -53,9 +57,9 @@ class RankRounds(GroupRounds[ModelT]):
     async def advance(self) -> GroupRound[ModelT] | None:
         if self._has_left:
             raise UserError("this loop of rounds has ended; call group.rounds again for another one")
-        return await self._voice.together(self._advance)
+        return await self._voice.together(super().advance)
 
-    async def _advance(self) -> GroupRound[ModelT] | None:
+    async def _next_round(self) -> GroupRound[ModelT] | None:
         call = "the next round"
         if self._share is None:
             self._loops.begin(self)
@@ -73,10 +77,20 @@ class RankRounds(GroupRounds[ModelT]):
             self._round = GroupRound(self, number)
         return self._round
 
-    async def average(self, round: GroupRound[ModelT], weight: float) -> bool:
+    async def _place(self) -> tuple[LoopPlace, int]:
+        work = super()._place
+
+        async def speak(_: GroupEntry) -> list[Any]:
+            place, rounds = await work()
+            return [*place, rounds]
+
+        *place, rounds = await self._voice.spoken("the next round", speak)
+        return LoopPlace(*place), rounds
+
+    async def _average(self, round: GroupRound[ModelT], weight: float) -> bool:
         if round is not self._round or self._has_left:
             raise UserError(f"round {round.number} is over; call round.average() once in each round")
-        work = super().average
+        work = super()._average
 
         async def call() -> bool:
             valid = self._tree
@@ -101,11 +115,15 @@ class RankRounds(GroupRounds[ModelT]):
         if self._share is not None:
             self._has_left = True
             self._task.note_end()
-            self._model.load(*self._share)
+            self._script.load(*self._share)
 
     @property
     def is_open(self) -> bool:
         return self._share is not None and not self._has_left
+
+    def _emit(self, event: Trouble) -> None:
+        if self._voice.ranks.speaks:
+            super()._emit(event)
 
     def _global_model(self) -> tuple[FlatTree[Any], Vector]:
         assert self._share is not None, "a round has begun"
@@ -117,8 +135,8 @@ class RankRounds(GroupRounds[ModelT]):
 
     async def _compare(self, check: Callable[[str, Any], None], call: str) -> None:
         if self._tree.is_valid:
-            is_module = isinstance(self.state, sys.modules["torch"].nn.Module)
-            model = self.state if is_module else dict(walk(self._model.tree())[0])
+            module = self._model.module
+            model = dict(walk(self._model.tree())[0]) if module is None else module
             await asyncio.to_thread(check, call, model)
 
     async def _spoken(self, call: str, work: Callable[[], Awaitable[Any]], weight: float = 1) -> Any:
@@ -141,9 +159,9 @@ class RankRounds(GroupRounds[ModelT]):
             self._given_out = common
         if wants_common:
             self._voice.last = self._share
-            self._model.load(*self._share)
+            self._script.load(*self._share)
         elif is_put:  # after a lost mean, or with a fragment of the common state
-            self._model.load(*await self._scattered(call, self._wanted))
+            self._script.load(*await self._scattered(call, self._wanted))
         self._wanted = None
         return result
 
@@ -153,7 +171,7 @@ class RankRounds(GroupRounds[ModelT]):
     # -- on the speaker ----------------------------------------------------------------------------------------------
 
     async def _speak_number(self) -> int | None:
-        round = await super().advance()
+        round = await super()._next_round()
         return None if round is None else round.number
 
     def _flat(self) -> FlatTree[Any]:

@@ -1,0 +1,1 @@
+"""What belongs to one site in a loop of rounds: `local=`."""

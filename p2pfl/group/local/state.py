@@ -1,0 +1,192 @@
+"""Saves a site's local state when a round ends, restores it, and says when it does not match the global model."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from time import monotonic
+from typing import Any, NamedTuple
+
+from p2pfl.errors import ConfigError
+from p2pfl.group.local.files import LocalFiles, SiteRanks
+from p2pfl.group.local.objects import LocalObjects
+from p2pfl.node.events import Trouble
+
+__all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUnsaved", "LoopPlace"]
+
+_SLOW_SECONDS = 2.0  # a shorter save is always made
+_PAUSE = 9  # times the duration of a slow save, so that saving takes a tenth of the time
+_SCHEDULE = "a scheduler that must keep up has to follow round.number"
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStateBehind(Trouble):
+    """The objects in `local` have seen fewer rounds than the global model, or more."""
+
+    rounds: int
+    """Those that they lack; negative if they are ahead."""
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStateUnsaved(Trouble):
+    """The objects in `local` are not saved after each round."""
+
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStateDamaged(Trouble):
+    """A file with the local state is skipped."""
+
+    problem: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.problem}; the save before it is loaded, and the next one replaces this file"
+
+
+class LoopPlace(NamedTuple):
+    """Says where a loop keeps its files. The speaker tells it to the other ranks."""
+
+    home: str | None
+    """None without a folder."""
+    stage: int
+    origin: str
+
+
+class LocalState:
+    """That of one loop on one rank. All methods block, and all ranks call them together, except for `leave`."""
+
+    def __init__(self, objects: LocalObjects, ranks: SiteRanks, tell: Callable[[Trouble], object]) -> None:
+        self._objects = objects
+        self._ranks = ranks
+        self._tell = tell
+        self._files: LocalFiles | None = None
+        self._rounds = 0  # after which the objects have their present state
+        self._is_saved = True
+        self._last_save_ended = 0.0
+        self._last_save_seconds = 0.0
+        self._has_failed = False  # in the last save
+        self._has_told_of_slowness = False
+        self._process = os.getpid()
+        self._turn = threading.Lock()  # the thread of a cancelled save goes on, and `leave` must wait for it
+
+    def restore(self, place: LoopPlace, tensors: Iterable[Any], rounds: int, *, goes_on: bool) -> bool:
+        """Load the last save, for a global model after so many `rounds`. Returns whether there was one.
+
+        `tensors`: those of the model. `goes_on`: whether a round follows. Raises ConfigError and JournalError.
+        """
+        self._rounds = rounds
+        if place.home is None:
+            self._tell(LocalStateUnsaved("local is not saved, since this Group has no folder; pass folder= to keep it"))
+            return False
+        self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
+        saved = files.read()
+        for problem in files.problems:
+            self._tell(LocalStateDamaged(problem))
+        if saved is None:
+            self._objects.file({})  # what cannot be saved is refused before any training
+            if rounds:
+                self._tell_of_missing(files, rounds)
+            return False
+        self._objects.load(*saved, tensors, cure=f"delete {files.pattern} to begin the local state anew")
+        lacking = rounds - saved.about["rounds"]
+        if lacking > 0 or (lacking and goes_on):
+            self._tell_of_distance(lacking, rounds)
+        elif goes_on and saved.about["is_cut_short"]:
+            self._tell_of_cut(rounds - 1)
+        return True
+
+    def begin_round(self, number: int) -> None:
+        """Note that the global model has got so many rounds."""
+        if number > self._rounds:
+            self._tell_of_distance(number - self._rounds, number)
+        self._rounds = number
+
+    def end_round(self, *, is_last: bool) -> None:
+        """Save the objects, unless the disk is too slow for each round. Raises ConfigError."""
+        with self._turn:
+            self._rounds += 1
+            if (files := self._files) is None:
+                return
+            began = monotonic()
+            is_slow = self._last_save_seconds > _SLOW_SECONDS
+            is_early = is_slow and began - self._last_save_ended < _PAUSE * self._last_save_seconds
+            if any(self._ranks.exchange(is_early)) and not is_last:
+                self._is_saved = False
+                self._tell_of_slowness()
+                return
+            self._note_save(files.agree(self._write(files, is_cut_short=False)))
+            self._last_save_ended = monotonic()
+            self._last_save_seconds = self._last_save_ended - began
+
+    def leave(self, *, has_averaged: bool) -> None:
+        """Save what is due when the script leaves its loop. `has_averaged`: whether it leaves a round after the mean.
+
+        It waits for no other rank, since that may be stuck in a collective after an error.
+        """
+        if self._files is None or os.getpid() != self._process:  # a forked child may drop its copy of the loop
+            return
+        with self._turn:
+            if self._is_saved and not has_averaged:
+                return
+            self._rounds += has_averaged
+            try:
+                self._note_save(self._write(self._files, is_cut_short=has_averaged))
+            except ConfigError as error:  # `break` cannot raise
+                self._tell(LocalStateUnsaved(str(error)))
+
+    def _write(self, files: LocalFiles, *, is_cut_short: bool) -> str:
+        facts = {"rounds": self._rounds, "is_cut_short": is_cut_short}
+        return files.write(lambda about: self._objects.file(about | facts))
+
+    def _note_save(self, problem: str) -> None:
+        if problem and not self._has_failed:
+            cure = "make room on that disk; until then, a restart gets the last local state that was saved"
+            self._tell(LocalStateUnsaved(f"{problem}; {cure}"))
+        self._has_failed = bool(problem)
+        self._is_saved = not problem
+
+    # -- sentences ---------------------------------------------------------------------------------------------------
+
+    def _tell_of_distance(self, lacking: int, rounds: int) -> None:
+        distance = f"{_rounds(abs(lacking))} {'older' if lacking > 0 else 'newer'}"
+        sentence = f"the local state ({self._objects}) is {distance} than the global model after {_rounds(rounds)}"
+        self._tell(LocalStateBehind(lacking, f"{sentence}, and goes on from there; {_SCHEDULE}"))
+
+    def _tell_of_missing(self, files: LocalFiles, rounds: int) -> None:
+        sentence = (
+            f"the local state ({self._objects}) begins anew, {_rounds(rounds)} behind the global model, since there "
+            f"is no file {files.pattern}; if this site had one, restore it from a backup and start again; {_SCHEDULE}"
+        )
+        self._tell(LocalStateBehind(rounds, sentence))
+
+    def _tell_of_cut(self, number: int) -> None:
+        sentence = (
+            f"the script has left round {number} after its mean, by break or an error, so the local state "
+            f"({self._objects}) lacks the rest of that round; {_SCHEDULE}"
+        )
+        self._tell(LocalStateBehind(0, sentence))
+
+    def _tell_of_slowness(self) -> None:
+        if not self._has_told_of_slowness:
+            self._has_told_of_slowness = True
+            seconds = self._last_save_seconds
+            sentence = (
+                f"saving local takes {seconds:.0f} s, so it is saved only about every {(_PAUSE + 1) * seconds:.0f} s "
+                "and at the end; to save it after each round, put the folder on a faster disk, or train longer rounds"
+            )
+            self._tell(LocalStateUnsaved(sentence))
+
+
+def _rounds(count: int) -> str:
+    return "1 round" if count == 1 else f"{count} rounds"

@@ -1,0 +1,132 @@
+"""Notices the changes of a model that no mean will get, so that none is dropped in silence."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from p2pfl.errors import UserError
+from p2pfl.group.loop.models import SharedModel, memory_of
+from p2pfl.node.events import Trouble
+from p2pfl.sums.trees.flat import FlatTree, TreeLeaf
+from p2pfl.sums.trees.layout import CHUNK
+from p2pfl.sums.trees.walk import walk
+from p2pfl.sums.vectors import Vector
+from p2pfl.text import joined
+
+if TYPE_CHECKING:
+    from p2pfl.modules.checksums import FrozenChecksums
+
+__all__ = ["ChangeDropped", "ChangeWatch", "FrozenChanged"]
+
+_COMPARED = 16 * CHUNK  # bytes at once, which stay in the cache
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeDropped(Trouble):
+    """The global model replaces a change that this member's script has made outside a training."""
+
+    name: str
+    round: int
+    is_after_mean: bool
+    has_overlap: bool = False
+
+    def __str__(self) -> str:
+        if self.is_after_mean and self.has_overlap:
+            return (
+                f"WARNING: {self.name} was changed after the mean of round {self.round}, and with overlap the global "
+                "model replaces parts of that change; to keep it, make it after the loop, and go on in a second one"
+            )
+        if self.is_after_mean:
+            return (
+                f"WARNING: {self.name} was changed after the mean of round {self.round}, and the global model replaces "
+                "that change; to keep it, make it at the top of the next round, or after the loop"
+            )
+        return (
+            f"WARNING: the loop was left in round {self.round} before its mean, so the global model has replaced the "
+            f"change of {self.name}; to keep it, call round.average() before break, or make it after the loop"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenChanged(Trouble):
+    """Parameters that are neither sent nor saved have changed within a loop."""
+
+    names: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this member has changed {self.names}, which is frozen and so neither shared nor saved; in a new "
+            "run, pass model.state_dict() in place of the model to share it, or name its layer in local= to keep it"
+        )
+
+
+class ChangeWatch:
+    """Finds each kind of change once. Its comparisons block."""
+
+    def __init__(self, model: SharedModel, *, is_active: bool, has_overlap: bool) -> None:
+        self._model = model
+        self._watches_loads = is_active
+        self._has_overlap = has_overlap
+        self._loaded: tuple[FlatTree[Any], Vector] | None = None
+        self._checksums: FrozenChecksums | None = None
+        self._frozen_numel = 0
+
+    @property
+    def numel(self) -> int:
+        """The entries that the comparisons read."""
+        return self._frozen_numel + (0 if self._loaded is None else self._loaded[0].layout.numel)
+
+    def note_load(self, form: FlatTree[Any], content: Vector) -> None:
+        if self._watches_loads:
+            self._loaded = form, content
+
+    def forget_load(self) -> None:
+        """Record that the model is meant to differ from what was loaded last."""
+        self._loaded = None
+
+    def dropped(self, round: int, *, is_after_mean: bool) -> ChangeDropped | None:
+        """The warning for a model that has changed since the last load."""
+        loaded = self._loaded
+        self._loaded = None
+        if loaded is None or not (name := self._first_change(*loaded)):
+            return None
+        self._watches_loads = False
+        return ChangeDropped(name, round, is_after_mean, self._has_overlap)
+
+    def _first_change(self, form: FlatTree[Any], content: Vector) -> str:
+        try:
+            tree = self._model.tree()
+            leaves, present = FlatTree.form_of(tree)
+        except UserError:  # the next mean says what is wrong with it
+            return ""
+        if present.layout.leaves != form.layout.leaves:
+            return "the model"
+        places = [memory_of(leaf) for _, leaf in walk(tree)[0]]
+        loaded = (entries.view(np.uint8) for _, entries in form.layout.views(content))
+        pairs = dict(zip(places, zip(leaves, loaded, strict=True), strict=True))  # a tied tensor has its last load
+        return next((leaf.spec.name for leaf, raw in pairs.values() if not _has_bytes(leaf, raw)), "")
+
+    def begin(self) -> None:
+        """Take the frozen parameters as they are now."""
+        if frozen := self._model.frozen():
+            from p2pfl.modules.checksums import FrozenChecksums  # noqa: PLC0415 - needs torch
+
+            self._checksums = FrozenChecksums(frozen)
+            self._frozen_numel = sum(tensor.numel() for tensor in frozen.values())
+
+    def changed_frozen(self) -> FrozenChanged | None:
+        """The warning for frozen parameters that have changed since `begin`."""
+        if self._checksums is None or not (names := self._checksums.changed(self._model.frozen())):
+            return None
+        self._checksums = None
+        self._frozen_numel = 0
+        return FrozenChanged(joined(names, most=3))
+
+
+def _has_bytes(leaf: TreeLeaf, expected: Vector) -> bool:
+    raw = leaf.raw()
+    parts = (slice(start, start + _COMPARED) for start in range(0, len(raw), _COMPARED))
+    return all(np.array_equal(raw[part], expected[part]) for part in parts)

@@ -1,0 +1,122 @@
+"""The model and the local state of a script on one rank, and what happens to them between two rounds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple, TypeVar
+
+from p2pfl.group.local.files import SiteRanks
+from p2pfl.group.local.objects import LocalObjects
+from p2pfl.group.local.state import LocalState, LoopPlace
+from p2pfl.group.loop.change_watch import ChangeDropped, ChangeWatch
+from p2pfl.group.loop.models import shared_model
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.node.events import Trouble
+from p2pfl.offload import offload
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.vectors import Vector
+
+__all__ = ["ScriptState"]
+
+ResultT = TypeVar("ResultT")
+
+
+class _OpenRound(NamedTuple):
+    """The round that the script is in."""
+
+    number: int
+    point: Literal["training", "averaging", "averaged"]
+
+
+class ScriptState:
+    """Saves and restores `local`, and warns of changes that the global model replaces."""
+
+    def __init__(self, model: Any, settings: LoopSettings, ranks: SiteRanks, emit: Callable[[Trouble], object]) -> None:
+        """`emit`: is called on the event loop. Raises UserError."""
+        objects = LocalObjects(settings.local)
+        self.model = shared_model(model, objects.personal())
+        self.needs_restoring = bool(objects)
+        self._notices: deque[Trouble] = deque()  # from other threads, too
+        self._local = LocalState(objects, ranks, self._notices.append) if objects else None
+        has_node = ranks.rank == 0  # through which it can warn
+        self._changes = ChangeWatch(self.model, is_active=has_node, has_overlap=settings.overlap)
+        self._count = settings.count
+        self._emit = emit
+        self._round: _OpenRound | None = None
+        self._dropped: ChangeDropped | None = None  # when the loop was left
+
+    def load(self, form: FlatTree[Any], content: Vector) -> None:
+        """Give the model these numbers."""
+        self.model.load(form, content)
+        self._changes.note_load(form, content)
+
+    def note_frozen(self) -> None:
+        """Take the frozen parameters as they are now. It blocks."""
+        self._changes.begin()
+
+    async def restore(self, place: LoopPlace, rounds: int, *, goes_on: bool) -> bool:
+        """See `LocalState.restore`."""
+        local = self._local
+        assert local is not None, "it needs restoring"
+        self.needs_restoring = False
+        return await self._in_thread(lambda: local.restore(place, self.model.tensors(), rounds, goes_on=goes_on))
+
+    def begin_round(self, number: int) -> None:
+        self._round = _OpenRound(number, "training")
+        if self._local is not None:
+            self._local.begin_round(number)
+            self._tell()
+
+    def begin_average(self, number: int) -> None:
+        if self._round == (number, "training"):
+            self._round = _OpenRound(number, "averaging")
+            self._changes.forget_load()
+
+    def end_average(self, number: int) -> None:
+        if self._round == (number, "averaging"):
+            self._round = _OpenRound(number, "averaged")
+
+    async def end_round(self) -> None:
+        """Call it when the script asks for the next round. Raises ConfigError."""
+        ended = self._round
+        if ended is None or ended.point == "training":  # the loop raises for a round without a mean
+            return
+        self._round = None
+        if (local := self._local) is not None:
+            await self._in_thread(lambda: local.end_round(is_last=ended.number + 1 >= self._count))
+        if dropped := await offload(self._changes.numel, self._review, ended):
+            self._notices.append(dropped)
+        self._tell()
+
+    def leave(self) -> None:
+        """Call it when the loop ends, before the global model is loaded. It blocks, since `break` cannot wait."""
+        left = self._round
+        self._round = None
+        if left is not None:
+            self._dropped = self._review(left)
+        if self._local is not None and (left is None or left.point == "averaged"):  # else it may be in mid-step
+            self._local.leave(has_averaged=left is not None)
+        self._tell()
+
+    def tell_of_dropped(self) -> None:
+        """Call it once it is known that no error has ended the loop. After one, the drop needs no warning."""
+        if self._dropped is not None:
+            self._emit(self._dropped)
+            self._dropped = None
+
+    def _review(self, round: _OpenRound) -> ChangeDropped | None:
+        if (frozen := self._changes.changed_frozen()) is not None:
+            self._notices.append(frozen)
+        return self._changes.dropped(round.number, is_after_mean=round.point != "training")
+
+    async def _in_thread(self, work: Callable[[], ResultT]) -> ResultT:
+        try:
+            return await asyncio.to_thread(work)
+        finally:
+            self._tell()
+
+    def _tell(self) -> None:
+        while self._notices:
+            self._emit(self._notices.popleft())

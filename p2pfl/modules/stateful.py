@@ -1,0 +1,52 @@
+"""Reads and writes the state of optimizers, schedulers, modules and random generators. It does not load torch."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+__all__ = ["StateAccess", "access_to", "default_generators"]
+
+_METHODS = (
+    ("state_dict", "load_state_dict"),
+    ("get_state", "set_state"),  # torch.Generator, and numpy's RandomState
+    ("getstate", "setstate"),  # random.Random
+)
+
+
+class StateAccess(NamedTuple):
+    """The two methods of a stateful object."""
+
+    read: Callable[[], Any]
+    write: Callable[[Any], object]
+
+
+def access_to(value: object) -> StateAccess | None:
+    """None for a value without such methods."""
+    if isinstance(value, np.random.Generator):
+        bits = value.bit_generator
+        return StateAccess(lambda: bits.state, partial(setattr, bits, "state"))
+    for names in _METHODS:
+        read, write = (getattr(value, name, None) for name in names)
+        if callable(read) and callable(write) and not isinstance(value, type):
+            return StateAccess(read, write)
+    return None
+
+
+def default_generators() -> dict[str, object]:
+    """The generators that dropout and shuffling draw from, by name. It starts no device."""
+    found: dict[str, object] = {"python": random, "numpy": np.random}
+    if (torch := sys.modules.get("torch")) is None:
+        return found
+    found["torch"] = torch.default_generator
+    for number, generator in enumerate(torch.cuda.default_generators):
+        found[f"cuda:{number}"] = generator
+    if torch.backends.mps.is_available():
+        found["mps"] = SimpleNamespace(get_state=torch.mps.get_rng_state, set_state=torch.mps.set_rng_state)
+    return found

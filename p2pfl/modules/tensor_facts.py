@@ -1,0 +1,60 @@
+"""Takes a torch tensor apart into plain facts and bytes, and makes it again. A DTensor gives this rank's part."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from p2pfl.modules.shards import is_sharded, local_part
+from p2pfl.wire.arrays import bytes_of
+
+__all__ = ["facts_of", "tensor_of"]
+
+
+def facts_of(tensor: Tensor) -> tuple[dict[str, Any], npt.NDArray[Any]]:
+    """The facts, which JSON can hold, and the bytes. A dense tensor on the CPU is not copied."""
+    part = local_part(tensor)
+    facts: dict[str, Any] = {"is_sparse": part.is_sparse}
+    if part.is_sparse:  # as the momentum of a sparse embedding is
+        part = part.to_dense()
+    facts |= {
+        "dtype": str(part.dtype).removeprefix("torch."),
+        "device": str(part.device),
+        "shape": part.shape,
+        "stride": torch.empty_like(part, device="meta").stride(),  # fused optimizers need that of their parameter
+    }
+    if is_sharded(tensor):
+        facts["whole"] = {"shape": tensor.shape, "stride": tensor.stride(), "sharding": _sharding(tensor)}
+    return facts, bytes_of(part)
+
+
+def tensor_of(facts: dict[str, Any], raw: npt.NDArray[Any], device: object, shards: Iterable[Any]) -> Tensor:
+    """A new tensor. `device`: None for the saved one. `shards`: DTensors whose meshes it may need.
+
+    Raises ValueError if none of them is sharded in the same way.
+    """
+    dtype = getattr(torch, facts["dtype"])
+    values = torch.empty(len(raw), dtype=torch.uint8, device="cpu")
+    values.numpy()[:] = raw
+    part = torch.empty_strided(facts["shape"], facts["stride"], dtype=dtype, device=str(device or facts["device"]))
+    if part.numel():
+        part.copy_(values.view(dtype).reshape(facts["shape"]))
+    if facts["is_sparse"]:
+        return part.to_sparse(1)
+    if (whole := facts.get("whole")) is None:
+        return part
+    like = next((each for each in shards if _sharding(each) == whole["sharding"]), None)
+    if like is None:
+        raise ValueError("it was sharded in another way")
+    shape = torch.Size(whole["shape"])
+    stride = tuple(whole["stride"])
+    sharded: Tensor = type(like.data).from_local(part, like.device_mesh, like.placements, shape=shape, stride=stride)
+    return sharded
+
+
+def _sharding(tensor: Any) -> str:
+    return f"{tensor.placements} {tensor.device_mesh.mesh.tolist()}"

@@ -1,0 +1,260 @@
+"""`rounds(..., local=...)` through restarts, damage, and full or slow disks."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import errno
+import shutil
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from p2pfl import ConfigError, InvalidTree
+from p2pfl.errors import JournalError
+from p2pfl.group.local import state
+from p2pfl.group.local.files import LocalFiles, SiteRanks
+from p2pfl.group.local.state import LocalStateBehind, LocalStateDamaged, LocalStateUnsaved
+from p2pfl.journal import disk
+from tests.group.members import Hosts, until
+
+
+def site(number):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 1 + number))
+    optimizer = torch.optim.AdamW(model.parameters(), 0.05)
+    return (
+        model,
+        optimizer,
+        torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7),
+        torch.Generator().manual_seed(number),
+    )
+
+
+def train(model, optimizer, generator):
+    for _ in range(2):
+        optimizer.zero_grad()
+        inputs = torch.randn(8, 3, generator=generator)
+        (model(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
+        optimizer.step()
+
+
+def by_hand(rounds):
+    """FedAvg of the first layers. Each site keeps its head, its optimizer and its schedule."""
+    sites = [site(number) for number in range(3)]
+    for _ in range(rounds):
+        for model, optimizer, scheduler, generator in sites:
+            train(model, optimizer, generator)
+            scheduler.step()
+        bodies = [copy.deepcopy(model[0].state_dict()) for model, *_ in sites]
+        for model, *_ in sites:
+            model[0].load_state_dict({name: sum(body[name] for body in bodies) / 3 for name in bodies[0]})
+    return [model.state_dict() for model, *_ in sites]
+
+
+@pytest.mark.slow
+async def test_sites_that_are_killed_in_a_training_end_as_an_undisturbed_loop_does(tmp_path):
+    hanging = set()
+
+    async def program(group, number):
+        model, optimizer, scheduler, generator = site(number)
+        async for each in group.rounds(model, 5, local=[optimizer, scheduler, model[2], generator]):
+            train(model, optimizer, generator)
+            if each.number == 3 and number not in hanging:
+                hanging.add(number)
+                await asyncio.Future()
+            await each.average()
+            assert set(group.latest) == {"0.weight", "0.bias"}
+            scheduler.step()
+        return model.state_dict()
+
+    hosts = Hosts(3, tmp_path)
+    for number in range(3):
+        hosts.start(number, program)
+    await until(lambda: len(hanging) == 3)
+    for number in range(3):
+        await hosts.kill(number)
+    trained = await hosts.run(program)
+    torch.testing.assert_close(trained, by_hand(5), atol=1e-5, rtol=0)
+    torch.testing.assert_close(await hosts.run(program), trained, atol=0, rtol=0)  # a finished run has its heads
+    assert not hosts.told(LocalStateBehind)
+    assert len(list((tmp_path / "0").glob("local-state-*"))) == 2
+
+
+def counting(count, then=None):
+    """A program whose local state lists the rounds that it has ended. `then` follows each mean, and may return True."""
+
+    async def program(group, number):
+        model = {"w": np.zeros(2)}
+        own = {"rounds": []}
+        async for each in group.rounds(model, count, local=own):
+            model["w"] += 1
+            await each.average()
+            if then is not None and then(each.number):
+                break
+            own["rounds"].append(each.number)
+        return own["rounds"]
+
+    return program
+
+
+def alone(folder):
+    return Hosts(1, folder, masked=False)
+
+
+def saves(folder):
+    return sorted((folder / "0").glob("local-state-*"))
+
+
+async def test_a_kill_after_a_mean_costs_one_round_and_says_so(tmp_path):
+    hosts = alone(tmp_path / "live")
+    await hosts.run(counting(5, lambda number: number == 2 and shutil.copytree(hosts.folder, tmp_path / "killed")))
+    hosts.folder = tmp_path / "killed"
+    assert await hosts.run(counting(5)) == [[0, 1, 3, 4]]
+    (behind,) = hosts.told(LocalStateBehind)
+    assert behind.rounds == 1 and "1 round older" in str(behind) and "scheduler" in str(behind)
+
+
+async def test_a_round_that_is_left_after_its_mean_is_saved_as_far_as_it_got(tmp_path):
+    hosts = alone(tmp_path)
+    await hosts.run(counting(3, lambda number: number == 1))
+    assert await hosts.run(counting(3)) == [[0]] and not hosts.told(LocalStateBehind)
+    assert await hosts.run(counting(4)) == [[0, 2, 3]]
+    (behind,) = hosts.told(LocalStateBehind)
+    assert behind.rounds == 0 and "left round 1" in str(behind)
+
+
+@pytest.mark.slow
+async def test_a_member_that_misses_rounds_is_told_that_its_state_is_behind(tmp_path):
+    async def program(group, number):
+        numbers = []
+        async for each in group.rounds({"w": np.zeros(1)}, 8, local=[numbers]):
+            await asyncio.sleep(3 if (number, each.number) != (3, 2) else 70)
+            await each.average()
+            numbers.append(each.number)
+        return numbers
+
+    hosts = Hosts(4, tmp_path)
+    late = (await hosts.run(program))[3]
+    assert len(late) < 8 and late[-1] == 7
+    assert sum(each.rounds for each in hosts.told(LocalStateBehind)) == 8 - len(late)
+
+
+async def test_a_damaged_or_missing_file_gives_its_name_and_a_cure(tmp_path):
+    hosts = alone(tmp_path)
+    await hosts.run(counting(3))
+    older, newer = saves(tmp_path)
+    newer.write_bytes(newer.read_bytes()[:-1])
+    assert await hosts.run(counting(3)) == [[0, 1]]
+    assert newer.name in str(*hosts.told(LocalStateDamaged)) and hosts.told(LocalStateBehind)[-1].rounds == 1
+    older.write_bytes(b"")
+    (error,) = await hosts.run(counting(4))
+    assert isinstance(error, JournalError) and newer.name in str(error) and saves(tmp_path) == [older, newer]
+    pattern = str(error).partition("delete ")[2].split()[0]
+    for path in tmp_path.glob(pattern.removeprefix(f"{tmp_path}/")):
+        path.unlink()
+    assert await hosts.run(counting(4)) == [[3]]
+    assert hosts.told(LocalStateBehind)[-1].rounds == 3 and pattern in str(hosts.told(LocalStateBehind)[-1])
+
+
+async def test_a_full_disk_loses_no_save_and_is_named_once(tmp_path, monkeypatch):
+    def fill(number):
+        def whole_file(path, **options):
+            if path.name.startswith("local-state"):
+                raise OSError(errno.ENOSPC, "No space left on device")
+            return real(path, **options)
+
+        if number == 2:
+            monkeypatch.setattr(disk, "whole_file", whole_file)
+
+    real = disk.whole_file
+    hosts = alone(tmp_path)
+    assert await hosts.run(counting(5, fill)) == [[0, 1, 2, 3, 4]]
+    assert "No space left" in str(*hosts.told(LocalStateUnsaved))
+    monkeypatch.undo()
+    assert await hosts.run(counting(6)) == [[0, 1, 5]]
+    assert [each.rounds for each in hosts.told(LocalStateBehind)] == [3]
+
+
+@pytest.mark.parametrize("stop", [None, "finish"])
+async def test_a_slow_disk_gets_fewer_saves_and_the_last_one(tmp_path, monkeypatch, stop):
+    """A round takes 10 seconds, and a save 3."""
+    now = [0.0]
+    saved = []
+
+    def write(files, content):
+        now[0] += 3
+        saved.append(len(own))
+        return real(files, content)
+
+    async def program(group, number):
+        async for each in group.rounds({"w": np.zeros(1)}, 99 if stop else 8, local=[own]):
+            now[0] += 10
+            own.append(each.number)
+            await each.average()
+            if stop and each.number == 7:
+                await group.finish()
+
+    own = []
+    real = LocalFiles.write
+    monkeypatch.setattr(LocalFiles, "write", write)
+    monkeypatch.setattr(state, "monotonic", lambda: now[0])
+    hosts = alone(tmp_path)
+    assert await hosts.run(program) == [None]
+    assert saved == [1, 4, 7, 8] and "takes 3 s" in str(*hosts.told(LocalStateUnsaved))
+
+
+async def test_without_a_folder_the_member_says_that_nothing_is_saved():
+    hosts = alone(None)
+    assert await hosts.run(counting(2)) == [[0, 1]]
+    assert "folder=" in str(*hosts.told(LocalStateUnsaved))
+
+
+async def test_a_local_object_that_holds_the_model_does_not_bring_old_weights_back(tmp_path):
+    class Checkpoint:
+        def __init__(self, model):
+            self.state_dict = lambda: {"weight": torch.zeros(1, 1)}
+            self.load_state_dict = model.load_state_dict
+
+    async def program(group, number):
+        model = nn.Linear(1, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        async for each in group.rounds(model, 2, local=[Checkpoint(model)]):
+            model.weight.data += 1
+            await each.average()
+        return model.weight.item()
+
+    hosts = alone(tmp_path)
+    assert await hosts.run(program) == await hosts.run(program) == [2]
+
+
+async def test_what_local_cannot_keep_at_its_site_is_refused_before_any_round(tmp_path):
+    model = nn.Sequential(nn.Embedding(3, 2), nn.Linear(2, 3))
+    model[1].weight = model[0].weight
+
+    async def program(group, number):
+        for shared, local, kind, words in (
+            (model, [model[1]], ConfigError, r"tied to 0\.weight"),
+            (model.state_dict(), [{"head": model[1]}], ConfigError, r"local has 0\.weight, which is a leaf"),
+            (model, [model], InvalidTree, "nothing to share"),
+            (model, [{"file": tmp_path}], ConfigError, r"local\[0\]\['file'\] is a \w*Path"),
+        ):
+            with pytest.raises(kind, match=words):
+                async for _ in group.rounds(shared, 1, local=local):
+                    pytest.fail("a round has begun")
+
+    assert await alone(tmp_path).run(program) == [None]
+
+
+def test_the_files_of_another_run_or_number_of_ranks_are_not_loaded(tmp_path):
+    def files(origin="run", size=1):
+        return LocalFiles(tmp_path, 1, origin, SiteRanks(0, size))
+
+    assert files(size=2).write(state.LocalObjects([{}]).file) == ""
+    assert files(size=2).read() is not None
+    with pytest.raises(ConfigError, match="local was saved by 2 ranks"):
+        files().read()
+    with pytest.raises(JournalError, match="earlier run"):
+        files("later", size=2).read()

@@ -1,0 +1,200 @@
+"""No change of a model is dropped in silence: each works, or gets one message with a cure that works."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from p2pfl import InvalidTree
+from p2pfl.group.loop.change_watch import ChangeDropped, FrozenChanged
+from p2pfl.modules.checksums import FrozenChecksums
+from p2pfl.modules.meanings import meanings_of
+from tests.group.members import Hosts
+
+
+def layers():
+    model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False))
+    for weight in model.parameters():
+        nn.init.zeros_(weight)
+    return model
+
+
+def train(model, number):
+    """The mean moves each trainable weight by 2."""
+    for weight in model.parameters():
+        if weight.requires_grad:
+            weight.data += number + 1
+
+
+def values(model):
+    return [round(weight.item(), 4) for weight in model.parameters()]
+
+
+async def test_a_layer_may_be_frozen_and_thawed_within_the_loop():
+    async def program(group, number):
+        model = layers()
+        async for each in group.rounds(model, 4):
+            model[0].requires_grad_(each.number >= 2)
+            train(model, number)
+            await each.average()
+        return values(model)
+
+    hosts = Hosts(3)
+    assert await hosts.run(program) == [[4, 8]] * 3 and hosts.troubles == []
+
+
+async def test_a_layer_that_was_frozen_before_the_loop_is_named_and_a_second_loop_cures_that(tmp_path):
+    def script(counts):
+        async def program(group, number):
+            model = layers()
+            model[0].requires_grad_(False)
+            for count in counts:
+                async for each in group.rounds(model, count):
+                    if each.number == 2:
+                        model.requires_grad_()
+                    train(model, number)
+                    await each.average()
+                model.requires_grad_()
+            return values(model)
+
+        return program
+
+    hosts = Hosts(3, tmp_path)
+    for error in await hosts.run(script([4])):
+        assert isinstance(error, InvalidTree) and "0.weight was frozen" in str(error) and "second" in str(error)
+    assert await hosts.run(script([2, 2])) == [[4, 8]] * 3
+
+
+@pytest.mark.parametrize("cure", [None, "state_dict", "local"])
+async def test_a_moving_average_in_frozen_parameters_is_named_once(tmp_path, cure):
+    async def program(group, number):
+        model = layers()
+        model[1].requires_grad_(False)
+        shared = model.state_dict() if cure == "state_dict" else model
+        async for each in group.rounds(shared, 2, local=[model[1]] * (cure == "local")):
+            train(model, number)
+            model[1].weight.data.lerp_(model[0].weight.data, 0.5)
+            await each.average()
+        return values(model)[1]
+
+    hosts = Hosts(3, tmp_path)
+    trained = await hosts.run(program)
+    assert trained == ([2.5] * 3 if cure == "state_dict" else [1.75, 2.5, 3.25])
+    assert [each.names for each in hosts.told(FrozenChanged)] == ([] if cure else ["1.weight"] * 3)
+    assert await hosts.run(program) == (trained if cure else [0] * 3)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+def test_checksums_see_one_entry_and_a_regular_change_but_no_cast(dtype):
+    tensors = {"one": torch.ones(1 << 21, dtype=dtype), "all": torch.ones(1 << 16, dtype=dtype), "cast": torch.ones(3)}
+    checksums = FrozenChecksums(tensors)
+    assert checksums.changed(tensors) == []
+    tensors["one"][-7] = 0.5
+    tensors["all"] *= 2
+    assert checksums.changed(tensors | {"cast": tensors["cast"].half()}) == ["one", "all"]
+
+
+@pytest.mark.parametrize("ending", ["count", "break", "error"])
+@pytest.mark.parametrize("edited", [(0, 1, 2), (2,)])
+async def test_an_edit_after_the_mean_is_named_once(ending, edited):
+    async def program(group, number):
+        model = layers()
+        async for each in group.rounds(model, 3 if ending == "count" else 9):
+            train(model, number)
+            await each.average()
+            if each.number in edited:
+                model[1].weight.data.zero_()
+            if each.number == 2 and ending == "break":
+                break
+            if each.number == 2 and ending == "error":
+                raise KeyError
+        return values(model)
+
+    hosts = Hosts(1, masked=False)
+    (found,) = await hosts.run(program)
+    assert isinstance(found, KeyError) if ending == "error" else found == [3, 3]
+    is_told = ending != "error" or 0 in edited
+    assert hosts.troubles == [ChangeDropped("1.weight", edited[0], is_after_mean=True)] * is_told
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+async def test_an_edit_at_the_top_of_a_round_holds_and_one_after_the_mean_is_named(overlap):
+    async def program(group, number):
+        rounds = group.rounds({"w": np.zeros(8)}, 4, overlap=overlap)
+        async for each in rounds:
+            each.state = {"w": each.state["w"] * (each.number != 3) + 1}
+            await each.average()
+            if (number, each.number) == (0, 1):
+                each.state = {"w": np.full(8, 9.0)}
+        return rounds.state["w"].round(4).tolist()
+
+    hosts = Hosts(3)
+    found = await hosts.run(program)
+    assert overlap or found == [[1] * 8] * 3
+    assert hosts.told(ChangeDropped) == [ChangeDropped("w", 1, is_after_mean=True, has_overlap=overlap)]
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_a_break_before_the_mean_names_what_it_drops(is_changed):
+    async def program(group, number):
+        model = layers()
+        async for _ in group.rounds(model, 3):
+            model[0].weight.data += is_changed
+            break
+        return values(model)
+
+    hosts = Hosts(1, masked=False)
+    assert await hosts.run(program) == [[0, 0]]
+    assert hosts.troubles == [ChangeDropped("0.weight", 0, is_after_mean=False)] * is_changed
+
+
+async def test_a_tied_tensor_whose_two_means_are_rounded_apart_is_no_edit():
+    async def program(group, number):
+        tied = torch.zeros(40, dtype=torch.bfloat16)
+        generator = torch.Generator().manual_seed(number)
+        async for each in group.rounds({"a": tied, "b": tied.detach()}, 3):
+            tied += torch.randn(40, generator=generator)
+            await each.average()
+        return torch.equal(*group.latest.values())
+
+    hosts = Hosts(3)
+    assert await hosts.run(program) == [False] * 3 and not hosts.told(ChangeDropped)
+
+
+@pytest.mark.parametrize(
+    ("holding", "names"),
+    [
+        (list, {"0.weight", "1.weight", "2"}),
+        (lambda parts: {"train": parts[0], "critic": parts[1:]}, {"train.weight", "critic.0.weight", "critic.1"}),
+    ],
+)
+async def test_a_list_or_dict_of_modules_is_a_model(holding, names):
+    async def program(group, number):
+        generator, critic = layers()
+        temperature = nn.Parameter(torch.zeros(()))
+        model = holding([generator, critic, temperature])
+        async for each in group.rounds(model, 2):
+            for trained, resting in ((generator, critic), (critic, generator)):
+                trained.requires_grad_(True)
+                resting.requires_grad_(False)
+                train(trained, number)
+            temperature.data += number
+            generator.requires_grad_(each.number == 1)
+            each.state = model
+            await each.average()
+        assert set(group.latest) == names
+        with pytest.raises(InvalidTree, match=r"model\[1\] is a SGD.*local="):
+            group.rounds([generator, type("SGD", (), {})()], 1)
+        return [*values(generator), *values(critic), round(temperature.item(), 4)]
+
+    hosts = Hosts(3)
+    assert await hosts.run(program) == [[4, 4, 2]] * 3 and hosts.troubles == []
+
+
+def test_a_personal_head_may_have_its_own_labels():
+    model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 2))
+    model.config = type("Config", (), {"id2label": {0: "cat", 1: "dog"}})()
+    assert "labels" in meanings_of(model, model[0].parameters())
+    assert meanings_of(model, model[1].parameters()) == {}

@@ -17,6 +17,7 @@ from p2pfl.group.loop.rounds import GroupRounds
 from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_bits, checked_patience
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.ranks.entry import RankEntry, ranks_of
+from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node, address_tuple
@@ -258,6 +259,18 @@ class Group:
         """A new copy of the result of this member's last call; None before the first."""
         return None if self._entry is None else self._entry.latest
 
+    @property
+    def history(self) -> list[PooledNumber]:
+        """The single numbers in the results that this member has got in this run, oldest first, also before a restart.
+
+        Each is a new dict with `name`, `value`, `round`, `loop`, `step`, and the names of the members in `counted`.
+        `round` is `round.number + 1`; it and `loop` are None outside of rounds. Each round's mean has the name
+        "round.average", and the number of its members as its value.
+
+        A member lacks the rounds that it has missed. So if the history decides when to stop, call `finish`.
+        """
+        return [] if self._entry is None else self._entry.history
+
     def invitation(self) -> str:
         """A line with which another host joins, as its `network_key`. It holds the key, so send it in a safe way."""
         return self._open_entry().invitation()
@@ -409,6 +422,10 @@ class BlockingGroup:
     @property
     def latest(self) -> Any:
         return self._group.latest
+
+    @property
+    def history(self) -> list[PooledNumber]:
+        return self._group.history
 
     def invitation(self) -> str:
         return self._thread.call(self._group.invitation)

@@ -54,6 +54,37 @@ def test_ranks_of_torchrun_meet_before_torch_is_loaded(tmp_path, monkeypatch):
     assert codes == [0, 0], "\n".join(outputs)
 
 
+HISTORY = """
+import sys
+import torch
+import torch.distributed as dist
+import p2pfl
+
+def losses(group):
+    return [(each["round"], each["value"]) for each in group.history if each["name"] == "loss"]
+
+dist.init_process_group("gloo")
+for start, count in ((0, 2), (2, 3)):
+    with p2pfl.Group(peers=sys.argv[1], listen=sys.argv[1], folder="state", masked=False) as group:
+        assert len(losses(group)) == start
+        for round in group.rounds({"w": torch.zeros(2)}, count):
+            round.average()
+            group.average({"loss": torch.tensor(0.5 * round.number + dist.get_rank())})
+            assert losses(group) == [(n + 1, 0.5 * n) for n in range(round.number + 1)]
+    histories = [None, None]
+    dist.all_gather_object(histories, group.history)
+    assert histories[0] == histories[1] and len(group.history) == 2 * count
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.preloaded("torch.distributed")
+def test_all_ranks_have_the_same_history_also_after_a_restart(tmp_path):
+    (tmp_path / "history.py").write_text(HISTORY)
+    codes, outputs = run_job("history", 2, tmp_path, f"127.0.0.1:{free_port()}", seconds=100)
+    assert codes == [0, 0], "\n".join(outputs)
+
+
 def test_a_rank_that_cannot_find_the_first_one_is_told_how(tmp_path, monkeypatch):
     address = f"127.0.0.1:{free_port()}"
     options = {"peers": address, "listen": address, "folder": tmp_path, "masked": False}

@@ -15,6 +15,7 @@ from p2pfl.group.loop.rounds import GroupRounds
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.member.member import GroupMember, become_member
 from p2pfl.group.member.site import GroupOptions, GroupSite, open_site
+from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.flat import FlatTree
@@ -48,6 +49,9 @@ class GroupStay(Protocol):
 
     @property
     def latest(self) -> Any: ...
+
+    @property
+    def history(self) -> list[PooledNumber]: ...
 
     @property
     def is_forked(self) -> bool:
@@ -127,6 +131,10 @@ class GroupEntry:
         return None if last is None else last.form.rebuilt(last.result.content)
 
     @property
+    def history(self) -> list[PooledNumber]:
+        return [] if self.program is None else self.program.recorder.history.numbers()
+
+    @property
     def is_forked(self) -> bool:
         return self.node.home.is_forked
 
@@ -171,6 +179,7 @@ class GroupEntry:
             member = await self._stack.enter_async_context(become_member(site, is_masked=self._options.masked))
         site.is_member = True
         self.program = Program(member)
+        self._stack.callback(self.program.recorder.close)
         return self.program
 
     def _report_failure(self, admission: asyncio.Task[Program]) -> None:

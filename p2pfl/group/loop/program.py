@@ -21,6 +21,7 @@ from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position
 from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls, SourceLine
+from p2pfl.group.loop.recorder import HistoryRecorder
 from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.absences import Excuse
@@ -81,6 +82,7 @@ class Program:
     def __init__(self, member: GroupMember) -> None:
         self.member = member
         self.history = member.caller.history
+        self.recorder = HistoryRecorder(member)
         self.last: LastResult | None = None
         self.ended_loops: dict[int, LoopEnd] = {}
         """See `ProgramEnd.loops`."""
@@ -109,6 +111,7 @@ class Program:
         """Begin a stage of the program, or a round."""
         self._caller.position = Position(stage, round)
         self._repeats.clear()
+        self.recorder.begin_round()
         self._node.notify_change()
 
     @property
@@ -148,6 +151,7 @@ class Program:
             form, addend = await self.copy(read, weight)
             identity = CallId(operation, form.layout.digest, name, self.position, repeat, bits)
             call = GroupCall(identity, form.layout, addend, is_watching=not weight)
+            names = self.recorder.names_in(identity, form.layout)
             variances = await self._watch_variances(call)
             del addend  # the call frees it as soon as it can
             if is_in_round:
@@ -161,6 +165,7 @@ class Program:
                 if variances is not None and (warning := variances.warning(result.content)) is not None:
                     self._node.emit(warning)
                 self._hand_over(call, form, result)  # no wait follows, so a cancelled call has got nothing
+                self.recorder.note_numbers(result, form.layout, names)
         return form.assembled(leaves)
 
     async def _watch_variances(self, call: GroupCall) -> VarianceCheck | None:
@@ -192,6 +197,7 @@ class Program:
             result = await self._outcome(call)
             if form is not None:
                 self._hand_over(call, form, result)
+        self.recorder.note_model(result)
         return result
 
     @contextmanager

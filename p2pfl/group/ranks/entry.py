@@ -18,6 +18,7 @@ from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.ranks.rounds import RankRounds
 from p2pfl.group.ranks.trees import SplitTree
 from p2pfl.group.ranks.voice import SiteVoice, seen_through
+from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
@@ -95,6 +96,10 @@ class RankEntry:
             return None
         form, content = self._voice.last
         return form.rebuilt(content)
+
+    @property
+    def history(self) -> list[PooledNumber]:
+        return self._voice.history.numbers()
 
     @property
     def is_forked(self) -> bool:

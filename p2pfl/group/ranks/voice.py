@@ -13,6 +13,7 @@ import msgspec
 from p2pfl.errors import UserError
 from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.status.notices import RanksDiffer, UnequalWeights
+from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector
 
@@ -46,6 +47,9 @@ class SiteVoice:
         self.facts = MemberFacts()
         self.last: tuple[FlatTree[Any], Vector] | None = None
         """This rank's share of the last result."""
+        self.history = PooledHistory()
+        """The speaker's, as far as all ranks have got it."""
+        self._untold: list[PooledResult] | None = None  # the rest, once the speaker is a member
         self._speaker = speaker
         self._loop = asyncio.get_running_loop()
         self._cancelled: threading.Event | None = None  # during a call
@@ -68,11 +72,15 @@ class SiteVoice:
         news = None if self._speaker is None else Future[Any]()
         task = None if news is None else asyncio.create_task(self._work(work, news))
         try:
-            result, facts = await asyncio.to_thread(self.ranks.outcome, call, news, self._cancelled.is_set)
+            result, facts, pooled = await asyncio.to_thread(self.ranks.outcome, call, news, self._cancelled.is_set)
         finally:
             if task is not None and task.cancel():
                 await asyncio.wait([task])
         self.facts = msgspec.convert(facts, MemberFacts)
+        for each in msgspec.convert(pooled, list[PooledResult]):
+            self.history.add(each)
+        if self._untold is not None:
+            del self._untold[: len(pooled)]
         return result
 
     async def _work(self, work: Callable[[GroupEntry], Awaitable[Any]], news: Future[Any]) -> None:
@@ -82,7 +90,10 @@ class SiteVoice:
             result = await work(entry)
             node = entry.node
             known = entry.members, entry.leader, entry.step, entry.contributors, entry.counted
-            news.set_result([result, [node.id, node.name, *known]])
+            if self._untold is None and entry.program is not None:
+                self._untold = []
+                entry.program.recorder.history.follow(self._untold.append)
+            news.set_result([result, [node.id, node.name, *known], msgspec.to_builtins(self._untold or [])])
         except Exception as error:  # noqa: BLE001 - every rank raises it
             news.set_exception(error)
 

@@ -131,6 +131,7 @@ class GroupBoard(Bystander, Observer):
             leader=next((member.name for member in members if member.leads), ""),
             waits_for=[member.name for member in members if member.awaited],
             left_out=absent,
+            pooled=self._script.curves.shown(),
         )
         if self._held_for:
             group.waits_for = [self._held_for]

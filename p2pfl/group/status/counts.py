@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from p2pfl.consensus.host_list import HostList
@@ -14,7 +15,7 @@ from p2pfl.node.events import Event
 from p2pfl.node.naming import known_name
 from p2pfl.text import joined, plain
 
-__all__ = ["MeansCounted", "means_counted"]
+__all__ = ["MeansCounted", "means_counted", "member_names"]
 
 _MAX_NAMED = 20  # members with the same count; the status has all
 
@@ -47,6 +48,16 @@ class MeansCounted(Event):
         return f"WARNING: not every member was {self.sentence}"
 
 
+def member_names(ids: Iterable[str], hosts: HostList, seated: SeatedMember) -> dict[str, str]:
+    """A name for each id that no other one has."""
+    addresses = seated.departures.addresses
+    named: dict[str, str] = {}
+    for peer_id in sorted(ids):
+        name = plain(known_name(peer_id, hosts.node.members) or addresses.get(peer_id, peer_id[:10]))
+        named[f"{name} ({peer_id[:10]})" if name in named else name] = peer_id
+    return {peer_id: name for name, peer_id in named.items()}
+
+
 def means_counted(hosts: HostList, seated: SeatedMember) -> MeansCounted:
     """The committed tally, with names, and with the hosts that were in no mean."""
     state = seated.commits.state
@@ -59,10 +70,7 @@ def means_counted(hosts: HostList, seated: SeatedMember) -> MeansCounted:
     addresses = seated.departures.addresses
     known = {tally_key(peer_id): peer_id for peer_id in (*addresses, *seats)}
     ids = {*seats, *(known.get(key, key) for key in tally.counts)}
-    counts: dict[str, int] = {}
-    for peer_id in sorted(ids):
-        name = plain(known_name(peer_id, hosts.node.members) or addresses.get(peer_id, peer_id[:10]))
-        counts[f"{name} ({peer_id[:10]})" if name in counts else name] = tally.count_of(peer_id)
+    counts = {name: tally.count_of(peer_id) for peer_id, name in member_names(ids, hosts, seated).items()}
     if to_come := seated.departures.to_come:
         unknown = [address for address in hosts.addresses if hosts.id_at(address) not in seats]
         counts |= dict.fromkeys(unknown if len(unknown) == to_come else [f"{to_come} of the listed hosts"], 0)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from p2pfl.group.calls.step_messages import Shortage
+from p2pfl.group.status.curves import PooledCurves
 
 __all__ = ["LoopEnding", "ScriptProgress"]
 
@@ -27,6 +28,7 @@ class ScriptProgress:
     """None until that loop has ended."""
     has_left: bool = False
     """Whether the script has ended without an error."""
+    curves: PooledCurves = field(default_factory=PooledCurves)
 
     def begin_loop(self, stage: int, count: int) -> None:
         self.stage = stage

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfl.errors import JournalError, LinkClosed
 from p2pfl.group.status.board import GroupBoard
@@ -67,6 +68,10 @@ async def _keep_saved(board: GroupBoard) -> None:
 
 def _save(board: GroupBoard) -> None:
     """A few kilobytes without a sync need no thread. On a full disk the older file stays, and readers see its age."""
-    if board.folder is not None:
-        with suppress(JournalError):
-            Folder(board.folder).store(GROUP_STATUS, msgspec.json.encode(board.status()), durable=False)
+    if board.folder is None:
+        return
+    status = board.status()
+    assert status.group is not None, "it is the status of a group"
+    status = replace(status, group=replace(status.group, pooled=[]))  # readers make the curves from the history
+    with suppress(JournalError):
+        Folder(board.folder).store(GROUP_STATUS, msgspec.json.encode(status), durable=False)

@@ -23,9 +23,10 @@ from p2pfl.host.status.elements import DrawnResult
 from p2pfl.journal.sent import SentItem
 
 __all__ = [
-    "AbsenceReason", "AbsentHost", "BudgetStatus", "ChangeKind", "CurvePoint", "GroupSummary", "MachineStatus",
-    "MemberChange", "MemberState", "MemberStatus", "NodeStatus", "PeerSummary", "Phrase", "PrivacyAnswer",
-    "PrivacyStatus", "RunState", "TroubleRow", "Turnover", "Viewpoint",
+    "AbsenceReason", "AbsentHost", "BudgetStatus", "ChangeKind", "CountedMember", "CurvePoint", "GroupSummary",
+    "MachineStatus", "MemberChange", "MemberState", "MemberStatus", "NodeStatus", "PeerSummary", "Phrase",
+    "PooledCurve", "PooledLoop", "PooledPoint", "PrivacyAnswer", "PrivacyStatus", "RunState", "TroubleRow", "Turnover",
+    "Viewpoint",
 ]  # fmt: skip
 
 
@@ -130,6 +131,44 @@ class AbsentHost(Struct, frozen=True, kw_only=True):
     """Its place in `peers`, if that is known."""
 
 
+class PooledPoint(Struct, frozen=True):
+    """The value of a pooled number in one round, or outside of rounds in one step."""
+
+    round: int
+    value: float
+    without: str = ""
+    """The members that are not in this value."""
+
+
+class PooledCurve(Struct, frozen=True):
+    """A number that a group has pooled, by its name in `group.history`."""
+
+    name: str
+    points: list[PooledPoint]
+    """At most 240. A longer curve keeps the lowest and the highest of each stretch of rounds, and the latest."""
+
+
+class CountedMember(Struct, frozen=True):
+    """The means, or outside of rounds the steps with numbers, that have or lack a member."""
+
+    name: str
+    took_part: list[tuple[int, int]]
+    """As ranges (first, last). Only the latest ranges are kept."""
+    missed: list[tuple[int, int]]
+
+
+class PooledLoop(Struct, frozen=True):
+    """The history of one loop of rounds, or of the calls outside of rounds."""
+
+    loop: int | None
+    """From 1; unknown for the calls outside of rounds."""
+    last: int
+    """The latest round or step."""
+    curves: list[PooledCurve]
+    """The 200 that were pooled last, with losses first."""
+    members: list[CountedMember]
+
+
 class GroupSummary(Struct, kw_only=True):
     """The things that only the member of a `Group` has."""
 
@@ -148,6 +187,8 @@ class GroupSummary(Struct, kw_only=True):
     """The means of the latest loop, or else the group's sums, that `counted` covers."""
     counted: dict[str, int] = {}
     """The number of those that have each member's value, by name."""
+    pooled: list[PooledLoop] = []
+    """The curves of the latest 16 loops, newest first, and then those of the calls outside of rounds."""
 
 
 ChangeKind = Literal["joined", "left", "lost", "parted"]

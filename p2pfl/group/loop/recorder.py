@@ -1,0 +1,132 @@
+"""Puts the results that a member's program gets into the history of its run."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from dataclasses import dataclass
+
+from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.results import StepResult
+from p2pfl.group.member.member import GroupMember
+from p2pfl.group.status.counts import member_names
+from p2pfl.group.status.history_file import HISTORY, HistoryFile, read_history
+from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledResult
+from p2pfl.node.events import Trouble
+from p2pfl.sums.trees.layout import TreeLayout, values_of
+from p2pfl.text import plain
+
+__all__ = ["HistoryIncomplete", "HistoryRecorder"]
+
+_MOST_NUMBERS = 128  # of one call; enough for a metric of each of 100 classes. More are a model.
+_LONGEST_NAME = 200
+_BARE = "the value"  # as `walk` names a leaf that is the whole tree
+_NESTED = re.compile(r".[.\[]")
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryIncomplete(Trouble):
+    """The history of the run lacks some numbers."""
+
+    reason: str
+
+    def __str__(self) -> str:
+        return f"WARNING: the history of this run is incomplete: {plain(self.reason)}"
+
+
+class HistoryRecorder:
+    """Continues the stored history, if there is one."""
+
+    def __init__(self, member: GroupMember) -> None:
+        self.history = PooledHistory()
+        self._member = member
+        self._file: HistoryFile | None = None
+        self._taken = Counter([MEAN])  # the names in this round
+        self._has_told_of_size = False
+        if (home := member.site.run.home) is not None:
+            is_equal = False
+            if not member.is_new or member.site.run.former_runs():  # otherwise the file is that of a deleted run
+                self.history, fault = read_history(home)
+                is_equal = not fault
+                had_none = member.state.tally is None or not member.state.step  # 0.6.0 had no tally either
+                if fault and ((home / HISTORY).exists() or not had_none):
+                    member.node.emit(HistoryIncomplete(fault))
+            self._file = HistoryFile(home, self.history, is_equal=is_equal)
+        self.history.follow(member.script.curves.add)
+
+    def begin_round(self) -> None:
+        self._taken = Counter([MEAN])
+
+    def names_in(self, call: CallId, layout: TreeLayout) -> dict[int, str]:
+        """The names of a call's single numbers, by their leaves. Ask before the call, since it may fail.
+
+        In a tree with larger tensors, the nested numbers belong to a model, as the counters of BatchNorm do.
+        """
+        if not call.is_step:
+            return {}
+        single = {at: leaf.name for at, leaf in enumerate(layout.leaves) if math.prod(leaf.shape) == 1}
+        if len(single) < len(layout.leaves):
+            single = {at: key for at, key in single.items() if not _NESTED.search(key)}
+        if len(single) > _MOST_NUMBERS:
+            self._tell_of_size(call, len(single))
+            return {}
+        taken = self._taken if call.is_in_round else Counter([MEAN])
+        return {at: _unique(_name(call.name, key), taken) for at, key in single.items()}
+
+    def _tell_of_size(self, call: CallId, count: int) -> None:
+        if not self._has_told_of_size:
+            self._has_told_of_size = True
+            cure = f"pool up to {_MOST_NUMBERS} in a call, or put those that need no curve into an array"
+            self._member.node.emit(HistoryIncomplete(f"a call of {call} has {count:,} single numbers; {cure}"))
+
+    def note_numbers(self, result: StepResult, layout: TreeLayout, names: dict[int, str]) -> None:
+        """Record a result under its own round, which is not the program's if that is late."""
+        if not names:
+            return
+        leaves = enumerate(layout.views(result.content))
+        found = {names[at]: values_of(entries, leaf.dtype).item() for at, (leaf, entries) in leaves if at in names}
+        self._add(result, {name: value + 0 for name, value in found.items() if math.isfinite(value)})  # True is 1
+
+    def note_model(self, result: StepResult) -> None:
+        """Record the mean that has made a global model."""
+        if result.call.operation == "round.average":
+            self._add(result, {MEAN: len(result.seats)})
+
+    def _add(self, result: StepResult, numbers: dict[str, int | float]) -> None:
+        seated = self._member.attendance.seated
+        # A result from before the loss of a majority has no seats, so nobody knows who is in it.
+        if not (numbers and result.call.is_step and result.seats) or result.step in self.history or seated is None:
+            return
+        seats = seated.commits.consensus.seats
+        holders = self._member.node.members.reserved
+        inside = {holders[seat] for seat in result.seats if seat in holders}
+        names = member_names({*seats, *inside}, self._member.hosts, seated)
+        counted = tuple(sorted(name for each, name in names.items() if each in inside))
+        absent = tuple(sorted(name for each, name in names.items() if each not in inside))
+        position = result.call.position
+        round = position.round + 1 if result.call.is_in_round else None
+        pooled = PooledResult(result.step, position.stage, round, numbers, counted, absent)
+        self.history.add(pooled)
+        if self._file is not None:
+            self._file.add(pooled)
+
+    def close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+
+def _name(call: str, key: str) -> str:
+    """The name of a leaf, below that of its call.
+
+    >>> _name("", "loss"), _name("test", "loss"), _name("loss", _BARE), _name("", _BARE), _name("", "[1]")
+    ('loss', 'test.loss', 'loss', 'value', 'value[1]')
+    """
+    if key == _BARE or key.startswith("["):
+        return f"{call or 'value'}{key.removeprefix(_BARE)}"[:_LONGEST_NAME]
+    return (f"{call}.{key}" if call else key)[:_LONGEST_NAME]
+
+
+def _unique(name: str, taken: Counter[str]) -> str:
+    taken[name] += 1
+    return name if taken[name] == 1 else _unique(f"{name} ({taken[name]})", taken)

@@ -1,0 +1,124 @@
+"""The history of a run: its pooled numbers, and who was counted in each. There is no I/O here."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import TypedDict
+
+import msgspec
+
+__all__ = ["MEAN", "MOST_BYTES", "PooledHistory", "PooledNumber", "PooledResult"]
+
+MEAN = "round.average"
+"""The name of a round's mean in the history. Its value is the number of members in it."""
+MOST_BYTES = 4 << 20
+"""Of all results as lines of JSON. That is about 12,000 rounds of four members with a few numbers."""
+_THINNED_SHARE = 0.8  # of those bytes at most, so that thinning is rare
+
+
+class PooledNumber(TypedDict):
+    """An entry of `Group.history`."""
+
+    name: str
+    value: float
+    round: int | None
+    loop: int | None
+    step: int
+    counted: list[str]
+
+
+class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The single numbers in one committed sum."""
+
+    step: int
+    stage: int
+    """See `Position.stage`."""
+    round: int | None
+    """From 1; None outside of rounds."""
+    numbers: dict[str, int | float]
+    counted: tuple[str, ...]
+    absent: tuple[str, ...] = ()
+    """The names of the members that are not in it."""
+
+    @property
+    def loop(self) -> int | None:
+        """The number of its loop of rounds, from 1."""
+        return None if self.round is None else (self.stage + 1) // 2
+
+    @property
+    def line(self) -> bytes:
+        return msgspec.json.encode(self) + b"\n"
+
+
+class PooledHistory:
+    """Has each step once. Beyond MOST_BYTES, the older half is thinned."""
+
+    def __init__(self, results: Iterable[PooledResult] = ()) -> None:
+        self.thinnings = 0
+        self._results: dict[int, PooledResult] = {}  # by step
+        self._bytes = 0
+        self._followers: list[Callable[[PooledResult], None]] = []
+        for result in results:
+            self.add(result)
+
+    def __contains__(self, step: int) -> bool:
+        return step in self._results
+
+    @property
+    def results(self) -> list[PooledResult]:
+        """In the order of their steps. Any thread may read them."""
+        return [result for _, result in sorted(self._results.copy().items())]
+
+    def numbers(self) -> list[PooledNumber]:
+        """See `Group.history`. If a round was repeated, its last result of each name counts.
+
+        So does that of a call before or after a loop, which each restart may make again.
+        """
+        results = self.results
+        has_loops = any(result.stage for result in results)
+        latest: dict[object, PooledNumber] = {}
+        for each in results:
+            for name, value in each.numbers.items():
+                place = (each.stage, each.round if has_loops else each.step, name)
+                latest.pop(place, None)
+                latest[place] = PooledNumber(
+                    name=name, value=value, round=each.round, loop=each.loop, step=each.step, counted=[*each.counted]
+                )
+        return list(latest.values())
+
+    def follow(self, follower: Callable[[PooledResult], None]) -> None:
+        """Give it all results, and from now on each new one."""
+        for result in self.results:
+            follower(result)
+        self._followers.append(follower)
+
+    def add(self, result: PooledResult) -> None:
+        if result.step in self:
+            return
+        self._results[result.step] = result
+        self._bytes += len(result.line)
+        if self._bytes > MOST_BYTES:
+            self._thin()
+        for follower in self._followers:
+            follower(result)
+
+    def _thin(self) -> None:
+        """Each call loses every second result on its own, so that a rare one keeps its share."""
+        results = self.results
+        seen: Counter[object] = Counter()
+        kept = []
+        for place, result in enumerate(results):
+            call = (result.stage, *result.numbers)
+            seen[call] += 1
+            if seen[call] % 2 or place >= len(results) // 2:
+                kept.append(result)
+        self._bytes = 0
+        fitting = {}
+        for result in reversed(kept):  # names with a counter never repeat, so their oldest must go
+            if self._bytes + len(result.line) > _THINNED_SHARE * MOST_BYTES:
+                break
+            self._bytes += len(result.line)
+            fitting[result.step] = result
+        self._results = fitting
+        self.thinnings += 1

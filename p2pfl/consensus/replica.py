@@ -223,6 +223,9 @@ class Replica:
             self._files[snapshot.manifest.hash] = file
         self._outdated = set(self._held)  # the hashes of states that `settle` frees, unless they are needed
 
+    def __contains__(self, digest: str) -> bool:
+        return digest in self._held
+
     def __getitem__(self, digest: str) -> Snapshot:
         if digest not in self._held:
             raise RequestOutdated("this node does not have the state of that round")
@@ -329,6 +332,11 @@ class Replica:
             raise RemoteProtocolError("the state of a certificate has another model than it names")
         self.add(snapshot)
         await self._save(snapshot)
+
+    async def save_if_lost(self, snapshot: Snapshot) -> None:
+        """Save a committed state again that has come from a peer, since its file was damaged. Raises JournalError."""
+        if snapshot.manifest.hash not in self._files:
+            await self._save(snapshot)
 
     async def _save(self, snapshot: Snapshot) -> None:
         if self._journal is None:

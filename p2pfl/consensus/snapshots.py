@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -109,7 +109,12 @@ class Snapshot:
         return {**self.manifest.values, **{name: self.tensors[each] for name, each in self.manifest.tensors.items()}}
 
 
-def saved_snapshot(journal: Journal, arrays: StateArrays, digest: str) -> Snapshot | None:
-    """The state with this hash that a replica has left in a journal; None if it is missing or damaged."""
-    snapshots = (Snapshot.of(arrays, state) for state in journal.held.states().values())
+def saved_snapshot(
+    journal: Journal, arrays: StateArrays, digest: str, models: Collection[str] | None = None
+) -> Snapshot | None:
+    """The state with this hash that a replica has left in a journal; None if it is missing or damaged.
+
+    `models`: see `HeldFiles.states`.
+    """
+    snapshots = (Snapshot.of(arrays, state) for state in journal.held.states(models).values())
     return next((snapshot for snapshot in snapshots if snapshot.manifest.hash == digest), None)

@@ -60,12 +60,14 @@ class Disk(Protocol):
 class Folder:
     """Stores the files in a folder of the file system."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, make_room: Callable[[], bool] = bool) -> None:
+        """`make_room`: deletes dispensable files when a write finds the disk full, and says whether there were any."""
         self.path = path
+        self._make_room = make_room
         self._writing = threading.Lock()  # the thread of a cancelled write goes on, and the next one must wait for it
 
-    def __reduce__(self) -> tuple[type[Folder], tuple[Path]]:
-        return type(self), (self.path,)  # a lock cannot be copied
+    def __reduce__(self) -> tuple[type[Folder], tuple[object, ...]]:
+        return type(self), (self.path, self._make_room)  # a lock cannot be copied
 
     async def write(self, name: str, *content: bytes | memoryview) -> None:
         """Write a file without blocking the event loop; see Disk."""
@@ -73,12 +75,20 @@ class Folder:
 
     async def overwrite(self, name: str, *content: bytes | memoryview, durable: bool = True) -> None:
         """Write over a file without blocking the event loop; see Disk."""
-        await self._in_turn(partial(self._store_over, name, content, durable))
+        await self._in_turn(partial(self._with_room, partial(self._store_over, name, content, durable)))
+
+    def _with_room(self, write: Callable[[], None]) -> None:
+        try:
+            write()
+        except JournalError as error:
+            if error.disk != "full" or not self._make_room():
+                raise
+            write()
 
     def _store_over(self, name: str, content: Sequence[bytes | memoryview], durable: bool) -> None:
         path = self.path / name
-        if not path.is_file() or path.is_symlink() or path.stat().st_nlink > 1:  # a backup may share the file
-            self.store(name, *content, durable=durable)
+        if not path.is_file() or path.is_symlink() or path.stat().st_nlink > 1:  # it may have a second name
+            self._store(name, content, durable)
             return
         start = content[0][: len(UNFINISHED)]
         try:
@@ -102,6 +112,9 @@ class Folder:
 
     def store(self, name: str, *content: bytes | memoryview, durable: bool = True) -> None:
         """Write a file; see Disk. This blocks, so it is for other threads than that of the event loop."""
+        self._with_room(partial(self._store, name, content, durable))
+
+    def _store(self, name: str, content: Sequence[bytes | memoryview], durable: bool) -> None:
         try:
             with whole_file(self.path / name, durable=durable) as part, part.open("wb") as file:
                 file.writelines(content)

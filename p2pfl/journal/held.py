@@ -112,6 +112,10 @@ class HeldFiles:
         """Whether an array is sure to survive a power failure."""
         return any(key in self._contents[file].stored for file in self._synced)
 
+    def file_with(self, key: str) -> str | None:
+        """An intact file that has an array. The next `save` may write over it."""
+        return next((file for file, content in self._contents.items() if key in content.stored), None)
+
     async def save(self, state: State, hashes: Mapping[str, str], wanted: Collection[str]) -> str:
         """Save a state, and return its file. Raises JournalError.
 

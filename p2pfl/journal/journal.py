@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 
 from p2pfl.errors import JournalError
 from p2pfl.journal.certificate import Certificate
-from p2pfl.journal.disk import Disk
+from p2pfl.journal.disk import Disk, Folder
 from p2pfl.journal.held import HELD_FILE, HeldFiles, array_key
 from p2pfl.journal.ledger import Ledger
 from p2pfl.journal.state import State, dumped, parse
@@ -62,6 +62,11 @@ class Journal:
         self._models: deque[str] = deque(maxlen=_GENERATIONS)  # the held arrays that the files of rounds name
         self.held = HeldFiles(disk, self._skipped)
         self.held.pinned = self._models
+
+    @property
+    def place(self) -> str:
+        """Its folder, for messages."""
+        return str(self._disk.path if isinstance(self._disk, Folder) else self._disk)
 
     def _twins_of(self, name: str) -> TwinFiles:
         files = _kept_name(name), _kept_name(f"{name}.twin")

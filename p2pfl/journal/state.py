@@ -18,11 +18,14 @@ from blake3 import blake3
 from safetensors import SafetensorError
 
 from p2pfl.errors import JournalError
+from p2pfl.wire.tensor import ITEM_BYTES, Tensors
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["HUGE_BYTES", "Pieces", "State", "array_file", "array_hash", "dump", "dumped", "nbytes", "parse"]
+__all__ = [
+    "HUGE_BYTES", "Pieces", "State", "array_file", "array_hash", "dump", "dumped", "nbytes", "parse", "tensors_file",
+]  # fmt: skip
 
 State = Mapping[str, "Tensor | npt.NDArray[Any] | int | float | str"]
 """The named values that a node needs to resume: arrays of one library, and plain values.
@@ -118,6 +121,18 @@ def dump(state: State, about: object = None, hashes: Mapping[str, str] | None = 
 def array_file(arrays: Mapping[str, npt.NDArray[Any]], about: dict[str, str]) -> Pieces:
     """An ordinary safetensors file of contiguous arrays, which are not copied."""
     return _written(_numpy(), arrays, about)
+
+
+def tensors_file(tensors: Tensors, about: Mapping[str, str]) -> Pieces:
+    """The same for raw tensors. It needs no library that has their types, such as bfloat16."""
+    header: dict[str, Any] = {_ABOUT: about}
+    pairs = zip(tensors.schema, tensors.buffers, strict=True)
+    aligned = sorted(pairs, key=lambda pair: -ITEM_BYTES[pair[0].dtype])  # the format allows no gaps
+    end = 0
+    for spec, raw in aligned:
+        header[spec.name] = {"dtype": spec.dtype.upper(), "shape": spec.shape, "data_offsets": (end, end + raw.nbytes)}
+        end += raw.nbytes
+    return [_prefix(header), *(raw for _, raw in aligned)]
 
 
 def _written(library: _Library, arrays: Mapping[str, Any], about: dict[str, str]) -> Pieces:

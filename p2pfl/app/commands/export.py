@@ -15,19 +15,26 @@ from p2pfl.app.course.run_files import EXPORT
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.terminal.parser import parse
 from p2pfl.atomic import whole_file
-from p2pfl.errors import MissingPackage, pip_install, require
+from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
 from p2pfl.learn.arithmetic import make_reproducible
+from p2pfl.text import one_line
 
 __all__ = ["export_command"]
 
 _ONNX = ("onnx>=1.17", "onnxscript>=0.6", "onnxruntime>=1.20")
+_NOT_SHARED = (
+    "Frozen parameters, layers in local= and the second names of tied tensors are not in it; if the model has any, "
+    "load the first two as the script does, and then this file with strict=False."
+)
 
 
 @dataclass(frozen=True, slots=True)
 class ExportOptions(ModelOptions):
     """Write the final model of a run with the preparation of its inputs, as ONNX, which takes raw columns and needs no
     p2pfl. A network also becomes a torch.export program, trees a model for XGBoost, and a regression its coefficients.
-    Each model is first tried on made-up rows against p2pfl predict."""
+    Each model is first tried on made-up rows against p2pfl predict.
+
+    From the folder of a group, write the global model as a safetensors file."""
 
     to: Path | None = None
     """Write the files into this folder, not into RUN/export."""
@@ -35,11 +42,22 @@ class ExportOptions(ModelOptions):
     """Write only this format."""
     into: str = ""
     """After offsite tuning: write this whole model with the ends."""
+    round: int | None = None
+    """Of a group: write the model after so many rounds, if the folder still has it."""
+    loop: int | None = None
+    """Of a group whose script has several loops of rounds: write the model of this one, counted from 1."""
 
 
 def export_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(ExportOptions, arguments, "p2pfl export")
+    with loading():
+        from p2pfl.group.member.stored_runs import is_group_run  # noqa: PLC0415 - --help needs none of it
+    if is_group_run(options.run):
+        _export_of_group(options)
+        return 0
+    for name in ("round", "loop"):
+        require(getattr(options, name) is None, f"--{name} is for the folder of a group; leave it out")
     folder = options.to or options.run / EXPORT
     if options.into:
         with loading():
@@ -56,12 +74,34 @@ def export_command(arguments: list[str]) -> int:
         make_reproducible()
         model = open_model(options.run, options.code, options.seat)
     for file, content in model.export(_formats(model.formats, options.format)).items():
-        with writing("--to", folder / file):
-            folder.mkdir(parents=True, exist_ok=True)
-            with whole_file(folder / file) as part:
-                part.write_bytes(content)
-        sys.stdout.write(f"wrote {folder / file}\n")
+        _write(folder / file, content)
     return 0
+
+
+def _write(path: Path, *content: bytes | memoryview) -> None:
+    with writing("--to", path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with whole_file(path) as part, part.open("wb") as file:
+            file.writelines(content)
+    sys.stdout.write(f"wrote {path}\n")
+
+
+def _export_of_group(options: ExportOptions) -> None:
+    from p2pfl.app.inference.group_model import stored_model  # noqa: PLC0415 - --help needs none of it
+    from p2pfl.journal.state import tensors_file  # noqa: PLC0415 - the same
+
+    given = {"--format": options.format, "--into": options.into, "--seat": options.seat is not None}
+    for name in filter(given.get, given):
+        raise ConfigError(f"{name} is for a course, but {options.run} has only the weights of a group; leave it out")
+    model = stored_model(options.run, options.round, options.loop)
+    chosen = (f"-{name}-{number}" for name in ("loop", "round") if (number := getattr(options, name)) is not None)
+    path = (options.to or model.run.home / EXPORT) / f"model{''.join(chosen)}.safetensors"
+    _write(path, *tensors_file(model.tensors, {"format": "pt", "model": model.description}))
+    sys.stdout.write(f"It has {model.description}. {_NOT_SHARED}\n")
+    if model.older_rounds:
+        sys.stdout.write(f"Older rounds, for --round: {', '.join(map(str, model.older_rounds))}\n")
+    for warning in model.warnings:
+        sys.stderr.write(f"warning: {one_line(warning)}\n")
 
 
 def _formats(offered: Sequence[str], chosen: str | None) -> Sequence[str]:

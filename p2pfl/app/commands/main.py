@@ -35,7 +35,7 @@ _GROUPS = {
         "view [RUN ...]": "show a stored run in the browser, or compare several",
         "report RUN ...": "compare runs: a table, or a page with charts",
         "evaluate RUN [--data DATA]": "measure the model of a run on labelled data",
-        "export RUN": "write the model of a run as ONNX and as a torch program",
+        "export RUN": "write the model of a run as a file for other programs",
         "runs [remove ...]": "list the runs of this folder, or remove old ones",
     },
     "standing sites": {

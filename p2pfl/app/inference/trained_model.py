@@ -6,6 +6,7 @@ simulation of the course.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
@@ -39,6 +40,7 @@ from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, OwnExport
 from p2pfl.errors import ConfigError, UserError, require
+from p2pfl.group.member.stored_runs import is_group_run
 from p2pfl.learn.checkpointed_buffers import lost_buffers
 from p2pfl.learn.gradients import carry_hooks
 from p2pfl.learn.model import Model, build_model
@@ -49,11 +51,14 @@ from p2pfl.learn.tensor_kinds import tensors_of
 from p2pfl.modules.internals import internal
 from p2pfl.modules.paths import plain_keys
 from p2pfl.tables.vertical.column_noise import noise_sizes
+from p2pfl.wire.arrays import to_torch
 
 __all__ = [
     "TrainedModel", "inputs_of", "load_run", "open_run", "scaled", "scales_of", "trains_in_part",
     "weights_file", "with_scaling", "without_scaling",
 ]  # fmt: skip
+
+log = logging.getLogger(__name__)
 
 _MEND = "use the file of this run, and the code that the model had then"
 _THERE = "run this command where they are"
@@ -318,8 +323,15 @@ def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:
 
 
 @default_modes()
-def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = None) -> nn.Module:
-    """The trained model of a run folder, as a torch module in evaluation mode.
+def load_run(
+    folder: str | Path,
+    code: Collection[str] = (),
+    seat: int | None = None,
+    *,
+    round: int | None = None,
+    loop: int | None = None,
+) -> Any:
+    """The trained model of a run folder: of a course as a torch module in evaluation mode, of a group as a state dict.
 
     The module takes a tensor of features, or a data frame with the columns of the table. It scales them as the run did,
     and predicts numbers in the units of the label. `code`: names in a course from elsewhere that may be imported, such
@@ -329,12 +341,31 @@ def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = 
 
         model = p2pfl.load_run("runs/mine")
         model(x).argmax(1)
+
+    The state dict of a group has the tensors that its members have shared. `round`: load the model after so many
+    rounds, if the folder still has it; `loop`: of this loop of the script, counted from 1.
+
+        model.load_state_dict(p2pfl.load_run("state"))
     """
+    if is_group_run(path := Path(folder).expanduser()):
+        require(seat is None, f"seat is for a course, but {folder} has only the weights of a group; leave it out")
+        return _state_dict_of_group(path, round, loop)
+    require(round is None and loop is None, "round and loop are for the folder of a group; leave them out")
     with advice_for_programs():
         if has_table_result(Path(folder)):
             return TableModule(open_table_run(Path(folder), seat)).eval()
         found = open_run(Path(folder), code, seat)
     return with_scaling(with_tokenizer_padding(found.module(), found.config.data), found.config.data, found.inputs)
+
+
+def _state_dict_of_group(path: Path, round: int | None, loop: int | None) -> dict[str, Tensor]:
+    from p2pfl.app.inference.group_model import stored_model  # noqa: PLC0415 - a course needs none of it
+
+    model = stored_model(path, round, loop)
+    for warning in model.warnings:
+        log.warning("%s", warning)
+    leaves = zip(model.tensors.schema, model.tensors.buffers, strict=True)
+    return {spec.name: to_torch(spec, raw).clone() for spec, raw in leaves}
 
 
 def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs) -> nn.Module:

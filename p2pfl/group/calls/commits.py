@@ -22,7 +22,7 @@ from p2pfl.consensus.replica import (
     saved_snapshot,
 )
 from p2pfl.consensus.voter import VOTE, Voter
-from p2pfl.errors import AggregationAborted, JournalError, P2pflError
+from p2pfl.errors import AggregationAborted, JournalError, P2pflError, RemoteProtocolError
 from p2pfl.group.calls.byte_arrays import ByteArrays
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import GroupState, StepResult, velocity_name
@@ -42,7 +42,7 @@ from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.layout import TreeLayout, named_statistics
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["FOUNDER", "Commits", "TreeSum", "outer_step", "stored_state"]
+__all__ = ["FOUNDER", "Commits", "TreeSum", "loss_of_state", "outer_step", "stored_state"]
 
 FOUNDER = 0
 """The seat of the founder, who is the only voter of the first round."""
@@ -104,7 +104,7 @@ class Commits:
         snapshot = Snapshot.of(ByteArrays(), first.held())
         self.state = first.with_digests(snapshot.manifest)
         self._hash = snapshot.manifest.hash
-        vote = self._vote()
+        vote = None if journal is None else journal.intact(VOTE)
         self.replica = Replica(journal, ByteArrays(), self, _models_in(run, vote))
         self.consensus = ConsensusDriver(
             run, seat, [FOUNDER], self._keep_vote, self.replica.hold, vote, is_open=True, journal=journal
@@ -113,13 +113,19 @@ class Commits:
         if self.consensus.committed is None:
             self.replica.add(snapshot)
 
-    def _vote(self) -> HeldState | None:
-        try:
-            return None if self._journal is None else self._journal.intact(VOTE)
-        except JournalError as error:
-            raise JournalError(
-                f"folder has a damaged vote ({error}); delete the folder, and this host joins as a new member"
-            ) from error
+    @property
+    def lacks_state(self) -> bool:
+        """Whether the state of the last committed round has to come from another member."""
+        return self.consensus.committed is not None and self.consensus.committed.state not in self.replica
+
+    def saved_state(self) -> GroupState:
+        """The state from before a restart; the empty one if there is none.
+
+        Raises JournalError if it cannot be decoded. No peer could mend that, since all have the same bytes.
+        """
+        if self._journal is None or self.consensus.committed is None or self.lacks_state:
+            return GroupState()
+        return _decoded(self.replica[self.consensus.committed.state], self._journal)
 
     async def _keep_vote(self, vote: Mapping[str, int | str]) -> None:
         if self._journal is not None:
@@ -139,6 +145,8 @@ class Commits:
                 return
             with suppress(P2pflError):
                 snapshot = await self.replica.obtain(committed.state, peer)
+                with suppress(JournalError):  # the next vote reports the disk
+                    await self.replica.save_if_lost(snapshot)
                 if committed is self.consensus.committed:
                     self.state = GroupState.of(snapshot.state).with_digests(snapshot.manifest)
                     self._hash = committed.state
@@ -322,7 +330,24 @@ def stored_state(journal: Journal) -> GroupState | None:
     committed = None if vote is None else Voter.restored(journal.run, vote).committed
     if committed is None:
         return None
-    snapshot = saved_snapshot(journal, ByteArrays(), committed.state)
+    snapshot = saved_snapshot(journal, ByteArrays(), committed.state, {committed.aggregate_hash})
     if snapshot is None:
-        raise JournalError("folder has lost the last state of its run; delete it, so that another host gives that")
-    return GroupState.of(snapshot.state)
+        raise JournalError(loss_of_state(journal))
+    return _decoded(snapshot, journal)
+
+
+def loss_of_state(journal: Journal) -> str:
+    """Say why a journal does not have its last committed state."""
+    damage = "; ".join(sentence for sentence in journal.damage if sentence.startswith("kept-held-"))
+    cause = damage or "a file kept-held-N.safetensors is missing or incomplete"
+    return f"{journal.place} has lost the last state of its run ({cause})"
+
+
+def _decoded(snapshot: Snapshot, journal: Journal) -> GroupState:
+    try:
+        return GroupState.of(snapshot.state)
+    except RemoteProtocolError as error:
+        raise JournalError(
+            f"the files kept-held-* in {journal.place} are intact, but this release cannot decode their state; "
+            "install the release of p2pfl that has written them"
+        ) from error

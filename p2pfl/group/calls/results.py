@@ -182,7 +182,12 @@ class GroupState:
     @property
     def has_loops(self) -> bool:
         """Whether the program uses `rounds`."""
-        return any(result.loop is not None for result in self.results.values())
+        return bool(self.loops)
+
+    @property
+    def loops(self) -> list[StepResult]:
+        """The global model of each loop of rounds."""
+        return [result for result in self.results.values() if result.loop is not None]
 
     def common(self, stage: int) -> StepResult | None:
         """The common state of the loop in this stage."""

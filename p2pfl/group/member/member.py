@@ -16,7 +16,7 @@ from p2pfl.consensus.host_list import HostList
 from p2pfl.consensus.spread_sums import SpreadSumMember
 from p2pfl.errors import ConfigError, JournalError, UserError
 from p2pfl.group.calls.caller import GroupCaller
-from p2pfl.group.calls.commits import FOUNDER, Commits
+from p2pfl.group.calls.commits import FOUNDER, Commits, loss_of_state
 from p2pfl.group.calls.departures import GRACE_SECONDS, Departures
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState, LoopEnd
@@ -43,6 +43,7 @@ log = logging.getLogger(__name__)
 _GATHERING_SECONDS = 30.0  # for the listed hosts that have not started yet, before the first result
 _LINGERING_SECONDS = 300.0  # the same for one that is still in another run, such as the fold before
 _LINGERING = "in another run; it has up to five minutes"
+_REGAINING = "this member gets it again once another host is started in this run"
 _LEAVING_SECONDS = 5.0  # for each goodbye to be answered
 _FOUNDING_SECONDS = 5.0  # for linked hosts to become voters; each takes a few round trips
 _NEWS_SECONDS = 1.0  # for them to hear of that, since nobody answers the news of a commit
@@ -126,7 +127,11 @@ class GroupMember:
         """The point at which its program has ended before."""
         self.began = asyncio.get_running_loop().time()
         first = run.inherited_state() if seat.seat == FOUNDER else GroupState()
-        self.commits = Commits(seat.run, seat.seat, run.journal(seat.run), first, is_masked=is_masked)
+        journal = run.journal(seat.run)
+        self.commits = Commits(seat.run, seat.seat, journal, first, is_masked=is_masked)
+        saved = self.commits.saved_state().results.values()
+        if is_masked and any(result.call.is_sum and seat.seat in result.seats for result in saved):
+            run.require_pledges()
         pledges = Pledges(run.journal_of_pledges(seat.run), site.minimums, is_endless=True, reads_given=False)
         departures = Departures(hosts, self.commits.consensus, FEWEST_MASKED if is_masked else 1, site.addresses)
         timer = WorkTimer(run.journal_of_pledges(seat.run))
@@ -139,6 +144,11 @@ class GroupMember:
         self._admitter = admitter
         self._seat = seat
         self._tasks: list[asyncio.Task[None]] = []
+        self._older_models = run.older_models(journal)
+        if journal is not None and self.commits.lacks_state:
+            log.warning("%s; %s", loss_of_state(journal), _REGAINING)
+            journal.damage.clear()
+        run.report_damage()
 
     @property
     def state(self) -> GroupState:
@@ -160,6 +170,8 @@ class GroupMember:
 
     def advice(self) -> str:
         """The end of a sentence about a wait, if its user may have to act; otherwise empty."""
+        if self.commits.lacks_state:
+            return f" (its folder has lost the last state; {_REGAINING})"
         if not self.commits.consensus.lacks_quorum:
             return ""
         if self._admitter.has_rival(self._seat):
@@ -216,6 +228,7 @@ class GroupMember:
             )
             self._start(self.attendance.watch(seated))
             self._start(caller.timer.keep_saved())
+            self._start(self._keep_older_models())
             self._start(self._raise_trouble())
             self._admitter.consensus = commits.consensus
             self.site.dialling.consensus = commits.consensus
@@ -229,6 +242,12 @@ class GroupMember:
             await self._stop()
             node.remove(*roles)
         await self.attendance.finish_telling()
+
+    async def _keep_older_models(self) -> None:
+        while self._older_models is not None:
+            looked = self.node.changes
+            await self._older_models.note(self.state)  # `Commits.catch_up` notifies of each new state
+            await self.node.change(looked)
 
     async def _raise_trouble(self) -> None:
         raise await self.site.trouble()

@@ -6,9 +6,12 @@ survivors found a new run with the state of the old one. Its votes lie in `after
 
 from __future__ import annotations
 
+import errno
 import hashlib
+import logging
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count, takewhile
 from pathlib import Path
@@ -16,18 +19,24 @@ from typing import NamedTuple
 
 import msgspec
 
-from p2pfl.errors import ConfigError
+from p2pfl.consensus.voter import VOTE
+from p2pfl.errors import ConfigError, JournalError
 from p2pfl.group.calls.commits import stored_state
 from p2pfl.group.calls.results import GroupState, LoopEnd
+from p2pfl.group.member.older_models import OlderModels, drop_older_models, member_disk, older_models_in
 from p2pfl.journal.disk import Disk, Folder
 from p2pfl.journal.journal import Journal
+from p2pfl.journal.state import State
 from p2pfl.journal.writable import check_writable, remedy_for
 
-__all__ = ["GroupSeat", "KeptRun", "ProgramEnd", "places_in"]
+__all__ = ["GroupSeat", "KeptRun", "ProgramEnd", "home_in", "last_state", "places_in", "program_end_in"]
+
+log = logging.getLogger(__name__)
 
 _SEAT = "seat"  # in the journal
 _LEFT = "left"
 _DISCARDED = "discarded"
+_PLEDGES = ("secagg", "secagg-earlier")
 _SHOWN = 40  # characters of a run's name in that of its folder
 
 
@@ -58,21 +67,43 @@ class KeptRun:
     def __init__(self, folder: Path | None, name: str, gone: Collection[str]) -> None:
         """`gone`: the addresses of the hosts that are declared gone. Raises ConfigError and JournalError."""
         self.name = name
-        self.tag = hashlib.blake2b(name.encode(), digest_size=8).hexdigest()
+        self.tag = _tag(name)
         """Stands for the name where peers see it."""
         self.gone = sorted(set(gone))
         self.disk: Disk | None = None
         """Has the seat, the votes and the states."""
         self._folder = folder
         self._former: list[Path] = []  # the places of the runs that this one has replaced, the oldest first
+        self._journals: list[Journal] = []  # whose damage has not been reported
         self.home: Path | None = None
         """Has all that outlasts the loss of a majority."""
         if folder is not None:
-            self.home = folder / "runs" / f"{_readable(name)}-{self.tag[:8]}" if name else folder
-            place = self._present_place(self.home)
+            self.home = home_in(folder, name)
+            with self._advising():
+                place = self._present_place(self.home)
             for each in dict.fromkeys((folder, self.home, place)):  # sent.jsonl, the pledges and the votes
                 _require_writable(each)
-            self.disk = Folder(place)
+            self.disk = member_disk(place)
+            with self._advising():
+                _vote_in(place)
+                for pledges in _PLEDGES:
+                    _intact(self.home, pledges)
+
+    @contextmanager
+    def _advising(self) -> Iterator[None]:
+        """Add the cure to the error about a lost file. It spares the identity, the other runs and the local state."""
+        try:
+            yield
+        except JournalError as error:
+            files = "kept-* and after-loss-*" if self.home and any(self.home.glob("after-loss-*")) else "kept-*"
+            cure = f"delete {files} in {self.home}, and this host joins the others as a new member"
+            raise JournalError(f"{error}; {cure}") from error
+
+    def require_pledges(self) -> None:
+        """Raise JournalError if a member that has been in a masked sum has no pledges. It could add its value twice."""
+        with self._advising():
+            if self.home is not None and _intact(self.home, _PLEDGES[0]) is None:
+                raise JournalError(f"{self.home / f'kept-{_PLEDGES[0]}.safetensors'} is missing")
 
     def _present_place(self, home: Path) -> Path:
         places = places_in(home)
@@ -88,11 +119,28 @@ class KeptRun:
 
     def journal(self, run: str) -> Journal | None:
         """The journal for the votes and states of the run with this id."""
-        return None if self.disk is None else Journal(self.disk, run)
+        return None if self.disk is None else self._opened(self.disk, run)
 
     def journal_of_pledges(self, run: str) -> Journal | None:
         """Pledges outlast the loss of a majority, like the state that they protect. So does the member's pace."""
-        return None if self.home is None else Journal(Folder(self.home), run)
+        return None if self.home is None else self._opened(member_disk(self.home), run)
+
+    def _opened(self, disk: Disk, run: str) -> Journal:
+        self._journals.append(journal := Journal(disk, run))
+        return journal
+
+    def report_damage(self) -> None:
+        """Name the damaged files that the member has found in its start, and can do without."""
+        while self._journals:
+            journal = self._journals.pop()
+            for sentence in journal.damage:
+                log.warning("in %s, %s; this member goes on without it", journal.place, sentence)
+
+    def older_models(self, journal: Journal | None) -> OlderModels | None:
+        """`journal`: the one that saves the states."""
+        if journal is None or self.home is None or not isinstance(self.disk, Folder):
+            return None
+        return OlderModels(self.home, self.disk.path, journal.held)
 
     # -- the seat ----------------------------------------------------------------------------------------------------
 
@@ -103,7 +151,8 @@ class KeptRun:
             return None
         if kept.id != node_id:
             raise ConfigError(
-                f"folder belongs to the node {kept.id[:10]}; give this node that identity, or another folder"
+                f"folder belongs to the node {kept.id[:10]}; give this node that identity, which is in identity.key "
+                "unless you have passed one, or another folder"
             )
         if kept.is_masked != is_masked:
             raise ConfigError(
@@ -114,6 +163,9 @@ class KeptRun:
 
     async def keep_seat(self, seat: GroupSeat, node_id: str, *, is_masked: bool) -> None:
         """Store a new seat. From then on, this member never follows a former run again. Raises JournalError."""
+        if self.home is not None and not self._former:  # they may be of another run, whose other files were deleted
+            for model in older_models_in(self.home):
+                await Folder(self.home).delete(model.path.name)
         if (journal := self.journal(seat.run)) is not None:
             earlier = (host for kept in self._former_seats() for host in kept.gone)
             gone = msgspec.json.encode(sorted({*self.gone, *earlier})).decode()
@@ -131,10 +183,8 @@ class KeptRun:
 
     def inherited_state(self) -> GroupState:
         """The last state that one of them has committed; the empty one if there is none. Raises JournalError."""
-        for place, kept in reversed(list(zip(self._former, self._former_seats(), strict=True))):
-            if (state := stored_state(Journal(Folder(place), kept.seat.run))) is not None:
-                return state.without_seats()
-        return GroupState()
+        with self._advising():
+            return last_state(self._former).without_seats()
 
     def _former_seats(self) -> list[_KeptSeat]:
         return [kept for place in self._former if (kept := _kept_seat(place)) is not None]
@@ -160,11 +210,7 @@ class KeptRun:
     def program_end(self) -> ProgramEnd | None:
         """The last one that was stored."""
         journal = self.journal("")
-        left = None if journal is None else journal.kept(_LEFT)
-        if left is None:
-            return None
-        loops = msgspec.json.decode(str(left.get("loops", "{}")), type=dict[int, LoopEnd])
-        return ProgramEnd(int(left["version"]), loops, tuple(str(left.get("stayers", "")).split()))
+        return None if journal is None else program_end_in(journal)
 
     async def keep_program_end(self, program_end: ProgramEnd) -> None:
         """Raises JournalError."""
@@ -172,6 +218,34 @@ class KeptRun:
             loops = msgspec.json.encode(program_end.loops).decode()
             stayers = " ".join(program_end.stayers)
             await journal.keep(_LEFT, {"version": program_end.version, "loops": loops, "stayers": stayers})
+
+
+def home_in(folder: Path, name: str) -> Path:
+    """See `KeptRun.home`."""
+    return folder / "runs" / f"{_readable(name)}-{_tag(name)[:8]}" if name else folder
+
+
+def _tag(name: str) -> str:
+    return hashlib.blake2b(name.encode(errors="surrogateescape"), digest_size=8).hexdigest()
+
+
+def last_state(places: Sequence[Path]) -> GroupState:
+    """The last committed state in these places of a run; the empty one if there is none. Raises JournalError."""
+    for place in reversed(places):
+        kept = _kept_seat(place)
+        if kept is not None and _vote_in(place) is not None:
+            state = stored_state(Journal(Folder(place), kept.seat.run))
+            if state is not None:
+                return state
+    return GroupState()
+
+
+def program_end_in(journal: Journal) -> ProgramEnd | None:
+    """The last one that was stored."""
+    if (left := journal.kept(_LEFT)) is None:
+        return None
+    loops = msgspec.json.decode(str(left.get("loops", "{}")), type=dict[int, LoopEnd])
+    return ProgramEnd(int(left["version"]), loops, tuple(str(left.get("stayers", "")).split()))
 
 
 def places_in(home: Path) -> list[Path]:
@@ -184,7 +258,29 @@ def _require_writable(folder: Path) -> None:
     try:
         check_writable(folder)
     except OSError as error:
-        raise ConfigError(f"folder: {folder} cannot be written ({error.strerror}); {remedy_for(error)}") from error
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not drop_older_models(folder):
+            raise ConfigError(f"folder: {folder} cannot be written ({error.strerror}); {remedy_for(error)}") from error
+        _require_writable(folder)
+
+
+def _intact(place: Path, name: str, *later: str) -> State | None:
+    """A state without which a member would break its promises. Raises JournalError if it is damaged or lost.
+
+    `later`: the names of states that are only saved after this one, and so show that it has existed.
+    """
+    has_existed = any((place / f"kept-{each}.safetensors").exists() for each in later)
+    file = place / f"kept-{name}.safetensors"
+    try:
+        state = Journal(Folder(place), run="").intact(name)
+    except JournalError as error:
+        raise JournalError(f"{file} cannot be used: {error}") from error
+    if state is None and has_existed:
+        raise JournalError(f"{file} is missing")
+    return state
+
+
+def _vote_in(place: Path) -> State | None:
+    return _intact(place, VOTE, _LEFT, _DISCARDED, *_PLEDGES)
 
 
 class _KeptSeat(NamedTuple):
@@ -195,7 +291,7 @@ class _KeptSeat(NamedTuple):
 
 
 def _kept_seat(place: Path) -> _KeptSeat | None:
-    kept = Journal(Folder(place), run="").intact(_SEAT)
+    kept = _intact(place, _SEAT, VOTE)
     if kept is None:
         return None
     seat = GroupSeat(str(kept["run"]), int(kept["seat"]), str(kept["founder"]))

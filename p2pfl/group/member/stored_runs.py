@@ -5,14 +5,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl.group.calls.commits import stored_state
-from p2pfl.group.calls.results import GroupState
-from p2pfl.group.member.runs import places_in
+from p2pfl.errors import JournalError
+from p2pfl.group.calls.results import GroupState, StepResult
+from p2pfl.group.member.runs import home_in, last_state, places_in, program_end_in
+from p2pfl.group.status.watching import GROUP_STATUS
 from p2pfl.host.status.status_file import is_of_group
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 
-__all__ = ["StoredRun", "stored_runs"]
+__all__ = ["StoredRun", "is_group_run", "stored_runs"]
+
+_UNNAMED = "no.name"  # as `runs/no.name`, it stands for the run without a name; no run's folder has a dot
+_ATTEMPTS = 100  # a small model can make a round in about the time that it takes to read one
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,17 +34,59 @@ class StoredRun:
         return "" if self.home == self.folder else self.home.name.rpartition("-")[0]
 
     @property
+    def path(self) -> Path:
+        """A path for `stored_runs` that names only this run."""
+        is_shared = self.home == self.folder and any(self.folder.glob("runs/*/kept-*"))
+        return self.folder / "runs" / _UNNAMED if is_shared else self.home
+
+    @property
     def written(self) -> float:
         """The time of its last change."""
-        return max(path.stat().st_mtime for place in places_in(self.home) for path in place.glob("kept-*"))
+        return max(map(_changed_at, [*self.home.glob("kept-*"), *self.home.glob("after-loss-*/kept-*")]), default=0.0)
 
     def state(self) -> GroupState:
-        """The last committed state; the empty one if there is none. Raises JournalError."""
-        for place in reversed(places_in(self.home)):
-            seat = Journal(Folder(place), run="").intact("seat")
-            if seat is not None and (state := stored_state(Journal(Folder(place), str(seat["run"])))) is not None:
-                return state
-        return GroupState()
+        """The last committed state; the empty one if there is none. Raises JournalError.
+
+        A running member reuses its files, but only after it has voted again. So a failure counts if the votes stood.
+        """
+        for _ in range(_ATTEMPTS):
+            votes = self._votes()
+            try:
+                return last_state(places_in(self.home))
+            except JournalError:
+                if votes == self._votes():
+                    raise
+        raise JournalError(f"{self.home} changes faster than it can be read; try again, or stop the script")
+
+    def _votes(self) -> list[bytes | memoryview | None]:
+        files = (path for pattern in ("kept-vote*", "after-loss-*/kept-vote*") for path in self.home.glob(pattern))
+        return [Folder(path.parent).read(path.name) for path in sorted(files)]
+
+    def has_ended(self, state: GroupState, model: StepResult) -> bool:
+        """Whether the script has come to the end of a model's loop, or without a loop to its own end."""
+        stage = model.call.position.stage
+        if any(each.call.position.stage > stage for each in state.results.values()):
+            return True
+        end = program_end_in(Journal(Folder(places_in(self.home)[-1]), run=""))
+        if end is None or end.stayers:
+            return False
+        return end.version >= model.version and (model.loop is None or stage in end.loops)
+
+
+def _changed_at(path: Path) -> float:
+    try:
+        return path.stat().st_mtime
+    except FileNotFoundError:  # the member has just deleted it
+        return 0.0
+
+
+def is_group_run(path: Path) -> bool:
+    """Whether a path is a member's folder, or lies in its `runs/`."""
+    return _is_members(path) or (path.parent.name == "runs" and _is_members(path.parent.parent))
+
+
+def _is_members(folder: Path) -> bool:
+    return is_of_group(folder) or (folder / GROUP_STATUS).is_file()  # people delete lock files
 
 
 def stored_runs(path: Path) -> list[StoredRun]:
@@ -48,11 +94,13 @@ def stored_runs(path: Path) -> list[StoredRun]:
 
     `path`: a member's folder, or `runs/NAME-HASH` in it. `runs/NAME` stands for that too.
     """
-    if is_of_group(path):
+    if _is_members(path):
         runs = [StoredRun(path, home) for home in (path, *path.glob("runs/*"))]
-    elif path.parent.name == "runs" and is_of_group(folder := path.parent.parent):
-        runs = [StoredRun(folder, home) for home in path.parent.glob("*")]
-        runs = [run for run in runs if path.name in (run.home.name, run.name)]
+    elif is_group_run(path):
+        folder = path.parent.parent
+        exact = folder if path.name == _UNNAMED else home_in(folder, path.name)
+        named = (home for home in path.parent.glob("*") if path.name in (home.name, StoredRun(folder, home).name))
+        runs = [StoredRun(folder, home) for home in ([exact] if exact.is_dir() else named)]
     else:
         return []
     joined = [run for run in runs if any(run.home.glob("kept-*"))]

@@ -1,0 +1,129 @@
+"""Reads the global model of a stored run, without the run's script and without torch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfl.errors import ConfigError, JournalError, require
+from p2pfl.group.calls.results import GroupState, StepResult
+from p2pfl.group.loop.models import frozen_digest
+from p2pfl.group.member.older_models import OlderModel, older_models_in
+from p2pfl.group.member.stored_runs import StoredRun, stored_runs
+from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.vectors import Vector
+from p2pfl.text import joined
+from p2pfl.wire.tensor import Tensors
+
+__all__ = ["StoredModel", "stored_model"]
+
+_OTHER_HOST = "take the model from another host's folder"
+
+
+@dataclass(frozen=True, slots=True)
+class StoredModel:
+    """The tensors that the members of a run have shared."""
+
+    run: StoredRun
+    tensors: Tensors
+    description: str
+    """Such as "the global model after 12 rounds"."""
+    warnings: list[str]
+    older_rounds: list[int]
+    """The other rounds of its loop that the folder has, without the last one."""
+
+
+def stored_model(path: Path, round: int | None = None, loop: int | None = None) -> StoredModel:
+    """The model after so many rounds of a loop; by default the latest. Loops count from 1. Raises ConfigError."""
+    run = _only_run(path)
+    try:
+        state = run.state()
+    except JournalError as error:
+        raise ConfigError(f"{error}; {_OTHER_HOST}") from error
+    if not state.has_loops:
+        result = _only_tree(run, state)
+        require(round is None and loop is None, f"{run.path} has not called group.rounds; leave out round and loop")
+        description = "the tree of start_from" if result.call.is_start else f"the mean of step {result.step}"
+        return StoredModel(run, _tensors(result, result.content), description, _warnings(run, state, result), [])
+    loops = {each.call.position.stage // 2 + 1: each for each in state.loops}
+    loop = max(loops) if loop is None else loop
+    require(loop in loops, f"loop is {loop!r}, but {run.path} has only {_numbers('loop', sorted(loops))}; choose one")
+    common = loops[loop]
+    kept = (model for model in older_models_in(run.home) if model.stage == common.call.position.stage)
+    older = {model.rounds: model for model in kept if model.rounds < common.rounds}
+    round = common.rounds if round is None else round
+    rounds = _numbers("round", [*older, common.rounds])
+    require(round in (*older, common.rounds), f"round is {round!r}, but {run.path} has only {rounds}; choose one")
+    content = common.content if round == common.rounds else _older_content(older.pop(round))
+    description = f"the global model after {round} round{'s' * (round != 1)}"
+    if max(loops) > 1:
+        description += f" of loop {loop} of {max(loops)}"
+    return StoredModel(run, _tensors(common, content), description, _warnings(run, state, common), [*older])
+
+
+def _only_run(path: Path) -> StoredRun:
+    try:
+        runs = stored_runs(path)
+        there = runs or (stored_runs(path.parent.parent) if path.parent.name == "runs" else [])
+    except (JournalError, OSError) as error:
+        raise ConfigError(f"{path} cannot be read ({error}); {_OTHER_HOST}") from error
+    require(bool(there), f"{path} has no run yet, since its member has not joined a group; {_OTHER_HOST}")
+    paths = ", ".join(str(run.path) for run in there)
+    require(len(runs) == 1, f"{path} has {'several runs' if runs else 'no run'}; name one of {paths}")
+    return runs[0]
+
+
+def _only_tree(run: StoredRun, state: GroupState) -> StepResult:
+    """Without a loop, the model is the tree of `start_from`. Without that, as in 0.5.0, it is the mean of arrays."""
+    results = state.results.values()
+    trees = [each for each in results if each.start is not None] or [*filter(_is_mean_of_arrays, results)]
+    require(bool(state.results), f"{run.path} has no model yet, since its group has had no result; {_OTHER_HOST}")
+    cure = "train with group.rounds, or save the model in the script"
+    require(bool(trees), f"{run.path} has no model, since its script has only pooled numbers; {cure}")
+    require(len(trees) == 1, f"{run.path} has {len(trees)} trees, and any of them may be the model; {cure}")
+    return trees[0]
+
+
+def _is_mean_of_arrays(result: StepResult) -> bool:
+    return result.call.operation == "average" and any(leaf.shape for leaf in TreeLayout.parse(result.layout).leaves)
+
+
+def _older_content(model: OlderModel) -> Vector:
+    try:
+        return model.content()
+    except JournalError as error:
+        raise ConfigError(f"{model.path} cannot be used: {error}; choose another round, or {_OTHER_HOST}") from error
+
+
+def _tensors(result: StepResult, content: Vector) -> Tensors:
+    """Keys with dots can give two leaves of a pytree one name. The later one then gets a `'`."""
+    taken = {"__metadata__"}  # safetensors reserves it
+    specs, buffers = [], []
+    for leaf, entries in TreeLayout.parse(result.layout).views(content):
+        name = leaf.name
+        while name in taken:
+            name += "'"
+        taken.add(name)
+        specs.append(leaf._replace(name=name))
+        buffers.append(entries.view("u1").data)
+    return Tensors(specs, buffers)
+
+
+def _warnings(run: StoredRun, state: GroupState, result: StepResult) -> list[str]:
+    warnings = []
+    if not run.has_ended(state, result):
+        warnings.append(f"{run.path} is unfinished: its script is still running, or has stopped early")
+    if result.call.operation == "start_from" and state.step:
+        warnings.append("these are the first weights, since no mean of the run has had the same tree and name=")
+    if result.loop is None and result.start is None:
+        warnings.append("this is the last result of group.average; it is the model only if the script averages weights")
+    if result.loop is not None and result.loop.terms.frozen != frozen_digest(()):
+        warnings.append(
+            "the model also has frozen parameters, which the run does not store; build it with the same frozen "
+            "weights as in the script, and then call load_state_dict with strict=False"
+        )
+    return warnings
+
+
+def _numbers(noun: str, numbers: list[int]) -> str:
+    return f"{noun}{'s' * (len(numbers) > 1)} {joined([str(each) for each in numbers], len(numbers))}"

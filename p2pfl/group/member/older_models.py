@@ -1,0 +1,148 @@
+"""Keeps up to three older global models of a run, so that a user can go back to one from before an accident.
+
+An older model is a hard link to the held file that has its array, so keeping it writes nothing. The journal never
+writes over a file with a second name. The link is `older-model-STAGE-ROUNDS-HASH.safetensors` in the run's home.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import shutil
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pfl.errors import JournalError
+from p2pfl.group.calls.results import GroupState, StepResult
+from p2pfl.host.status.status_file import is_of_group
+from p2pfl.journal.disk import Folder
+from p2pfl.journal.held import HeldFiles, array_key
+from p2pfl.journal.state import nbytes, parse
+from p2pfl.sums.vectors import Vector
+
+__all__ = ["OlderModel", "OlderModels", "drop_older_models", "member_disk", "older_models_in", "rounds_to_keep"]
+
+log = logging.getLogger(__name__)
+
+_FILE = re.compile(r"older-model-(\d+)-(\d+)-([0-9a-f]+)\.safetensors")
+_PERIODS = (5, 25, 100)  # the models are then 1 to 5, 6 to 30, and 31 to 130 rounds old
+_SPARE_STATES = 4  # room for the held files that a member may still add, and for an optimizer's first state
+_SPARE_BYTES = 1 << 24  # for votes, pledges and logs, beside a small model
+
+
+class OlderModel(NamedTuple):
+    """The global model of the loop in a stage, after so many rounds."""
+
+    stage: int
+    rounds: int
+    digest: str
+    home: Path
+
+    @property
+    def path(self) -> Path:
+        return self.home / f"older-model-{self.stage}-{self.rounds:06d}-{self.digest}.safetensors"
+
+    def content(self) -> Vector:
+        """Read the flat model. Raises JournalError."""
+        file = Folder(self.home).read(self.path.name)
+        if file is None:
+            raise JournalError("it has just been deleted")
+        state, about = parse(file)
+        for name, array in state.items():
+            if about["arrays"].get(name, "").startswith(f"{self.digest} "):
+                return array  # type: ignore[return-value]  # only arrays have keys, and a group's are numpy's
+        raise JournalError("it has another model than its name says")
+
+
+def older_models_in(home: Path) -> list[OlderModel]:
+    """The models that a run keeps, the oldest first. The last one may still be the present model."""
+    names = (_FILE.fullmatch(path.name) for path in home.glob("older-model-*"))
+    return sorted(OlderModel(int(name[1]), int(name[2]), name[3], home) for name in names if name)
+
+
+def rounds_to_keep(rounds: Collection[int]) -> set[int]:
+    """Choose among the older rounds of a loop. A period is represented by the first of its rounds that is there.
+
+    >>> sorted(rounds_to_keep(range(137)))
+    [100, 125, 135]
+    """
+    kept = set()
+    rest = sorted(rounds)
+    for period in _PERIODS:
+        if rest:
+            first = next(each for each in rest if each // period == rest[-1] // period)
+            kept.add(first)
+            rest = [each for each in rest if each < first]
+    return kept
+
+
+def member_disk(path: Path) -> Folder:
+    """A folder within that of a member. A write that finds the disk full deletes the older models, and tries again."""
+    return Folder(path, partial(drop_older_models, path))
+
+
+def drop_older_models(path: Path) -> bool:
+    """Delete those of all runs in the member's folder in which `path` lies. Returns whether there were any."""
+    folder = next(filter(is_of_group, (path, *path.parents)), path)
+    dropped = False
+    for model in (model for home in (folder, *folder.glob("runs/*")) for model in older_models_in(home)):
+        with suppress(OSError):  # the write that needs the room reports the disk
+            model.path.unlink()
+            dropped = True
+    if dropped:
+        log.warning("the disk of %s is nearly full, so its older models are deleted; free some space", folder)
+    return dropped
+
+
+class OlderModels:
+    """Follows the committed states of one member."""
+
+    def __init__(self, home: Path, place: Path, held: HeldFiles) -> None:
+        """`place`: the folder of the held files."""
+        self._home = home
+        self._place = place
+        self._held = held
+        self._noted: tuple[int, int] | None = None  # the stage and the rounds of the last model
+        self._has_warned = False
+
+    async def note(self, state: GroupState) -> None:
+        """Keep the present model if it is due, and delete those that are no longer needed."""
+        common = max(state.loops, key=lambda each: each.call.position.stage, default=None)
+        if common is None or (position := (common.call.position.stage, common.rounds)) == self._noted:
+            return
+        self._noted = position
+        try:
+            if self._has_room(state):
+                await self._keep(common)
+            else:
+                await asyncio.to_thread(drop_older_models, self._home)
+        except OSError as error:
+            if not self._has_warned:
+                cure = "if its file system has no hard links, use a folder on another one"
+                log.warning("%s cannot keep the models of older rounds (%s); %s", self._home, error.strerror, cure)
+            self._has_warned = True
+
+    def _has_room(self, state: GroupState) -> bool:
+        local_bytes = 0
+        for path in self._home.glob("local-state-*"):
+            with suppress(FileNotFoundError):  # a rank has just deleted it
+                local_bytes += path.stat().st_size
+        return shutil.disk_usage(self._home).free >= _SPARE_STATES * nbytes(state.held()) + local_bytes + _SPARE_BYTES
+
+    async def _keep(self, common: StepResult) -> None:
+        present = OlderModel(common.call.position.stage, common.rounds, common.digest, self._home)
+        older = [model for model in older_models_in(self._home) if model[:2] < present[:2]]
+        rounds = [model.rounds for model in older if model.stage == present.stage]
+        # A link costs one more sync, since the journal then needs a new file. So most rounds get none.
+        is_due = present.rounds < _PERIODS[0] or present.rounds in rounds_to_keep([*rounds, present.rounds])
+        file = self._held.file_with(array_key(common.content, common.digest))
+        if is_due and file is not None and not present.path.exists():
+            present.path.hardlink_to(self._place / file)  # without an await before it, or the file could be reused
+        needed = rounds_to_keep(rounds)
+        older.sort(key=lambda model: model.stage == present.stage and model.rounds in needed)
+        for model in older[: -len(_PERIODS)]:  # while there are free places, the newest of the others stay too
+            await Folder(self._home).delete(model.path.name)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pfl.errors import ConfigError, JournalError
-from p2pfl.journal.disk import Folder
+from p2pfl.group.member.older_models import member_disk
 from p2pfl.journal.owned import make_owned_folder
 from p2pfl.journal.state import Pieces, parse
 
@@ -47,7 +47,7 @@ class LocalFiles:
         """`origin`: see `Loop.origin`."""
         self.pattern = home / f"local-state-{stage}-*"
         self.problems: list[str] = []
-        self._folder = Folder(home)
+        self._folder = member_disk(home)
         self._stage = stage
         self._origin = origin
         self._ranks = ranks

@@ -23,6 +23,10 @@ nav:
       - Installing: how-to/install.md
       - Your PyTorch model among peers: tutorials/model.md
       - Train in rounds: how-to/rounds.md
+      - Optimizers and personal layers: how-to/local-state.md
+      - Curves: how-to/curves.md
+      - Get the model: how-to/get-the-model.md
+      - One site's accident: how-to/outliers.md
       - First weights: how-to/first-weights.md
       - Pre-empted jobs: how-to/preemption.md
       - Train among peers: how-to/peers.md

@@ -37,7 +37,7 @@ async def test_a_stored_run_keeps_its_tensors_also_for_a_new_member(tmp_path, mo
     hosts = Hosts(3, tmp_path)
     with monkeypatch.context() as former:
         former.setattr(Program, "resumes_former_loop", True)
-        former.setattr(models, "meanings_of", lambda _: None)
+        former.setattr(models, "meanings_of", lambda *_: None)
         await hosts.run(tuning(lambda _: adapted()))
     assert not any(b"meanings" in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()), "as in 0.6.0"
     hosts.start(3, tuning(lambda _: adapted(), 2))

@@ -27,7 +27,7 @@ from tests.node.test_mounting import served
 @cache
 def page() -> dict[str, Any]:
     names: dict[str, Any] = {}
-    pages = ("rounds", "group-service", "slow-links")
+    pages = ("rounds", "group-service", "slow-links", "local-state")
     others = [block for name in pages for block in blocks(f"docs/how-to/{name}.md", "python")]
     exec(compile("\n".join([*DEFINITIONS, *others]), "group.md", "exec", dont_inherit=True), names)
     return names
@@ -184,3 +184,28 @@ async def test_a_node_counts_in_two_groups():
 def test_five_members_in_one_process(caplog: pytest.LogCaptureFixture) -> None:
     exec(compile(IN_ONE_PROCESS, "group.md", "exec", dont_inherit=True), dict(page()))
     assert caplog.messages == []
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler")
+def test_the_local_state_of_the_page_returns_and_its_schedule_follows_the_rounds(tmp_path) -> None:
+    def run(name, function, schedule, *more):
+        model = torch.nn.ModuleDict({"body": torch.nn.Linear(1, 1), "head": torch.nn.Linear(1, 1)})
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        address = f"127.0.0.1:{free_port()}"
+        with p2pfl.Group(peers=address, listen=address, masked=False, folder=tmp_path, run=name) as group:
+            group.rounds = lambda model, _, rounds=group.rounds, **options: rounds(model, 4, **options)
+            found = page()[function](group, model, optimizer, schedule(optimizer), train, *more)
+        return found, optimizer.param_groups[0]["lr"], model.head.bias.item()
+
+    def train(model, optimizer):
+        model.body.bias.data += 1
+
+    def plateau(optimizer):
+        return torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
+
+    first = run("local", "train_with_local_state", plateau, lambda model: 2.0)
+    assert first[:2] == ({"loss": 2.0}, 0.125) and run("local", "train_with_local_state", plateau, None) == first
+    halving = run("fixed", "train_on_schedule", lambda each: torch.optim.lr_scheduler.ExponentialLR(each, 0.5))
+    assert halving[1] == 0.125

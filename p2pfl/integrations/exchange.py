@@ -6,18 +6,18 @@ import atexit
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import Any
+
+from torch import nn
 
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate, join
 from p2pfl.errors import ConfigError, NoUpdates, require
 from p2pfl.group.group import BlockingGroup, Group
+from p2pfl.group.loop.settings import local_objects
 from p2pfl.integrations.pace import PlannedRound, StepPlanner, TrainerLength
 from p2pfl.integrations.runs import TrainerCourse, TrainerGroup, TrainerRun
 from p2pfl.modules.meanings import attach_meanings
-
-if TYPE_CHECKING:
-    from torch import nn
 
 __all__ = ["Exchange", "Peers"]
 
@@ -25,7 +25,7 @@ log = logging.getLogger("p2pfl.app")
 
 Peers = Group | BlockingGroup | str | Sequence[str] | None
 
-_OF_ROUNDS = {"momentum": 0, "bits": 32, "overlap": False}  # the defaults of `Group.rounds`
+_OF_ROUNDS = {"momentum": 0, "bits": 32, "overlap": False, "local": (), "outliers": "warn"}  # as in `Group.rounds`
 
 
 class Exchange:
@@ -42,7 +42,7 @@ class Exchange:
         model: nn.Module | None,
         evaluate: Evaluate | None,
         options: NodeKeywords,
-        of_rounds: Mapping[str, float],
+        of_rounds: Mapping[str, Any],
     ) -> None:
         """`every_steps`: exchange after so many steps of the optimizer; None: after each epoch. `model`: the part of
         the trainer's model that is shared; None: all of it. For the others, see `join` and `Group.rounds`.
@@ -53,6 +53,12 @@ class Exchange:
             every_steps is None or every_steps > 0,
             f"every_steps is {every_steps}; it must be at least 1, or None to exchange after each epoch",
         )
+        require(
+            model is None or isinstance(model, nn.Module),
+            f"model is a {type(model).__name__}, but a callback needs a module; put several into an nn.ModuleList, and "
+            "to share a layer that no gradient trains, leave its requires_grad on",
+        )
+        of_rounds = {**of_rounds, "local": local_objects(of_rounds["local"])}
         self._of_rounds = {name: value for name, value in of_rounds.items() if value != _OF_ROUNDS[name]}
         if isinstance(peers, Group | BlockingGroup):
             if options:
@@ -73,6 +79,13 @@ class Exchange:
         self._pace: StepPlanner
         self._sent = 0
         self._counted = 0
+        self._has_seen_end = False  # of its last run
+
+    @property
+    def begins_new_rounds(self) -> bool:
+        """Whether the next training has rounds of its own, after those of an earlier one."""
+        is_course = not isinstance(self._peers, Group | BlockingGroup)
+        return isinstance(self._peers, BlockingGroup) or (is_course and self._has_seen_end)
 
     @property
     def has_begun(self) -> bool:
@@ -93,10 +106,10 @@ class Exchange:
             run = self._run or self._open(model, length, tokenizer)
             self._length = length
             self.planned = None
-            if self._number is None:
-                return
             trains_all = isinstance(run, TrainerGroup)
             self._pace = StepPlanner(length, run.rounds, by_epoch=self.every_steps is None, trains_all=trains_all)
+            if self._number is None:
+                return
             self.planned = self._pace.plan(self._number, step)
             reach = self._pace.rounds_within_reach(step)
             if reach == 0:
@@ -144,6 +157,12 @@ class Exchange:
         if self._run is not None:
             self._run.load_newest()
 
+    def steps_of_group(self) -> int:
+        """The count of a trainer that has made all of the group's rounds so far; 0 in a course, and on later ranks."""
+        if not isinstance(self._run, TrainerGroup):
+            return 0
+        return self._pace.steps_before(self._run.rounds_made() if self._number is None else self._number)
+
     def end(self) -> None:
         """Leave the run, with the weights of `load_newest`. Raises NoUpdates if none of its rounds has counted."""
         run = self._run
@@ -152,6 +171,7 @@ class Exchange:
         with self._leaving_on_error():
             run.load_newest()
             self._check_counted(run)
+        self._has_seen_end = self._number is None
         if self._number is not None:
             log.warning(
                 "the trainer has ended before round %d of %d of the %s; unless it was meant to stop early, raise %s "
@@ -170,9 +190,15 @@ class Exchange:
         if isinstance(self._peers, Group | BlockingGroup):
             self._run = TrainerGroup(self._peers, model, length, self._of_rounds)
         else:
+            if self._has_seen_end and "course" not in self._options:
+                log.warning(
+                    "the course has ended with the first training, so this one waits for a new course; start the hub "
+                    "again, with --fresh"
+                )
             self._run = TrainerCourse(join(self._peers, model, evaluate=self._evaluate, **self._options))
         self._sent = 0
         self._counted = 0
+        self._has_seen_end = False
         self._run.enter()
         atexit.register(self._leave_at_exit)
         self._number = self._run.next_round()

@@ -9,17 +9,28 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
-from importlib import import_module
-from types import ModuleType
 from typing import TYPE_CHECKING, Any, Unpack
 
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate
+from p2pfl.errors import NoUpdates
+from p2pfl.group.loop.settings import Outliers
 from p2pfl.integrations.exchange import Exchange, Peers
-from p2pfl.integrations.pace import TrainerLength, step_scheduler
+from p2pfl.integrations.lightning_data import DataPlace
+from p2pfl.integrations.lightning_progress import (
+    epoch_steps,
+    epochs_at,
+    finetunings,
+    library_of,
+    move_schedules,
+    skip_epochs,
+    skip_steps,
+    stepped_schedules,
+)
+from p2pfl.integrations.pace import TrainerLength, keeping_rates
 from p2pfl.integrations.versions import check_trainer
 from p2pfl.modules.examples import ExampleCounter
 
@@ -38,7 +49,11 @@ _MEMBERS = (  # of a Trainer, which only a restart or a validation would miss
     "fit_loop.epoch_loop.manual_optimization.optim_step_progress.total",
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop._results",
+    "fit_loop.epoch_loop.on_run_start",
+    "fit_loop.epoch_loop._restarting",
+    "fit_loop.on_advance_start",
     "fit_loop._combined_loader",
+    "fit_loop._data_fetcher",
 )
 
 
@@ -68,11 +83,12 @@ class FederatedCallback(Callback):
     """Exchanges the model's weights with a group or a course after each epoch, or after every so many steps.
 
     The exchange comes before the epoch's validation, so scores and checkpoints are both those of the common weights.
-    The step count, the epoch and the schedules follow the run's rounds. The training ends with the run, and the model
-    has the final weights. So have `last.ckpt`, and the newest file of a `ModelCheckpoint` without a monitor.
+    The step count, the epoch and the schedules follow the run's rounds, and after a restart the data do too. The
+    training ends with the run, and the model has the final weights. So have `last.ckpt`, and the newest file of a
+    `ModelCheckpoint` without a monitor.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - options, each given by its name
         self,
         peers: Peers = None,
         *,
@@ -81,38 +97,57 @@ class FederatedCallback(Callback):
         momentum: float = 0,
         bits: int = 32,
         overlap: bool = False,
+        local: object = (),
+        outliers: Outliers = "warn",
         evaluate: Evaluate | None = None,
         **options: Unpack[NodeKeywords],
     ) -> None:
         """`peers`: a `Group`, which is entered for the training; one that you have entered; or the peers of a course.
         `every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
-        LightningModule that is shared, if it is not all of it. `momentum`, `bits` and `overlap` are for groups; see
-        `Group.rounds`. The others are for courses; see `p2pfl.join`.
+        LightningModule that is shared, if it is not all of it. `momentum`, `bits`, `overlap`, `local` and
+        `outliers` are for groups; see `Group.rounds`. The others are for courses; see `p2pfl.join`.
         """
         self._exchange = Exchange(
             peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options,
-            of_rounds={"momentum": momentum, "bits": bits, "overlap": overlap},
+            of_rounds={"momentum": momentum, "bits": bits, "overlap": overlap, "local": local, "outliers": outliers},
         )  # fmt: skip
         self._counter: ExampleCounter
         self._epoch_steps: int | None = None
         self._counts_epochs = False  # in place of steps, if a round is an epoch of unknown length
+        self._first_step = 0  # those before belong to earlier fits; the rounds count from here
+        self._first_epoch = 0
         self._examples = 0.0  # that this rank has trained on in the round
         self._losses: Tensor | float = 0.0  # their sum, on the device
         self._has_warned = False
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        package = _library_of(trainer).__name__.partition(".")[0]
+        package = library_of(trainer).__name__.partition(".")[0]
         check_trainer(trainer, package, _MEMBERS, oldest="2.4", newest="2.6.6")
+        if stage == "fit" and self._exchange.begins_new_rounds:  # a checkpoint has not been loaded yet
+            self._first_step = trainer.global_step
+            self._first_epoch = trainer.current_epoch
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._counter = ExampleCounter((trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1))
-        self._epoch_steps = _epoch_steps(trainer)
-        has_epoch_rounds = self._exchange.every_steps is None
-        self._counts_epochs = has_epoch_rounds and self._epoch_steps is None and trainer.max_steps == -1
-        count = trainer.current_epoch if self._counts_epochs else trainer.global_step
-        of_data = getattr(getattr(trainer, "datamodule", None), "tokenizer", None)
-        self._exchange.begin(pl_module, self._length(trainer), count, getattr(pl_module, "tokenizer", of_data))
-        self._follow_round(trainer, count)
+        if trainer.global_step < self._first_step:  # it goes back to a checkpoint of an earlier fit
+            self._first_step = trainer.global_step
+            self._first_epoch = trainer.current_epoch
+        data = DataPlace(trainer, self._first_epoch)
+        count = self._begin(trainer, pl_module)
+        planned = self._exchange.planned
+        if planned is None:
+            trainer.should_stop = True
+        elif self._counts_epochs:
+            data.move_by_epochs(planned.first - count)
+            data.seek()
+        else:
+            move_schedules(trainer, "step", count, planned.schedule)
+            skip_steps(trainer, planned.first - count)
+            data.move_by_steps(planned.first - count)
+            if self._epoch_steps is not None and planned.schedule > planned.first:
+                move_schedules(
+                    trainer, "epoch", *(each // self._epoch_steps for each in (planned.first, planned.schedule))
+                )
+            data.seek()
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         self._exchange.begin_batch()
@@ -124,7 +159,7 @@ class FederatedCallback(Callback):
         self._examples += size
         if isinstance(outputs, Mapping) and "loss" in outputs:  # Lightning has divided it by the batches of a step
             self._losses = self._losses + outputs["loss"].float().mean() * size * trainer.accumulate_grad_batches
-        if not self._counts_epochs and self._exchange.is_due(trainer.global_step, ends_epoch=False):
+        if not self._counts_epochs and self._exchange.is_due(self._count(trainer), ends_epoch=False):
             self._swap(trainer)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -139,7 +174,7 @@ class FederatedCallback(Callback):
             )
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        is_due = self._counts_epochs or self._exchange.is_due(trainer.global_step, ends_epoch=True)
+        is_due = self._counts_epochs or self._exchange.is_due(self._count(trainer), ends_epoch=True)
         if self._examples and is_due:
             self._swap(trainer)
 
@@ -152,26 +187,68 @@ class FederatedCallback(Callback):
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if not self._exchange.has_begun:  # Lightning skips the training if it has no steps left
-            self.on_train_start(trainer, pl_module)
+            self._begin(trainer, pl_module)
+        if self._exchange.begins_new_rounds:
+            self._catch_up(trainer)
         self._exchange.end()  # after `on_train_end`, in which callbacks that average put their own weights in
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._exchange.fail(exception)
 
+    def _begin(self, trainer: Trainer, pl_module: LightningModule) -> int:
+        """Returns the trainer's count."""
+        self._examples = 0.0
+        self._losses = 0.0
+        self._counter = ExampleCounter((trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1))
+        self._epoch_steps = epoch_steps(trainer)
+        has_epoch_rounds = self._exchange.every_steps is None
+        self._counts_epochs = has_epoch_rounds and self._epoch_steps is None and trainer.max_steps == -1
+        count = self._count(trainer)
+        length = self._length(trainer)
+        if (self._first_step or self._first_epoch) and length.steps is not None and length.steps <= 0:
+            loop = "fit_loop" if length.setting == "max_epochs" else "fit_loop.epoch_loop"
+            raise NoUpdates(
+                f"the trainer has reached its {length.setting} in an earlier fit; raise trainer.{loop}."
+                f"{length.setting}, or make a new Trainer"
+            )
+        of_data = getattr(getattr(trainer, "datamodule", None), "tokenizer", None)
+        schedulers = [config.scheduler for config in stepped_schedules(trainer)]
+        with keeping_rates(schedulers), _unfrozen(_frozen_for_now(trainer)):
+            self._exchange.begin(pl_module, length, count, getattr(pl_module, "tokenizer", of_data))
+        return count
+
+    def _count(self, trainer: Trainer) -> int:
+        """The steps of this fit, or its epochs."""
+        if self._counts_epochs:
+            return trainer.fit_loop.epoch_progress.current.ready - self._first_epoch
+        return trainer.global_step - self._first_step
+
+    def _catch_up(self, trainer: Trainer) -> None:
+        """Count the last rounds even if they were missed, or made before a restart. The next fit begins after them."""
+        missed = trainer.strategy.broadcast(self._exchange.steps_of_group()) - self._count(trainer)
+        if missed > 0 and self._counts_epochs:
+            skip_epochs(trainer, missed)
+        elif missed > 0:
+            skip_steps(trainer, missed)
+            if self._epoch_steps is not None:
+                epochs = math.ceil(self._count(trainer) / self._epoch_steps)
+                skip_epochs(trainer, self._first_epoch + epochs - trainer.current_epoch)
+
     def _length(self, trainer: Trainer) -> TrainerLength:
         every = self._exchange.every_steps
         has_max_epochs = trainer.max_epochs not in (None, -1)
         has_max_steps = trainer.max_steps != -1
+        epochs = (trainer.max_epochs or 0) - self._first_epoch
+        follows_fit = self._first_step > 0 or self._first_epoch > 0  # which may have stopped earlier at some sites
         if self._counts_epochs:
-            epochs = trainer.max_epochs if has_max_epochs else None
-            return TrainerLength(epochs, 1, depends_on_data=False, setting="max_epochs")
+            return TrainerLength(epochs if has_max_epochs else None, 1, follows_fit, "max_epochs")
         limits = {}
         if has_max_steps:
-            limits["max_steps"] = trainer.max_steps
+            limits["max_steps"] = trainer.max_steps - self._first_step
         if has_max_epochs and self._epoch_steps is not None:
-            limits["max_epochs"] = (trainer.max_epochs or 0) * self._epoch_steps
+            limits["max_epochs"] = epochs * self._epoch_steps
         setting = min(limits, key=limits.__getitem__, default="max_epochs")
-        depends_on_data = has_max_steps if every is None else has_max_epochs
+        depends_on_data = follows_fit or (has_max_steps if every is None else has_max_epochs)
         return TrainerLength(limits.get(setting), every or self._epoch_steps, depends_on_data, setting)
 
     def _follow_round(self, trainer: Trainer, count: int) -> None:
@@ -182,15 +259,15 @@ class FederatedCallback(Callback):
         if planned is None:
             trainer.should_stop = True
         elif self._counts_epochs and planned.first > count:
-            _move_schedules(trainer, "epoch", count, planned.first)
-            _skip_epochs(trainer, planned.first - count)
+            move_schedules(trainer, "epoch", count, planned.first)
+            skip_epochs(trainer, planned.first - count)
         elif not self._counts_epochs and planned.schedule > count:
-            _move_schedules(trainer, "step", count, planned.schedule)
-            _skip_steps(trainer, planned.first - count)
+            move_schedules(trainer, "step", count, planned.schedule)
+            skip_steps(trainer, planned.first - count)
             if self._epoch_steps is not None:
-                epochs_at = partial(_epochs_at, trainer, self._epoch_steps)
-                _move_schedules(trainer, "epoch", epochs_at(count), epochs_at(planned.schedule))
-                _skip_epochs(trainer, epochs_at(planned.first) - epochs_at(count))
+                epochs = partial(epochs_at, trainer, self._epoch_steps)
+                move_schedules(trainer, "epoch", epochs(count), epochs(planned.schedule))
+                skip_epochs(trainer, epochs(planned.first) - epochs(count))
 
     def _swap(self, trainer: Trainer) -> None:
         found = dict(trainer.callback_metrics)
@@ -199,18 +276,11 @@ class FederatedCallback(Callback):
         metrics = {name: value.item() for name, value in found.items()}
         if not metrics.keys() & {"loss", "train_loss"} and not isinstance(self._losses, float):
             metrics["loss"] = float(self._losses) / self._examples
-        count = trainer.global_step
-        if self._counts_epochs:
-            count = trainer.fit_loop.epoch_progress.current.ready
+        count = self._count(trainer)
         mean = partial(trainer.strategy.reduce, reduce_op="mean")
         examples = self._counter.of_site(self._examples, mean, trainer.strategy.root_device)
         self._exchange.exchange(count, examples, metrics)
         self._follow_round(trainer, count)
-
-
-def _library_of(trainer: Trainer) -> ModuleType:
-    is_standalone = any(each.__module__.startswith("pytorch_lightning.") for each in type(trainer).__mro__)
-    return import_module("pytorch_lightning" if is_standalone else "lightning.pytorch")
 
 
 def _by_loader(trainer: Trainer, batch: Any) -> list[tuple[Any, Any]]:
@@ -228,57 +298,28 @@ def _by_loader(trainer: Trainer, batch: Any) -> list[tuple[Any, Any]]:
     return [(batch, None)]
 
 
-def _epoch_steps(trainer: Trainer) -> int | None:
-    """None if the loader has no length, or the module steps its optimizers as it likes."""
-    batches = trainer.num_training_batches
-    if batches in (0, math.inf) or not trainer.lightning_module.automatic_optimization:
-        return None
-    return math.ceil(batches / trainer.accumulate_grad_batches)
+@contextmanager
+def _unfrozen(parameters: list[nn.Parameter]) -> Iterator[None]:
+    for each in parameters:
+        each.requires_grad_(True)
+    try:
+        yield
+    finally:
+        for each in parameters:
+            each.requires_grad_(False)
 
 
-def _epochs_at(trainer: Trainer, epoch_steps: int, step: int) -> int:
-    """The whole epochs before a step. Those of the epoch under way do not count, since Lightning will end it."""
-    batches = trainer.fit_loop.epoch_loop.batch_progress.current.ready
-    under_way = math.ceil(batches / trainer.accumulate_grad_batches) % epoch_steps
-    return (step - under_way) // epoch_steps
-
-
-def _advance(tracker: object, count: int) -> None:
-    """Add to each of its counts, such as `ready` and `completed`. Lightning 2.4 has no `increment_by`."""
-    for name, value in vars(tracker).items():
-        setattr(tracker, name, value + count)
-
-
-def _skip_epochs(trainer: Trainer, epochs: int) -> None:
-    _advance(trainer.fit_loop.epoch_progress.total, epochs)
-    _advance(trainer.fit_loop.epoch_progress.current, epochs)
-
-
-def _skip_steps(trainer: Trainer, steps: int) -> None:
-    loop = trainer.fit_loop.epoch_loop
-    if trainer.lightning_module.automatic_optimization:
-        _advance(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
-    else:
-        _advance(loop.manual_optimization.optim_step_progress.total, steps)
-    loop._batches_that_stepped += steps  # the step that loggers show
-
-
-def _move_schedules(trainer: Trainer, interval: str, known: int, target: int) -> None:
-    """Move the schedulers that Lightning steps after each `interval`, and without a metric."""
-    module = trainer.lightning_module
-    if not module.automatic_optimization:
-        return
-    for config in trainer.lr_scheduler_configs:
-        if config.interval == interval and not config.reduce_on_plateau:
-            step = partial(module.lr_scheduler_step, config.scheduler, None)
-            step_scheduler(config.scheduler, known // config.frequency, target // config.frequency, step)
+def _frozen_for_now(trainer: Trainer) -> list[nn.Parameter]:
+    """The parameters that a callback may unfreeze. A run shares only those that are trainable when it begins."""
+    parameters = trainer.lightning_module.parameters() if finetunings(trainer) else ()
+    return [each for each in parameters if each.is_floating_point() and not each.requires_grad]
 
 
 def _checkpoints(trainer: Trainer) -> list[ModelCheckpoint]:
     """The callbacks that write checkpoints in this training."""
     if trainer.fast_dev_run:  # type: ignore[attr-defined]  # Lightning sets it outside the class
         return []
-    kind: type[ModelCheckpoint] = _library_of(trainer).callbacks.ModelCheckpoint
+    kind: type[ModelCheckpoint] = library_of(trainer).callbacks.ModelCheckpoint
     return [each for each in trainer.checkpoint_callbacks if isinstance(each, kind)]
 
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from copy import copy
 from dataclasses import dataclass
+from typing import Any
 
-__all__ = ["PlannedRound", "StepPlanner", "TrainerLength", "step_scheduler"]
+__all__ = ["PlannedRound", "StepPlanner", "TrainerLength", "keeping_rates", "step_scheduler"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +93,11 @@ class StepPlanner:
             return None
         return math.ceil((steps - self._first_step(self._number)) / self._length.round_steps)
 
+    def steps_before(self, number: int) -> int:
+        """The count of a trainer that has made so many rounds."""
+        assert self._length.steps is not None, "a group has no other trainers"
+        return min(self._length.steps, self._first_step(number))
+
     def _first_step(self, number: int) -> int:
         if self._is_even:
             return self._even_step(number)
@@ -123,6 +131,25 @@ class StepPlanner:
             return True
         is_set_too_short = own_rounds < self._rounds and not self._length.depends_on_data
         return self._usual_step(self._rounds - 1) >= steps and not is_set_too_short
+
+
+@contextmanager
+def keeping_rates(schedulers: Sequence[Any]) -> Iterator[None]:
+    """Undo a change of the learning rates in the block, unless it has moved their scheduler too.
+
+    `local` may restore an optimizer without its scheduler. One that multiplies the present rate would then decay twice.
+    """
+    before = [
+        (each, each.last_epoch, [copy(group["lr"]) for group in each.optimizer.param_groups])
+        for each in schedulers
+        if hasattr(each, "last_epoch") and hasattr(each, "optimizer")
+    ]
+    yield
+    for scheduler, steps, rates in before:
+        if scheduler.last_epoch == steps:
+            for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
+                if group["lr"] != rate:
+                    group["lr"] = rate
 
 
 def step_scheduler(scheduler: object, known: int, target: int, step: Callable[[], object]) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pfl.app.client.training_loop import Round, Rounds
-from p2pfl.errors import ConfigError, NoUpdates
+from p2pfl.errors import ConfigError, InvalidTree, NoUpdates, UserError
 from p2pfl.group.blocking import BlockingRound
 from p2pfl.group.group import BlockingGroup, Group
 from p2pfl.integrations.pace import TrainerLength
@@ -113,12 +113,17 @@ class TrainerGroup:
     def enter(self) -> None:
         group = self._given
         if isinstance(group, Group):
+            if group._entry is not None:
+                raise UserError(
+                    "this Group has been entered before; for several trainings, pass the callback the `group` of "
+                    "`with p2pfl.Group(...) as group:`, and to resume one after an error, a new Group"
+                )
             group = self._stack.enter_context(group)
         if self._needs_agreement:
             self.rounds = agreed_rounds(group, self.rounds, self._steps)
         self._group = group
         self._step_before = group.step
-        self._shared = {each.name for each in named_tensors(self._model) if each.tensor.requires_grad}
+        self._trained = set(self._trainable())  # at the start, with the personal layers
         self._rounds = group.rounds(self._model, self.rounds, **self._options)
         self._loop = iter(self._rounds)
 
@@ -134,6 +139,12 @@ class TrainerGroup:
             raise NoUpdates("no round has begun, because too few members are left for a mean; start all sites again")
         self.load_newest()
         return None
+
+    def rounds_made(self) -> int:
+        """The rounds of the loop that has ended. Only the first rank knows them; the others get 0."""
+        with suppress(AttributeError):
+            return self._rounds._rounds._taken.rounds
+        return 0
 
     def _show_global_model(self) -> None:
         """With overlap, a site trains on from its own weights. Checkpoints and scores must not get those."""
@@ -153,16 +164,28 @@ class TrainerGroup:
 
     def send(self, examples: int, metrics: Mapping[str, float]) -> bool:
         assert self._round is not None, "a round has begun"
-        self._round.average(examples)
+        try:
+            self._round.average(examples)
+        except InvalidTree as error:
+            unfrozen = [name for name in self._trainable() if name not in self._trained and name in str(error)]
+            if not unfrozen:
+                raise
+            raise InvalidTree(
+                f"{unfrozen[0]} was frozen when the training began, so it is not shared; in a new run, freeze it only "
+                "at the start of the first epoch; or unfreeze it between two trainings, within `with Group(...)`"
+            ) from None
         return self._round.counted
 
+    def _trainable(self) -> list[str]:
+        return [each.name for each in named_tensors(self._model) if each.tensor.requires_grad]
+
     def load_newest(self) -> None:
-        self._own = {}
+        self.restore_own()  # or the loop would take the global weights for a change that it drops
         self._loop = None  # as `break` does; the loop then loads the common weights
         tensors = {
             each.name: each.tensor
             for each in named_tensors(self._model)
-            if each.name in self._shared or (each.is_saved and not each.is_parameter)
+            if each.name in self._trained or (each.is_saved and not each.is_parameter)
         }
         if self._final is None:
             self._final = {name: local_part(tensor).to("cpu", copy=True) for name, tensor in tensors.items()}

@@ -20,8 +20,10 @@ from transformers.trainer_utils import has_length
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate
 from p2pfl.errors import UserError
+from p2pfl.group.loop.settings import Outliers
 from p2pfl.integrations.exchange import Exchange, Peers
-from p2pfl.integrations.pace import TrainerLength, step_scheduler
+from p2pfl.integrations.pace import TrainerLength, keeping_rates, step_scheduler
+from p2pfl.integrations.transformers_data import ContinuedEpochs
 from p2pfl.integrations.versions import check_trainer
 from p2pfl.modules.examples import ExampleCounter, length_of
 
@@ -41,11 +43,11 @@ class FederatedCallback(TrainerCallback):
     """Exchanges the model's weights with a group or a course after each epoch, or after every so many steps.
 
     A checkpoint that is due between two exchanges waits for the next one, so every checkpoint has common weights. So
-    does an evaluation that chooses the best checkpoint. The step count and the schedule follow the run's rounds. The
-    training ends with the run, and the model has the final weights.
+    does an evaluation that chooses the best checkpoint. The step count and the schedule follow the run's rounds, and
+    after a restart the data do too. The training ends with the run, and the model has the final weights.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - options, each given by its name
         self,
         peers: Peers = None,
         *,
@@ -54,17 +56,19 @@ class FederatedCallback(TrainerCallback):
         momentum: float = 0,
         bits: int = 32,
         overlap: bool = False,
+        local: object = (),
+        outliers: Outliers = "warn",
         evaluate: Evaluate | None = None,
         **options: Unpack[NodeKeywords],
     ) -> None:
         """`peers`: a `Group`, which is entered for the training; one that you have entered; or the peers of a course.
         `every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
-        trainer's model that is shared, if it is not all of it. `momentum`, `bits` and `overlap` are for groups; see
-        `Group.rounds`. The others are for courses; see `p2pfl.join`.
+        trainer's model that is shared, if it is not all of it. `momentum`, `bits`, `overlap`, `local` and
+        `outliers` are for groups; see `Group.rounds`. The others are for courses; see `p2pfl.join`.
         """
         self._exchange = Exchange(
             peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options,
-            of_rounds={"momentum": momentum, "bits": bits, "overlap": overlap},
+            of_rounds={"momentum": momentum, "bits": bits, "overlap": overlap, "local": local, "outliers": outliers},
         )  # fmt: skip
         self._counter: ExampleCounter
         self._trainer: Any = None  # while it trains
@@ -84,7 +88,6 @@ class FederatedCallback(TrainerCallback):
         self._stop_watching()
         self._trainer = _calling_trainer()
         check_trainer(self._trainer, "transformers", _MEMBERS + _METHODS, oldest="5.3", newest="5.27.1")
-        self._skipped_epochs = 0.0
         self._loss_before = 0.0
         self._owes_checkpoint = self._owes_evaluation = False
         if args.load_best_model_at_end:
@@ -95,10 +98,14 @@ class FederatedCallback(TrainerCallback):
         self._epoch_steps = None
         if has_length(loader := more["train_dataloader"]):
             self._epoch_steps = self._trainer.set_initial_training_values(args, loader)[1]
-        self._exchange.begin(more["model"], self._length(args, state), state.global_step, _tokenizer(self._trainer))
+        step = state.global_step
+        with keeping_rates(_stepped_schedulers(self._trainer)):
+            self._exchange.begin(more["model"], self._length(args, state), step, _tokenizer(self._trainer))
+        self._follow_round(state)
+        self._skipped_epochs = 0.0  # the trainer itself begins with the right epoch
+        self._replace("_run_epoch", ContinuedEpochs(self._trainer, is_moved=state.global_step > step))
         self._watch_for_errors()
         self._watch_batches(loader)
-        self._follow_round(state)
         control.should_training_stop = self._exchange.planned is None
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any) -> None:
@@ -173,7 +180,7 @@ class FederatedCallback(TrainerCallback):
         self._replace("training_step", counted)
 
     def _replace(self, name: str, method: Callable[..., Any]) -> None:
-        self._replaced[name] = vars(self._trainer).get(name)
+        self._replaced.setdefault(name, vars(self._trainer).get(name))
         setattr(self._trainer, name, method)
 
     def _stop_watching(self) -> None:
@@ -189,9 +196,7 @@ class FederatedCallback(TrainerCallback):
         planned = self._exchange.planned
         if planned is not None and planned.schedule > state.global_step:
             trainer = self._trainer
-            scheduler = trainer.lr_scheduler
-            follows_metric = "metrics" in inspect.signature(scheduler.step).parameters
-            if not follows_metric:
+            for scheduler in _stepped_schedulers(trainer):
                 step_scheduler(scheduler, state.global_step, planned.schedule, scheduler.step)
             skipped = planned.first - state.global_step
             state.global_step = planned.first
@@ -237,6 +242,12 @@ class FederatedCallback(TrainerCallback):
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
             control.should_evaluate |= args.eval_strategy == "steps"
+
+
+def _stepped_schedulers(trainer: Any) -> list[Any]:
+    """The trainer's scheduler, unless it follows a metric."""
+    scheduler = trainer.lr_scheduler
+    return [] if scheduler is None or "metrics" in inspect.signature(scheduler.step).parameters else [scheduler]
 
 
 def _tokenizer(trainer: Trainer) -> object:

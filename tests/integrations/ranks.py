@@ -26,6 +26,7 @@ from transformers.distributed import DistributedConfig
 
 from p2pfl import Group
 from p2pfl.integrations import lightning, transformers
+from tests.integrations import test_data
 
 ROUNDS = 3
 EXAMPLES = 8
@@ -85,6 +86,19 @@ def train_lightning(model: Any, group: Group, folder: Path, strategy: str) -> No
     trainer.fit(Module(), DataLoader(texts(), batch_size=2), DataLoader(texts(), batch_size=2))
 
 
+def check_restarts(folder: Path) -> None:
+    """Each rank goes on with its own examples, in the middle of a later epoch."""
+    ways: list[tuple[Any, str, dict[str, Any]]] = [
+        (test_data.transformers, "shuffled", {"ddp_backend": "gloo"}),
+        (test_data.transformers, "stream", {"ddp_backend": "gloo"}),
+        (test_data.lightning, "unseeded", {"devices": 2, "strategy": "ddp_find_unused_parameters_true"}),
+    ]
+    for train, data, options in ways:
+        job = test_data.Job(data)
+        whole = train(job, test_data.from_round(job, 0), folder, **options)
+        assert train(job, test_data.from_round(job, 4), folder, **options) == whole[8:], (train, data)
+
+
 def hosts_of(ports: list[Any], way: str) -> list[str]:
     at = 2 * WAYS.index(way)
     return [f"127.0.0.1:{port}" for port in ports[at : at + 2]]
@@ -102,6 +116,7 @@ def main(folder: Path, ports: list[str]) -> None:
         for name, weight in model.named_parameters():
             final[name] = weight.full_tensor() if isinstance(weight, DTensor) else weight
         save_file(final, folder / f"{way}-{dist.get_rank()}.safetensors")
+    check_restarts(folder / "restarts")
     dist.barrier()
     dist.destroy_process_group()
 

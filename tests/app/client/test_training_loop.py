@@ -42,11 +42,11 @@ pytestmark = pytest.mark.sockets
 
 
 @asynccontextmanager
-async def hub(folder: Path, course: str = COURSE) -> AsyncIterator[tuple[str, asyncio.Task[Any]]]:
+async def hub(folder: Path, course: str = COURSE, *more: str) -> AsyncIterator[tuple[str, asyncio.Task[Any]]]:
     """The address of a server that plays the course, and its run."""
     file = folder / "course.toml"
     file.write_text(course)
-    options = ["--course", str(file), "--listen", ":0", *places(folder / "hub"), "--compute", "inline"]
+    options = ["--course", str(file), "--listen", ":0", *places(folder / "hub"), "--compute", "inline", *more]
     host = TrainerNode(*host_command(options))
     run = asyncio.create_task(host.run())
     try:

@@ -209,8 +209,8 @@ class Exchange:
             return
         if self._sent:
             raise NoUpdates(
-                f"none of this site's {self._sent} rounds has counted, so its training is not in the model; start it "
-                "together with the others, and see the warnings above"
+                f"none of this site's {self._sent} rounds has counted, so its training is not in the model; see the "
+                "warnings above, and if it was late, start it together with the others"
             )
         if self._number is not None:
             raise NoUpdates(

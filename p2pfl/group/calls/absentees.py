@@ -24,13 +24,15 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = ["Absentees", "AskIntent", "CallIgnored", "HostNotAwaited", "Intent", "IntentAnswer"]
 
-Intent = Literal["calls", "works", "is hindered", "stays out", "cannot add", "has given", "is silent"]
+Intent = Literal["calls", "works", "is hindered", "stays out", "sits out", "cannot add", "has given", "is silent"]
 """A host `calls`, or `works` towards the call. It `is hindered` if it calls, but has failed in a sum or has no leader.
 
 It `stays out` of this one sum. It `cannot add` if it has the weight 0, or has left the group or this loop.
+It `sits out` if it has withdrawn as an outlier. A leader can cause that by forged totals, so it leads to no fallback.
 It `has given` its first weights, if the call is a start. It `is silent` if no answer comes in time.
 """
 
+_EXCUSES = ("stays out", "sits out", "cannot add")
 _ANSWER_SECONDS = 2.0
 _BRIEF_SECONDS = 0.5  # for a host that was not in the last sum either; a download may fill its link
 _HINDERED_SECONDS = 30.0  # enough for several attempts
@@ -91,6 +93,7 @@ class Absentees:
         size of the sum that its host was asked about: its policy may accept a larger one."""
         self._idle_since: dict[str, float] = {}  # of those that stay out or are silent
         self._unable: set[str] = set()  # by their answers in this session
+        self._sitting_out: set[str] = set()  # the same; the next sum expects them again
         self._hung: set[str] = set()  # they have worked beyond the deadline, and were in no sum since
         self._expected: set[str] | None = None  # the members of this one's last sum; at first, all are expected
         self._warned: set[str] = set()  # since that sum
@@ -106,6 +109,7 @@ class Absentees:
 
     def begin_session(self) -> None:
         self._unable = set()
+        self._sitting_out = set()
         self._excused = {}
         self._first_attempt = min(self._first_attempt, self._clock())
 
@@ -115,7 +119,7 @@ class Absentees:
         self._first_attempt = math.inf
         if members is not None:
             self._idle_since = {each: since for each, since in self._idle_since.items() if each not in members}
-            self._expected = members
+            self._expected = members | self._sitting_out
             self._warned.clear()
             self._hung -= members
 
@@ -128,7 +132,8 @@ class Absentees:
         answers = await self.ask([peer for peer in linked if peer.id in unexcused], request)
         self._note_idle(answers)
         self._unable.update(peer.id for peer, answer in answers.items() if answer.intent == "cannot add")
-        willing = {peer: each for peer, each in answers.items() if each.intent not in ("stays out", "cannot add")}
+        self._sitting_out.update(peer.id for peer, answer in answers.items() if answer.intent == "sits out")
+        willing = {peer: each for peer, each in answers.items() if each.intent not in _EXCUSES}
         ends = {peer: self._deadline(peer, answer, request.call) for peer, answer in willing.items()}
         if awaited := {peer: willing[peer].intent for peer, end in ends.items() if self._clock() < end}:
             return awaited

@@ -25,6 +25,7 @@ from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.history import CallHistory, Outcome
 from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.outlier_news import Episodes, HostSitsOut, RoundSatOut, SittingOut
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import StepResult
 from p2pfl.group.calls.step_messages import (
@@ -49,12 +50,15 @@ from p2pfl.sums.masked.messages import Mask, Masked, MeasuredShares, Reveal, See
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.named import named_bytes
+from p2pfl.sums.outliers import Excess
+from p2pfl.sums.protocols.ranges import EXACT_BYTES
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import KEY_BYTES, SessionStage
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.vectors import words_schema
 from p2pfl.text import some
+from p2pfl.wire.tensor import Tensors
 
 __all__ = ["CallAdder", "SumNotRepeated"]
 
@@ -91,6 +95,7 @@ class CallAdder(HoldingMember):
         self.objection: SumObjection | None = None
         """The reason why this member has held back the last attempt at its open call, if it has."""
         self._node = census.node
+        self.episodes = Episodes(self._node)
         self._commits = commits
         commits.holder = self
         self._consensus = commits.consensus
@@ -323,7 +328,9 @@ class CallAdder(HoldingMember):
         if phase in ("leaving", "watching") or self.position.stage > request.call.position.stage:
             return "cannot add"
         if request.version != self._commits.state.version:  # a leader can withhold a commit
-            return "is hindered" if phase in ("ready", "working") else "stays out"
+            return "is hindered" if phase in ("ready", "working", "withdrawn") else "stays out"
+        if phase == "withdrawn":
+            return "sits out" if self._open_call is not None and self._open_call.id == request.call else "is hindered"
         if phase == "working" or (phase == "catching up" and self._commits.is_in_step(self._node.id)):
             return "works"
         is_calling = phase == "ready" and self._open_call is not None and self._open_call.id == request.call
@@ -350,7 +357,31 @@ class CallAdder(HoldingMember):
     @Mask.handler
     async def mask(self, request: Mask, peer: Peer) -> Masked:
         await self._follow_again(peer)
-        return await super().mask(request, peer)
+        vector = _vector_of(self._asked(peer, request.session))
+        if not vector.call.id.skips_outliers:
+            return await super().mask(request, peer)
+        if len(request.ranges) < EXACT_BYTES:
+            raise AggregationAborted("the leader has not sent the totals that find outliers")
+        if (excess := vector.excess(request.ranges[-EXACT_BYTES:])) is None:
+            return await super().mask(replace(request, ranges=request.ranges[:-EXACT_BYTES]), peer)
+        self._leave()
+        self.sit_out(vector.call, excess)
+        return Masked(Tensors((), ()), "")
+
+    def sit_out(self, call: GroupCall, excess: Excess) -> None:
+        """Withdraw the value of a round's mean for good, and say so. The call ends with the others' result."""
+        call.excess = excess
+        call.withdraw()
+        self._was_invited = False  # it has not failed, so the others insist on it in the next sum
+        position = call.id.position
+        self.episodes.warn(RoundSatOut(position.round, excess), position, self._node.id)
+        self._node.spawn(self._node.tell_all(self._consensus.members(), SittingOut(position.round)))
+        self._node.notify_change()
+
+    @SittingOut.handler
+    def hear_of_sitting_out(self, news: SittingOut, peer: Peer) -> None:
+        if peer.id in self._consensus.seats:
+            self.episodes.warn(HostSitsOut(news.round, peer.name), self.position, peer.id)
 
     @HoldAndReveal.handler
     async def hold_and_reveal(self, request: HoldAndReveal, peer: Peer) -> Seeds:
@@ -393,5 +424,9 @@ class CallAdder(HoldingMember):
 
 
 def _call_of(pledge: SessionPledge[Client]) -> GroupCall:
+    return _vector_of(pledge).call
+
+
+def _vector_of(pledge: SessionPledge[Client]) -> CallVector:
     assert isinstance(pledge.vector, CallVector), "a group adds only the values of calls"
-    return pledge.vector.call
+    return pledge.vector

@@ -22,15 +22,16 @@ from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.misfits import fit_ranges
 from p2pfl.sums.narrow import too_few_bits
+from p2pfl.sums.outliers import NO_NORMS, Change, Excess, Norms, excess_of
 from p2pfl.sums.protocols.cover import most_share_beside
 from p2pfl.sums.protocols.enlisting import ListedClient
-from p2pfl.sums.protocols.ranges import Measurement
+from p2pfl.sums.protocols.ranges import Measurement, own_and_others
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
-from p2pfl.sums.secagg import KEY_BYTES, digest_of
+from p2pfl.sums.secagg import KEY_BYTES, SessionStage, digest_of
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
 
-__all__ = ["CallVector", "GroupCall", "WeightDominates"]
+__all__ = ["CallVector", "GroupCall", "OutlierTest", "WeightDominates"]
 
 _WITHDRAWN = "this member has withdrawn its value"  # the leader is not told why
 _LEAST_UNPACKED = 1 - 2**-7  # of a range, which was rounded up to bfloat16
@@ -47,6 +48,18 @@ class WeightDominates(Trouble):
             f"WARNING: this member has up to {self.share:.0%} of the weight of the mean, which is therefore nearly "
             "its own value; pass a weight nearer to the others'"
         )
+
+
+@dataclass(slots=True)
+class OutlierTest:
+    """What a member needs to judge its own change in a masked mean; see sums/outliers.py."""
+
+    norms: Norms = NO_NORMS
+    peak: Norms = NO_NORMS
+    others: Norms = NO_NORMS
+    """Their typical norms in the last attempt."""
+    passed: set[bytes] = field(default_factory=set)
+    """The digests of the sets of members among which it has stayed."""
 
 
 @dataclass(slots=True, eq=False)
@@ -91,6 +104,10 @@ class GroupCall:
     """For a mean of buffers, the numbers of the leaves that differ among the members, as the ranges say."""
     is_closed: bool = False
     """Whether its program has gone on, and may change a tree that it has only lent."""
+    outlier_test: OutlierTest = field(default_factory=OutlierTest)
+    is_withdrawn: bool = False
+    excess: Excess | None = None
+    """What has made its value an outlier, if anything."""
 
     def is_in(self, result: StepResult, seat: int | None) -> bool:
         """Whether a result has this call's value, and not one that its member has given before."""
@@ -107,6 +124,12 @@ class GroupCall:
         """Raise AggregationAborted if the value may have changed while it was read."""
         if self.is_closed and isinstance(self.addend.content, tuple):
             raise AggregationAborted(_WITHDRAWN)
+
+    def withdraw(self) -> None:
+        """Free the value, and only wait for the others' mean. Unlike the weight 0, that lets nobody fall back."""
+        self.is_withdrawn = True
+        self.is_watching = True
+        self.spend()
 
     def spend(self) -> None:
         """Free the value. Its sum is being revealed, so it can enter no other."""
@@ -128,6 +151,8 @@ class CallVector:
     """Whether to report a weight that dominates."""
     cover: float | None = None
     _measured: Measurement | None = None
+    _scope: bytes = b""  # of that measurement, like the next one
+    _other_members: int = 0
     _rounding: bytes = b""  # drawn once: the masks cancel between two roundings, and their difference shows the value
 
     async def measurement(self, members: Collection[str]) -> Measurement:
@@ -136,11 +161,30 @@ class CallVector:
         scope = digest_of(members if hosts is None else hosts.blur_scope(members))
         secret = self.call.blurs.setdefault(scope, self._secret())
         lasting = self.lasting_secret + scope
-        measuring = partial(self.sum.encoding.measurement, self.call.addend, self.sum.base, secret, lasting)
+        norms = self.call.outlier_test.norms
+        measuring = partial(self.sum.encoding.measurement, self.call.addend, self.sum.base, secret, lasting, norms)
         with self._ending_call():
             self._measured = await on_thread_if(self.sum.is_long, measuring)
+        self._scope = scope
+        self._other_members = len(members) - 1
         self.call.check_unchanged()
         return self._measured
+
+    def excess(self, totals: bytes) -> Excess | None:
+        """What makes this member an outlier, by the `exact_totals` that the leader has sent.
+
+        The leader may have forged them. So the member judges only its blurred part, only before it masks, and only once
+        for each blur. Otherwise the leader could search for its weight and its norms.
+        """
+        test = self.call.outlier_test
+        if self._measured is None or self.client.stage != SessionStage.SHARED:
+            return None
+        own, others = map(Change.of, own_and_others(self._measured, totals))
+        test.others = others.norms
+        if self._scope in test.passed:
+            return None
+        test.passed.add(self._scope)
+        return excess_of(own, others, self._other_members, test.peak)
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
         encoding = self.sum.encoding

@@ -141,7 +141,7 @@ class CallWait:
     def _activity(self, member: Peer, status: CallStatus, *, is_beyond: bool) -> Activity:
         """The activity of a member that has the present state."""
         if status.ticket:
-            return "stays out" if is_beyond or status.phase == "watching" else "calls"
+            return "stays out" if is_beyond or status.phase in ("watching", "withdrawn") else "calls"
         if is_beyond:
             return "stays out" if status.position.is_in_loop else "is missing"
         if status.phase == "leaving":

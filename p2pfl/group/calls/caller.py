@@ -26,6 +26,7 @@ from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.history import Outcome, ambiguous
 from p2pfl.group.calls.identity import NO_ROUND
 from p2pfl.group.calls.misses import MissWatch, ScriptStanding
+from p2pfl.group.calls.outlier_news import OutlierInMean, own_excess_words
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import MAX_REASON, StepResult
 from p2pfl.group.calls.step_messages import (
@@ -39,6 +40,7 @@ from p2pfl.group.calls.step_messages import (
     ReportStatus,
     RunRound,
     Shortage,
+    SitOut,
     StateVersion,
 )
 from p2pfl.group.calls.steps import StepLeader
@@ -330,6 +332,22 @@ class GroupCaller(CallAdder):
                     self.give_up_call(request.shortage)
                 case "ambiguous":
                     self._end(call, ambiguous(call.id))
+                case "needed" if call.is_withdrawn:
+                    self._end(call, _needed(call))
+        return StateVersion(self._commits.state.version)
+
+    @SitOut.handler
+    async def leave_mean(self, request: SitOut, peer: Peer) -> StateVersion:
+        call = await self._named_call(peer, request.ticket)
+        if call is not None and call.id.skips_outliers and not self._commits.is_masked:
+            self.sit_out(call, request.excess)
+        return StateVersion(self._commits.state.version)
+
+    @OutlierInMean.handler
+    async def hear_of_outlier(self, news: OutlierInMean, peer: Peer) -> StateVersion:
+        await self._consensus.obey(peer)
+        if not self._commits.is_masked:
+            self.episodes.warn(news.warning, self.position)
         return StateVersion(self._commits.state.version)
 
     @RunRound.handler
@@ -352,7 +370,8 @@ class GroupCaller(CallAdder):
     async def refuse(self, request: RefuseTree, peer: Peer) -> StateVersion:
         if (call := await self._named_call(peer, request.ticket)) is not None:
             cause = f"this member calls {call.id}, and the others call {plain(str(request.call))}"
-            if (call.id.operation, call.id.name) == (request.call.operation, request.call.name):
+            has_same_name = call.id.name == request.call.name or call.id.operation == "round.average"
+            if call.id.operation == request.call.operation and has_same_name:
                 cause = call.layout.difference(TreeLayout.parse(request.layout))
                 cause = cause or call.id.other_settings(request.call) or "this member has skipped a call"
             elif (call.id.operation, request.call.operation) == ("rounds", "buffers"):
@@ -375,6 +394,16 @@ class GroupCaller(CallAdder):
         self.settle()
         call = self._open_call
         return call if call is not None and call.ticket == ticket else None
+
+
+def _needed(call: GroupCall) -> InvalidTree:
+    cause = "its training began with the model of an accident; look at its last warning"
+    if call.excess is not None:
+        cause = own_excess_words(call.excess)
+    return InvalidTree(
+        f"this member must sit round {call.id.position.round} out, but the others are too few for a mean: {cause}, and "
+        "start it again"
+    )
 
 
 def _lost(steps: int, reason: str) -> SumLost:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Protocol
 
 from p2pfl.consensus.driver import ConsensusDriver
@@ -64,9 +65,12 @@ class TreeSum:
         """Whether work on it would hold up the event loop."""
         return max(self.encoding.words, self.encoding.layout.numel) >= _LONG
 
-    async def result(self, total: WordSource, ranges: bytes, state: GroupState) -> SumResult:
+    async def result(
+        self, total: WordSource, ranges: bytes, state: GroupState, note_weight: Callable[[float], None]
+    ) -> SumResult:
         """The result that follows `state`, for the total without masks; see `TreeEncoding.result`."""
-        content = await on_thread_if(self.is_long, self.encoding.result, total, self.base, self.encoding.ranges(ranges))
+        unpacked = self.encoding.ranges(ranges)
+        content = await on_thread_if(self.is_long, self.encoding.result, total, self.base, unpacked, note_weight)
         return SumResult(content, await outer_step(state, self.call, content))
 
 
@@ -101,6 +105,7 @@ class Commits:
         self.is_masked = is_masked
         self._journal = journal
         self._sum: TreeSum | None = None
+        self._weighed = (0, 0.0)  # the version of the last result that this member has decoded, and its total weight
         snapshot = Snapshot.of(ByteArrays(), first.held())
         self.state = first.with_digests(snapshot.manifest)
         self._hash = snapshot.manifest.hash
@@ -167,7 +172,9 @@ class Commits:
         latest = self.state.results.get(call.key) if call.is_mean and call.is_step else None
         statistics = named_statistics(layout) if latest is None or latest.loop is None else latest.loop.terms.statistics
         fragment = self.state.fragment_in(call)
-        encoding = TreeEncoding(layout, call.is_mean, latest is not None, call.bits, statistics, fragment).planned()
+        encoding = TreeEncoding(
+            layout, call.is_mean, latest is not None, call.bits, statistics, fragment, call.skips_outliers
+        ).planned()
         terms = SessionTerms(encoding, _RESILIENCE, MOST_MEMBERS, most_examples=0, schema=call.key)
         session = AggregationSession(self.run_name, self.state.step, nonce, self._hash, terms)
         self._sum = TreeSum(call, session, encoding, None if latest is None else latest.content)
@@ -181,12 +188,21 @@ class Commits:
         if (decoding := holder.decoding(recipe.nonce)) is None:
             total = recipe.unmasked(masked, tree_sum.session.terms.schema)
             vanishing = None if holder.has_handed_over else self.slicer.vanishing(masked, total)
+            note_weight = partial(self._note_weight, state.version + 1)
             if vanishing is None:
-                return await tree_sum.result(total, recipe.ranges, state)
-            decoding = self.consensus.node.spawn(tree_sum.result(vanishing, recipe.ranges, state))
+                return await tree_sum.result(total, recipe.ranges, state, note_weight)
+            decoding = self.consensus.node.spawn(tree_sum.result(vanishing, recipe.ranges, state, note_weight))
             decoding.add_done_callback(lambda task: task.cancelled() or task.exception())
             holder.replace_sum(recipe.nonce, decoding)
         return await asyncio.shield(decoding)  # it cannot be begun again
+
+    def _note_weight(self, version: int, weight: float) -> None:
+        self._weighed = version, weight
+
+    def total_weight(self, mean: StepResult) -> float:
+        """That of the last masked mean; 0 unless this member has made the result itself."""
+        version, weight = self._weighed
+        return weight if version == mean.version else 0.0
 
     async def propose(self, node: Node, state: GroupState, recipe: Recipe | None = None) -> None:
         """Let a quorum commit a state, with the changes of members that are due. Raises Deposed and JournalError.

@@ -120,6 +120,8 @@ class CallHistory:
 
     def phase(self, call: GroupCall, state: GroupState) -> Phase:
         """The phase of an open call."""
+        if call.is_withdrawn:
+            return "withdrawn"
         if call.is_watching:
             return "watching"
         is_behind = call.id.is_sum and self._is_masked and self.models.are_behind(state, call.id.position.stage)

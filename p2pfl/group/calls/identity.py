@@ -11,7 +11,7 @@ import msgspec
 from p2pfl.errors import ImpossibleValue
 from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS
 
-__all__ = ["MAX_NAME", "NO_ROUND", "CallId", "Operation", "Position", "loop_key"]
+__all__ = ["MAX_NAME", "NO_ROUND", "SKIP", "CallId", "Operation", "Position", "loop_key"]
 
 Operation = Literal["start_from", "average", "sum", "buffers", "rounds", "round.average", "join", "finish"]
 """`buffers` averages those of a new loop's model, and `rounds` gets the loop's common state.
@@ -20,6 +20,8 @@ Operation = Literal["start_from", "average", "sum", "buffers", "rounds", "round.
 """
 MAX_NAME = 100
 NO_ROUND = -1
+SKIP = "skip"
+"""The name of a round's mean from which outliers withdraw. Any other has none."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -88,6 +90,10 @@ class CallId:
         return self.has_tree and not self.is_start
 
     @property
+    def skips_outliers(self) -> bool:
+        return self.operation == "round.average" and self.name == SKIP
+
+    @property
     def has_tree(self) -> bool:
         return self.operation not in ("join", "finish")
 
@@ -113,6 +119,9 @@ class CallId:
         """Name the setting in which the others' call differs; empty if there is none."""
         if self.bits != theirs.bits:
             return f"bits is {self.bits} here, and {theirs.bits} at the others"
+        if self.skips_outliers != theirs.skips_outliers:
+            here, there = ("skip", "warn") if self.skips_outliers else ("warn", "skip")
+            return f'outliers is "{here}" here, and "{there}" at the others'
         if self.is_overlapped != theirs.is_overlapped:
             return "overlap, or with it the count of rounds, differs from the others'"
         return ""
@@ -120,9 +129,8 @@ class CallId:
     def __str__(self) -> str:
         if self.operation == "buffers":
             return "rounds (for a model with buffers)"
-        return (
-            f"{self.operation} with name={self.name!r}" if self.name and self.operation != "rounds" else self.operation
-        )
+        is_named_by_user = self.name and self.operation not in ("rounds", "round.average")
+        return f"{self.operation} with name={self.name!r}" if is_named_by_user else self.operation
 
 
 def loop_key(stage: int) -> str:

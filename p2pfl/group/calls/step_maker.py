@@ -21,7 +21,9 @@ from p2pfl.consensus.witnesses import TooFewWitnesses
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteError, RemoteProtocolError, SumOverflow
 from p2pfl.group.calls.commits import Commits, TreeSum, outer_step
 from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.outlier_news import OutlierInMean
 from p2pfl.group.calls.results import MAX_REASON, GroupState, Loop, LoopTerms, LostSum, StepResult
+from p2pfl.group.calls.screening import PlainScreen, changes_of
 from p2pfl.group.calls.step_messages import (
     BeginSum,
     CheckMembers,
@@ -32,6 +34,7 @@ from p2pfl.group.calls.step_messages import (
     MembersChecked,
     PlainTree,
     ReportStatus,
+    SitOut,
     StateVersion,
     SumObjection,
     bytes_spec,
@@ -45,9 +48,10 @@ from p2pfl.node.replies import Replies
 from p2pfl.node.spread.grid import runs_of
 from p2pfl.node.stragglers import StragglerWatch
 from p2pfl.offload import offload
-from p2pfl.sums.masked.leader import WrongShares
+from p2pfl.sums.masked.leader import OutliersWithdrawn, WrongShares
 from p2pfl.sums.masked.member import MaskingMember, signer_of
 from p2pfl.sums.masked.messages import Mask
+from p2pfl.sums.outliers import Excess
 from p2pfl.sums.protocols.enlisting import session_nonce
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.retries import Retries
@@ -145,6 +149,8 @@ class StepMaker:
         self._report_links: dict[str, object] = {}  # by id
         self._failures: dict[str, str] = {}  # of members in this attempt, by id
         self._warned: set[str] = set()  # the ids of those that have sent wrong shares in the last finished sum
+        self._withdrawn: dict[str, str] = {}  # the ticket of the last call that each outlier has withdrawn, by id
+        self._screen = PlainScreen()
         self.retries: Retries[str] = Retries(_MAX_PAUSE_SECONDS)
         """Knows the ids of the members that the next attempt should do without."""
 
@@ -152,6 +158,13 @@ class StepMaker:
         """Keep a report with its link. Once the member has another link, the report may be that of a dead process."""
         self.reports[member.id] = report
         self._report_links[member.id] = member.active
+        self._mark_if_withdrawn(member)
+
+    def _mark_if_withdrawn(self, member: Peer) -> None:
+        """The next attempt begins at once, and must not invite an outlier because of a report from before."""
+        report = self.reports.get(member.id)
+        if report is not None and report.status.ticket == self._withdrawn.get(member.id):
+            self.reports[member.id] = replace(report, status=replace(report.status, phase="withdrawn"))
 
     def seat_of(self, member: Peer) -> int:
         """The committed seat. A member that restarts claims none for a moment."""
@@ -176,13 +189,9 @@ class StepMaker:
 
     async def dismiss(self, requests: Mapping[Peer, Request[StateVersion]]) -> bool:
         """End some calls. Their members then report again. Returns whether there were any."""
-
-        async def take(peer: Peer, version: StateVersion) -> None:
-            pass
-
         for peer in requests:
             self.reports.pop(peer.id, None)
-        await self._ask(requests, take)
+        await self._ask(requests, _ignore)
         return bool(requests)
 
     async def _commit(self, step: GroupStep, adding: Awaitable[_Outcome]) -> None:
@@ -197,6 +206,10 @@ class StepMaker:
             await self._propose(step, after, outcome.recipe)
         except SumOverflow:  # its callers have been told
             pass
+        except OutliersWithdrawn as withdrawn:  # that is no failure, so there is no pause
+            for member in withdrawn.members:
+                self._withdrawn[member.id] = step.calls[member]
+                self._mark_if_withdrawn(member)
         except _HeldBack as awaited:
             self.held_for = str(awaited)
             self.retries.note(set(), set(), FEWEST_MASKED)
@@ -277,6 +290,7 @@ class StepMaker:
         self._has_long_transfers = is_sliced
         if is_sliced:
             session.slicing = self._slicing
+        session.finds_outliers = step.call.skips_outliers
         session.check_survivors = partial(self._check_members, nonce)
         await self._enlist(step, session)
         async with self._given_up_on_failure(step, session):
@@ -394,6 +408,8 @@ class StepMaker:
         if not step.call.is_start:
             self._check_attendance([peer.id for peer in addends])
             await self._drop_infinite(step, layout, addends)
+        if step.call.operation == "round.average":
+            await self._look_for_outliers(step, fragment, addends)
         members = sorted(addends, key=self.seat_of)
         if not members:
             raise AggregationAborted("no member has sent a value that can be added")
@@ -420,6 +436,28 @@ class StepMaker:
             del addends[peer]
         if unfit:
             await self._refuse(step, {peer: unequal_infinity(name) for peer, name in unfit.items()})
+
+    async def _look_for_outliers(
+        self, step: GroupStep, fragment: TreeFragment, addends: dict[Peer, TreeAddend]
+    ) -> None:
+        """Drop the outliers of a round without masks, or warn all members of them."""
+        common = self._commits.state.results[step.call.key]
+        measuring = partial(changes_of, {peer.id: each for peer, each in addends.items()}, fragment, common)
+        changes = await offload(len(addends) * step.layout.numel, measuring, is_exact=step.call.skips_outliers)
+        found = self._screen.outliers(step.call, changes, fragment.number)
+        outliers = {peer: found[peer.id] for peer in addends if peer.id in found}
+        if outliers and step.call.skips_outliers:
+            await self._ask({peer: SitOut(step.calls[peer], excess) for peer, excess in outliers.items()}, _ignore)
+            for peer in outliers:
+                del addends[peer]
+        elif outliers:
+            news = partial(OutlierInMean, step.call.position.round)
+            nameless = news(Excess(next(iter(outliers.values())).part), is_receiver=False)
+            linked = (self.own, *self._commits.consensus.members())
+            calling = [peer for peer in linked if peer.id in self.reports and self.reports[peer.id].status.ticket]
+            requests = dict.fromkeys(calling, nameless)
+            requests |= {peer: news(excess, is_receiver=True) for peer, excess in outliers.items()}
+            await self._ask(requests, _ignore)
 
     async def _refuse(self, step: GroupStep, errors: Mapping[Peer, P2pflError]) -> None:
         """End calls without masks, whose values would fail again."""
@@ -472,3 +510,7 @@ class StepMaker:
         for peer, error in replies.failed.items():
             self._failures[peer.id] = f"{peer.name}: {error}"
         return [*errors, *replies.failed.values()]
+
+
+async def _ignore(peer: Peer, version: StateVersion) -> None:
+    pass

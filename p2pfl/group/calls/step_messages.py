@@ -11,6 +11,7 @@ from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopEnd, LoopTerms
 from p2pfl.node.lateness import MemberPace
 from p2pfl.node.spread.grid import Runs, check_runs
+from p2pfl.sums.outliers import Excess
 from p2pfl.wire.arrays import UNNAMED
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -34,6 +35,7 @@ __all__ = [
     "ReportStatus",
     "RunRound",
     "Shortage",
+    "SitOut",
     "StateVersion",
     "SumObjection",
     "bytes_spec",
@@ -41,13 +43,14 @@ __all__ = [
 
 FlatBytes = np.ndarray[tuple[int], np.dtype[np.uint8]]  # the wire refuses other dtypes and dimensions
 
-Phase = Literal["catching up", "working", "away", "leaving", "ready", "unsure", "stale", "watching"]
+Phase = Literal["catching up", "working", "away", "leaving", "ready", "unsure", "stale", "watching", "withdrawn"]
 """The state of a member's call.
 
 Without a call, the member is `working` and is waited for, or it is `away` or `leaving`. A process that starts within a
 run is `catching up` until its first call. A `ready` value can be added.
 An `unsure` one is added only if the ready ones are too few, since its member has never had a result of this call. A
 `stale` value builds on an outdated result or was in a sum before, and a member that is `watching` has none to add.
+A member that has `withdrawn` its value as an outlier only waits for the result.
 """
 
 Shortage = Literal["left", "weights", "policies"]
@@ -219,11 +222,19 @@ class EndCall(Request[StateVersion], tag="group/end", reveals=Reveals.NOTHING):
 
     `passed`: the others are elsewhere; take the stored result. `too few`: too few members can still make this call.
     `ambiguous`: it stands for several trees, and the receiver cannot know which one is next.
+    `needed`: the receiver has withdrawn, and the others are too few without it.
     """
 
     ticket: str
-    reason: Literal["passed", "too few", "ambiguous"]
+    reason: Literal["passed", "too few", "ambiguous", "needed"]
     shortage: Shortage = "left"
+
+
+class SitOut(Request[StateVersion], tag="group/sit-out", reveals=Reveals.CALL):
+    """The value of this call without masks is an outlier, and is left out."""
+
+    ticket: str
+    excess: Excess
 
 
 class RunRound(Request[StateVersion], tag="group/round", reveals=Reveals.NOTHING):

@@ -19,7 +19,7 @@ from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME
 from p2pfl.group.calls.results import LostSum
 from p2pfl.group.calls.step_maker import GroupStep, StepFailed, StepMaker
-from p2pfl.group.calls.step_messages import EndCall, RefuseTree, ReportStatus, RunRound, Shortage, StateVersion
+from p2pfl.group.calls.step_messages import EndCall, Phase, RefuseTree, ReportStatus, RunRound, Shortage, StateVersion
 from p2pfl.group.calls.wait_rule import Activity
 from p2pfl.node.node import Node
 from p2pfl.node.pace import Pace
@@ -59,6 +59,7 @@ class StepLeader:
         self._consensus = commits.consensus
         self._departures = departures
         self._grace = Grace()
+        self._outlier_grace = Grace()  # runs while a mean lacks members, of whom some have withdrawn
         self._nudged_at = -1  # the version of the state
 
     @property
@@ -112,6 +113,7 @@ class StepLeader:
         node = self._node
         self._calls.restart()
         self._grace = Grace()
+        self._outlier_grace = Grace()
         if (pending := self._consensus.pending) is not None:
             await self._consensus.certify(node, replace(pending, term=term, signatures={}))
         while True:
@@ -128,7 +130,7 @@ class StepLeader:
             elif awaited := await self._go_on(term):
                 self.maker.held_for = ""
                 with waiting_for_others() if awaited == _ANY_CALL else node.waiting(awaited):
-                    await self._calls.change_by(looked, self._grace.end)
+                    await self._calls.change_by(looked, min(self._grace.end, self._outlier_grace.end))
 
     def _members(self) -> list[Peer]:
         """This node and the linked members, by seat."""
@@ -161,6 +163,8 @@ class StepLeader:
         if have_all_reported and await self._end_loop(heeded, calls):
             return ""
         shortage = self._shortage(calls, beyond)
+        if await self._end_needed_outliers(calls, beyond, is_due=not awaited and shortage is None):
+            return ""
         is_grace_over = self._grace.is_over(shortage is not None, self.patience)
         if shortage is not None:
             return await self._give_up(calls, beyond, shortage, is_grace_over=is_grace_over)
@@ -189,7 +193,9 @@ class StepLeader:
             return f"the listed hosts that have not joined: {', '.join(hosts)}"
         return ""
 
-    async def _end(self, reports: Reports, members: Iterable[Peer], reason: Literal["passed", "ambiguous"]) -> bool:
+    async def _end(
+        self, reports: Reports, members: Iterable[Peer], reason: Literal["passed", "ambiguous", "needed"]
+    ) -> bool:
         return await self.maker.dismiss({peer: EndCall(reports[peer].status.ticket, reason) for peer in members})
 
     async def _finish_loop(self, reports: Reports) -> bool:
@@ -217,12 +223,28 @@ class StepLeader:
             return True
         return False
 
-    def _shortage(self, calls: Reports, beyond: Reports) -> Shortage | None:
-        """The reason why too few members can still make these calls, if so. `beyond`: those in a later stage."""
+    async def _end_needed_outliers(self, calls: Reports, beyond: Reports, *, is_due: bool) -> bool:
+        """End the calls of outliers without which no mean is possible. Returns whether there were any.
+
+        If absent members could make up for them, those first get time to return. `is_due`: whether nobody is awaited.
+        """
+        withdrawn = [peer for peer, each in calls.items() if each.status.phase == "withdrawn"] if is_due else []
+        wishes = (max(self.maker.fewest, each.fewest) for each in calls.values() if each.status.is_adding)
+        is_stuck = bool(withdrawn) and (self.maker.lacks_hosts or not can_sum(wishes))
+        is_grace_over = self._outlier_grace.is_over(is_stuck, self.patience)
+        if not is_stuck or not (is_grace_over or self._shortage(calls, beyond, ("watching", "withdrawn"))):
+            return False
+        return await self._end(calls, withdrawn, "needed")
+
+    def _shortage(self, calls: Reports, beyond: Reports, idle: Collection[Phase] = ("watching",)) -> Shortage | None:
+        """The reason why too few members can still make these calls, if so.
+
+        `beyond`: those in a later stage. `idle`: the phases in which a member does not count.
+        """
         if not _summing(calls):
             return None
         absent = {peer.id for peer in beyond} | self._leaving()
-        watching = {peer.id for peer, report in calls.items() if report.status.phase == "watching"}
+        watching = {peer.id for peer, report in calls.items() if report.status.phase in idle}
         if not (absent or watching):
             return None
         if self._departures.leaves_too_few(absent):
@@ -300,7 +322,7 @@ class StepLeader:
                 await self.maker.make(step)
             return ""
         fewest = max(self.maker.fewest, *(report.fewest for report in choice.callers.values()))
-        adding = sum(report.status.phase != "watching" for report in choice.callers.values())
+        adding = sum(report.status.phase not in ("watching", "withdrawn") for report in choice.callers.values())
         return f"more members: {adding} call {step.call} with a weight, and a masked sum needs {fewest}"
 
     async def _bring_others(self, reports: Reports, calls: Reports, choice: CallChoice) -> bool:

@@ -5,16 +5,19 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import msgspec
 
 from p2pfl.errors import InvalidTree, SumLost, TooFewMembers, UserError
-from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.call import GroupCall, OutlierTest
 from p2pfl.group.calls.history import SHORTAGE_WORDS
-from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.identity import SKIP, CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
+from p2pfl.group.loop.accidents import AccidentCheck, OwnSample
 from p2pfl.group.loop.first_buffers import FirstBuffers
 from p2pfl.group.loop.program import Program
 from p2pfl.group.loop.settings import LoopSettings
@@ -29,16 +32,19 @@ from p2pfl.group.status.notices import (
     WeightsDiscarded,
 )
 from p2pfl.offload import offload
+from p2pfl.sums.outliers import Excess, Peaks
+from p2pfl.sums.trees.changes import ChangeMeter
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.fragments import FRAGMENTS, has_fragments
-from p2pfl.sums.trees.values import TreeAddend
+from p2pfl.sums.trees.values import TreeAddend, check_values
 from p2pfl.sums.vectors import hash_of
 from p2pfl.text import joined, some
 
 __all__ = ["LoopCalls"]
 
 _WORD_BYTES = 4
+_LONGEST_CHANGE = 1e29  # a sum refuses twice that as infinite
 
 
 class LoopCalls:
@@ -53,7 +59,12 @@ class LoopCalls:
         self._member = program.member
         self._history = program.history
         self._lost_means = 0  # whose trainings are still in the model
-        self._checks: UpdateChecks  # once the loop is open
+        self._checks: UpdateChecks  # once the loop is open, like the next two
+        self._meter: ChangeMeter
+        self._accidents: AccidentCheck
+        self._own_sample: OwnSample | None = None  # of the last call for a mean
+        self._peaks = Peaks()  # of the others' typical norms
+        self._is_training_dropped = False
 
     # -- what the group has committed --------------------------------------------------------------------------------
 
@@ -115,6 +126,8 @@ class LoopCalls:
         statistics = self._facts.terms.statistics
         checking = partial(UpdateChecks, self._member.node, form.layout, first.content, statistics, self._settings)
         self._checks = await offload(form.layout.numel, checking)
+        self._meter = ChangeMeter(form.layout, statistics)
+        self._accidents = AccidentCheck(form.layout, statistics)
         finish = self._facts.finish
         is_outdated = finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds)
         self._history.begin_loop(finish if is_outdated else None)
@@ -165,28 +178,59 @@ class LoopCalls:
         self._lost_means = self._lost_means + 1 if is_repeated else 0
         self.program.move_to(self.stage, number)
 
+    def drop_training(self) -> None:
+        """Add nothing in this round, since the global model replaces its training. The mean would get only zeros."""
+        self._is_training_dropped = True
+
     async def mean_call(self, read: Callable[[], FlatTree[Any]], weight: float, *, is_overlapped: bool) -> GroupCall:
         """The call for this round's mean. Raises InvalidTree."""
         position = self.program.position
-        form, addend = await self.program.copy(read, weight)
+        skips = self._settings.outliers == "skip"
+        form, addend = await self.program.copy(read, 0 if skips else weight)  # an outlier's numbers are checked below
         if form.layout.digest != self.form.layout.digest:
             difference = form.layout.difference(self.form.layout, "at the start of the loop")
             raise InvalidTree(f"{difference}; start with the tensors and types that training gives, in a new run")
-        if weight:
-            self._checks.check_update(addend.content, self.common.content, position.round)
         # The basis keeps the same update out of a second sum, also after a restart.
         basis = f"{self._facts.origin} {position.stage} {position.round} {self._lost_means}"
-        bits = self._settings.bits
-        return GroupCall(
-            CallId("round.average", form.layout.digest, position=position, bits=bits, is_overlapped=is_overlapped),
+        name = SKIP if skips else ""
+        call = GroupCall(
+            CallId("round.average", form.layout.digest, name, position, 0, self._settings.bits, is_overlapped),
             form.layout,
-            addend,
+            addend._replace(weight=weight),
             basis=hashlib.blake2b(basis.encode(), digest_size=8).hexdigest(),
             is_watching=not weight,
         )
+        self._own_sample = None
+        is_dropped, self._is_training_dropped = self._is_training_dropped, False
+        if weight and is_dropped:
+            call.withdraw()
+        elif weight and skips:
+            await self._prepare_outlier_test(call)
+        if not call.is_watching:
+            await self._check_update(call)
+        return call
+
+    async def _prepare_outlier_test(self, call: GroupCall) -> None:
+        """A member whose numbers cannot be added needs no test to sit out."""
+        numel = call.layout.numel
+        with suppress(InvalidTree):
+            await offload(numel, check_values, call.layout, call.addend)
+            norms = await offload(numel, self._meter.norms, call.addend.content, self.common.content)
+            if sum(norms) < _LONGEST_CHANGE:
+                call.outlier_test = OutlierTest(norms, self._peaks.of())
+                return
+        self._member.caller.sit_out(call, Excess("numbers"))
+
+    async def _check_update(self, call: GroupCall) -> None:
+        self._checks.check_update(call.addend.content, self.common.content, call.id.position.round)
+        if self._member.commits.is_masked:  # without masks, the leader looks for outliers
+            sampling = partial(self._accidents.own_sample, call.addend, self.common, _fragment_of(call))
+            self._own_sample = await offload(call.layout.numel, sampling)
 
     async def mean(self, call: GroupCall) -> StepResult | None:
         """The global model after a round's mean; None if that is lost. Call it within the program's turn."""
+        before = self.common  # the loop keeps it for as long anyway
+        own, self._own_sample = self._own_sample, None
         try:
             common = await self.program.ask(call, self.form)
         except SumLost:
@@ -198,7 +242,18 @@ class LoopCalls:
             return self.common
         self._lost_means = 0
         self._checks.check_mean(common.content)
+        is_counted = call.is_in(common, self._member.node.seat)
+        if is_counted:  # otherwise the last attempt may have had an outlier
+            self._peaks.note(call.outlier_test.others)
+        if self._member.commits.is_masked and common.rounds == before.rounds + 1 == call.id.position.round + 1:
+            await self._check_mean(call, before, common, own if is_counted else None)
         return common
+
+    async def _check_mean(self, call: GroupCall, before: StepResult, after: StepResult, own: OwnSample | None) -> None:
+        weight = self._member.commits.total_weight(after)
+        judging = partial(self._accidents.warning, before, after, _fragment_of(call), own if weight else None, weight)
+        if (warning := await offload(call.layout.numel, judging)) is not None:
+            self._member.caller.episodes.warn(replace(warning, is_skipping=call.id.skips_outliers), call.id.position)
 
     async def finish(self, rounds: int) -> None:
         """End the loop for all members after so many rounds."""
@@ -248,3 +303,7 @@ class LoopCalls:
         if self.common.rounds and self._history.shortage is None:
             run = str(self._member.site.run)
             self._member.node.emit(RunFinished(run, self.common.rounds, self._settings.count, is_in_place))
+
+
+def _fragment_of(call: GroupCall) -> int | None:
+    return call.id.position.round % FRAGMENTS if call.id.is_overlapped else None

@@ -21,7 +21,7 @@ class TravellingMean:
 
     def __init__(self, calls: LoopCalls, call: GroupCall) -> None:
         self.places = TreeFragment(call.layout, call.id.position.round % FRAGMENTS).places
-        """The bytes of its fragment in the flat model."""
+        """The bytes of the flat model that the member loads: this fragment, or all if it sits out as an outlier."""
         self.is_counted = False
         """Whether this member's change is in it."""
         self._calls = calls
@@ -55,6 +55,9 @@ class TravellingMean:
             program.history.void_round()
             program.move_to(position.stage, position.round)
             return None
+        if call.excess is not None:  # its other fragments have had the same accident, and would spoil this one again
+            self.places = slice(0, call.layout.nbytes)
+            calls.drop_training()
         self.is_counted = call.is_in(common, program.member.node.seat)
         program.history.note_model(position.round + 1)
         program.move_to(position.stage, position.round + 1)

@@ -30,7 +30,7 @@ from p2pfl.sums.masked.messages import (
 )
 from p2pfl.sums.protocols.cover import COUNTS_BYTES, cover_of
 from p2pfl.sums.protocols.enlisting import ListKeeper
-from p2pfl.sums.protocols.ranges import total_ranges
+from p2pfl.sums.protocols.ranges import exact_totals, total_ranges
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import Dealt, Revealed
@@ -41,7 +41,7 @@ from p2pfl.sums.vectors import digest, hash_in, words_of
 from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["AskMembers", "MaskedSum", "SumSession", "WrongShares"]
+__all__ = ["AskMembers", "MaskedSum", "OutliersWithdrawn", "SumSession", "WrongShares"]
 
 AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
 ReplyT = TypeVar("ReplyT", bound=Message)
@@ -57,6 +57,14 @@ class WrongShares(Trouble):
 
     def __str__(self) -> str:
         return f"WARNING: {self.peer} {self.reason}; the sum was finished with the other shares"
+
+
+class OutliersWithdrawn(AggregationAborted):
+    """These members have not masked. The rest must begin again, since they have rounded for the outliers' ranges."""
+
+    def __init__(self, members: Collection[Peer]) -> None:
+        super().__init__("a member has withdrawn as an outlier")
+        self.members = members
 
 
 class AskMembers(Protocol):
@@ -86,6 +94,9 @@ class SumSession(Generic[AggregatorT]):
         self.survivors: list[int] = []
         self.cover: float | None = None
         """It is found with the ranges, if a member asks for it; see protocols/cover.py."""
+        self.finds_outliers = False
+        """Whether the members get the first ranges with all their digits too."""
+        self._exact_totals = b""
         self.check_size: Callable[[int], None] = lambda count: None
         """Raises AggregationAborted for a sum that the leader would not use, so that it is not revealed either."""
         self.is_revealing = False
@@ -123,6 +134,8 @@ class SumSession(Generic[AggregatorT]):
         roster = self.aggregator.roster
         extents = [each[:-COUNTS_BYTES] for each in summands] if roster.finds_cover else summands
         roster.ranges = total_ranges(extents, roster.session.terms.encoding.range_count)
+        if self.finds_outliers:
+            self._exact_totals = exact_totals(extents)
         if roster.finds_cover:
             self.cover = cover_of(each[-COUNTS_BYTES:] for each in summands)
 
@@ -217,10 +230,21 @@ class MaskedSum(SumSession[Aggregator]):
             asked = self.of(roster.peers)
         else:
             asked = await self.find_ranges(roster.chosen(sharers), adverts=[])
+        ranges = roster.ranges + self._exact_totals
         requests = {
-            peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), roster.ranges, self.cover) for peer in asked
+            peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), ranges, self.cover) for peer in asked
         }
-        await self.ask(requests, self._take_words if self.slicing is None else self._take_hash)
+        withdrawn: list[Peer] = []
+
+        async def take(peer: Peer, masked: Masked) -> None:
+            if self.finds_outliers and not masked.signature:
+                withdrawn.append(peer)
+            else:
+                await (self._take_words if self.slicing is None else self._take_hash)(peer, masked)
+
+        await self.ask(requests, take)
+        if withdrawn:
+            raise OutliersWithdrawn(withdrawn)
 
     async def _take_words(self, peer: Peer, masked: Masked) -> None:
         words = words_of(masked.words, self.aggregator.session.terms.ring, self.aggregator.size)

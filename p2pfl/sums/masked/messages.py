@@ -60,7 +60,7 @@ class MeasureExtents(Request[MaskedExtents], reveals=Reveals.NOTHING, task="help
 
 
 class Masked(Message, reveals=Reveals.MASKED_UPDATE):
-    """The answer to Mask: the client's update with all masks applied."""
+    """The answer to Mask: the client's update with all masks applied; empty if it withdraws as an outlier."""
 
     words: Tensors
     signature: str
@@ -73,7 +73,7 @@ class Mask(Request[Masked], reveals=Reveals.RANGES, task="send a masked update")
     sharers: list[int]
     sealed: dict[str, bytes]
     ranges: bytes = b""
-    """The packed ranges of the sum; empty if the clients share noise."""
+    """The packed ranges of the sum; empty if the clients share noise. To find outliers, `exact_totals` follow."""
     cover: float | None = None
     """The weight without the two heaviest members, if a policy asks for it; see sums/protocols/cover.py."""
 

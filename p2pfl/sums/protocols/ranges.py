@@ -10,6 +10,8 @@ factor, so attempts cannot average it out. The members get the totals as bfloat1
 
 The grid of narrow words has no bits to spare, so their *norms* are blurred less, and not rounded; see `norm_blur`.
 
+To find outliers, the members also get the first few totals with all their digits, and subtract their own parts.
+
 The same sum can *compare* values. Each pair derives a mask from its secret and the digest of the value, so the masks
 cancel only if all members have the same one.
 """
@@ -20,6 +22,7 @@ import hashlib
 import math
 import struct
 from collections.abc import Iterable, Mapping, Sequence
+from fractions import Fraction
 from typing import NamedTuple
 
 import numpy as np
@@ -29,7 +32,10 @@ from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.sums.encoding import Doubles, packed_ranges
 from p2pfl.sums.protocols.exact import Summand, SumWords
 
-__all__ = ["Measurement", "blur", "masked_extents", "norm_blur", "total_ranges"]
+__all__ = [
+    "EXACT_BYTES", "EXACT_RANGES", "Measurement", "blur", "exact_totals", "masked_extents", "norm_blur",
+    "own_and_others", "total_ranges",
+]  # fmt: skip
 
 _NAME = "extents"
 _SMALLEST = -64  # the exponent of the smallest number in an exact sum
@@ -40,6 +46,9 @@ _BLURRED_BITS = 20  # the leading bits of an extent, which `blur` is sure to cov
 _LARGEST_EXTENT = 2.0**100
 _LARGEST_RANGE = 2.0**120
 _TAG = np.dtype("<u8")  # of a comparison
+EXACT_RANGES = 3
+"""The weight, and the two weighted norms of sums/outliers.py."""
+EXACT_BYTES = EXACT_RANGES * _REAL_BYTES
 
 
 class Measurement(NamedTuple):
@@ -85,14 +94,7 @@ def masked_extents(
     """
     if not (extents < _LARGEST_EXTENT).all():
         raise AggregationAborted("the update has numbers that are too large to add, so the training has diverged")
-    _, exponents = np.frexp(extents)
-    rounded = np.where(extents > 0, np.ldexp(1.0, np.maximum(exponents, _SMALLEST)), 0.0)
-    rounded[0] = extents[0]  # the weight
-    unrounded = [place for place in norms if extents[place]]
-    rounded[unrounded] = np.maximum(extents[unrounded], _SMALLEST_NORM)
-    words = _words(rounded * factors)
-    if isinstance(factors, np.ndarray):
-        words.add(_low_bits(rounded, factors))
+    words = _blurred(extents, factors, norms)
     mask = bytearray(words.nbytes)
     tags = np.zeros(len(digests), _TAG)
     binding = Binding(scope, "", _NAME)
@@ -101,6 +103,18 @@ def masked_extents(
         words.add(mask, subtract=other < me)
         tags ^= _tags(hashlib.blake2b(scope, key=secret, digest_size=32, person=b"compare").digest(), digests)
     return words.content() + tags.tobytes()
+
+
+def _blurred(extents: Doubles, factors: Doubles | float, norms: Sequence[int]) -> SumWords:
+    _, exponents = np.frexp(extents)
+    rounded = np.where(extents > 0, np.ldexp(1.0, np.maximum(exponents, _SMALLEST)), 0.0)
+    rounded[0] = extents[0]  # the weight
+    unrounded = [place for place in norms if extents[place]]
+    rounded[unrounded] = np.maximum(extents[unrounded], _SMALLEST_NORM)
+    words = _words(rounded * factors)
+    if isinstance(factors, np.ndarray):
+        words.add(_low_bits(rounded, factors))
+    return words
 
 
 def _low_bits(rounded: Doubles, factors: Doubles) -> bytes:
@@ -139,6 +153,25 @@ def total_ranges(summands: Iterable[bytes], count: int) -> bytes:
     if not ((ranges >= 0) & (ranges < _LARGEST_RANGE)).all():
         raise RemoteProtocolError("the masks on the ranges of the sum do not cancel; a member has sent invalid ones")
     return packed_ranges(np.append(ranges, np.bitwise_xor.reduce(tags) != 0))
+
+
+def exact_totals(summands: Iterable[bytes]) -> bytes:
+    """The first ranges with all their digits, from summands that `total_ranges` has accepted."""
+    words = _words(np.zeros(EXACT_RANGES))
+    for summand in summands:
+        words.add(summand[:EXACT_BYTES])
+    return words.content()
+
+
+def own_and_others(own: Measurement, totals: bytes) -> tuple[list[Fraction], list[Fraction]]:
+    """A member's blurred part in `exact_totals`, and the rest. Nothing is rounded, so no part hides a smaller one."""
+    part = _blurred(own.extents, own.factors, own.norms).content()[:EXACT_BYTES]
+    mine = _words(np.zeros(EXACT_RANGES))
+    mine.add(part)
+    rest = _words(np.zeros(EXACT_RANGES))
+    rest.add(totals)
+    rest.add(part, subtract=True)
+    return mine.total().reals[_NAME], rest.total().reals[_NAME]
 
 
 def _words(extents: Doubles) -> SumWords:

@@ -8,15 +8,15 @@ With fewer than 32 bits, several entries of a change share a word; see narrow_le
 
 The members first find the ranges of the sum, which fix the scale of each leaf; see protocols/ranges.py.
 
-    the weight | large and narrow leaves | other leaves | whether they are near the base | with narrow leaves, the
-    number of members | whether weights and leaves differ
+    the weight | to find outliers, two norms | large and narrow leaves | other leaves | whether they are near the base |
+    with narrow leaves, the number of members | whether weights and leaves differ
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import pairwise
@@ -27,7 +27,8 @@ import numpy as np
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.sums.encoding import Doubles, Ring, Words, WordSource, unpacked_ranges
 from p2pfl.sums.narrow import WIDE_BITS, NarrowGrid, fewest_bits, is_narrow
-from p2pfl.sums.protocols.ranges import Measurement, blur, norm_blur
+from p2pfl.sums.outliers import NO_NORMS, Norms, coarse
+from p2pfl.sums.protocols.ranges import EXACT_RANGES, Measurement, blur, norm_blur
 from p2pfl.sums.trees.digits import INTEGER_DIGITS, MOST_MEMBERS, real_total, write_reals
 from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, chunks_of
@@ -66,6 +67,7 @@ _MOST_FINE = 4096.0  # the same for singles and doubles
 _KEPT_ENCODINGS = 12  # a program makes a few different calls in turn, one of them in fragments
 _LEAST_WORK = 1 << 10  # a leaf takes as long as so many entries, however short it is
 _SAMPLE = 1 << 10  # entries that stand for a leaf
+_LARGEST_NORM = 2.0**99  # with its weight; the ranges cannot add twice as much
 _FEWEST_TIED = 64  # entries; shorter leaves are equal by chance
 
 
@@ -150,6 +152,8 @@ class TreeEncoding:
     """The numbers of the leaves that are never narrow."""
     fragment: int | None = None
     """The number of the only fragment that is added. The others stay as in the base."""
+    finds_outliers: bool = False
+    """Whether the ranges have the norms of the members' changes."""
 
     @lru_cache(maxsize=_KEPT_ENCODINGS)  # noqa: B019 - keeping them is its purpose
     def planned(self) -> TreeEncoding:
@@ -159,6 +163,11 @@ class TreeEncoding:
     @cached_property
     def _fragment(self) -> TreeFragment:
         return TreeFragment(self.layout, self.fragment)
+
+    @property
+    def _leading_ranges(self) -> int:
+        """Those that belong to no leaf."""
+        return EXACT_RANGES if self.finds_outliers else 1
 
     def _is_narrow(self, number: int) -> bool:
         leaf = self.layout.leaves[number]
@@ -185,7 +194,8 @@ class TreeEncoding:
         leaves = {number: self.layout.leaves[number] for number in self._fragment.spans}
         narrow = set(filter(self._is_narrow, leaves))
         others = [leaf for number, leaf in leaves.items() if number not in narrow]
-        large = _Slots(1, len(narrow) + sum(self._digits(leaf) == 1 for leaf in others), _MAX_LARGE_RANGES)
+        large_count = len(narrow) + sum(self._digits(leaf) == 1 for leaf in others)
+        large = _Slots(self._leading_ranges, large_count, _MAX_LARGE_RANGES)
         wide = _Slots(large.stop, sum(map(self._is_wide, others)), _MAX_WIDE_RANGES)
         near = _Slots(wide.stop, sum(map(self._may_use_base, others)), _MAX_WIDE_RANGES)
         comparisons = _Slots(1, len(leaves), _MAX_COMPARISONS)
@@ -222,7 +232,7 @@ class TreeEncoding:
     @cached_property
     def range_count(self) -> int:
         of_leaves = max(max(place.near or 0, place.range or 0) for place in self._places.values())
-        return 1 + of_leaves + self.has_narrow_leaves
+        return max(self._leading_ranges, 1 + of_leaves) + self.has_narrow_leaves
 
     @cached_property
     def _comparison_count(self) -> int:
@@ -250,8 +260,10 @@ class TreeEncoding:
 
     # -- the ranges --------------------------------------------------------------------------------------------------
 
-    def measurement(self, addend: TreeAddend, base: Vector | None, secret: bytes, lasting: bytes) -> Measurement:
-        """A member's part in the ranges. Raises InvalidTree.
+    def measurement(
+        self, addend: TreeAddend, base: Vector | None, secret: bytes, lasting: bytes, change: Norms = NO_NORMS
+    ) -> Measurement:
+        """A member's part in the ranges. Raises InvalidTree. `change`: its norms, if the sum finds outliers.
 
         `secret` must be new for each value and set of members. `lasting` must change with the members and only then,
         since many blurs of one weight would show it. All ranges get the weight's blur too, or those of many tensors
@@ -262,6 +274,10 @@ class TreeEncoding:
         factors = blur(secret, self.range_count, _WIDE_BLUR_BITS)
         factors[0] = 1.0
         norms = {place.range for place in self._places.values() if place.is_narrow and place.range is not None}
+        for at in range(1, self._leading_ranges):
+            extents[at] = min(addend.weight * coarse(change[at - 1]), _LARGEST_NORM)
+            factors[at] = norm_blur(secret + b"change %d" % at)
+            norms.add(at)
         hashes = [hashlib.blake2b(digest_size=16) for _ in range(self._comparison_count)]
         weight = addend.weight.hex().encode()
         # Only a mean of integers has a use for equal weights. Elsewhere they count as different.
@@ -385,13 +401,20 @@ class TreeEncoding:
                     yield leaf.place.start + chunk.start
                 code.write(rows[:, chunk], leaf.entries[chunk], _part(leaf.before, chunk), own)
 
-    def result(self, total: WordSource, base: Vector | None, ranges: Doubles) -> Vector:
-        """The flat tree of the mean or the sum. Every processor makes the same bytes.
+    def result(
+        self,
+        total: WordSource,
+        base: Vector | None,
+        ranges: Doubles,
+        note_weight: Callable[[float], None] = lambda weight: None,
+    ) -> Vector:
+        """The flat tree of the mean or the sum. Every processor makes the same bytes. `note_weight` gets the divisor.
 
         Raises RemoteProtocolError for a total that valid trees cannot have, SumOverflow if a sum does not fit its type,
         and AggregationAborted if too much weight was lost since the ranges were found.
         """
         facts = self._facts(total, ranges)
+        note_weight(facts.divisor)
         grid = self._narrow_grid(ranges)
         content = self._fragment.blank(base)
         for leaf in self._leaves(content, base):

@@ -1,0 +1,143 @@
+"""Tells the users of an outlier, once for each episode. sums/outliers.py has the rule."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass
+
+from p2pfl.group.calls.identity import Position
+from p2pfl.group.calls.step_messages import StateVersion
+from p2pfl.node.events import Trouble
+from p2pfl.node.node import Node
+from p2pfl.sums.outliers import Excess
+from p2pfl.sums.trees.fragments import FRAGMENTS
+from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
+
+__all__ = [
+    "Episodes",
+    "HostSitsOut",
+    "OtherIsOutlier",
+    "OutlierInMean",
+    "OwnIsOutlier",
+    "RoundSatOut",
+    "SittingOut",
+    "own_excess_words",
+]  # fmt: skip
+
+_QUIET_ROUNDS = FRAGMENTS  # end an episode; with overlap, a spoilt tensor travels only once in so many
+_CAUSES = {
+    "weight": "the weight in round.average",
+    "parameters": "the learning rate, the number of steps and the scale of the inputs",
+    "buffers": "the scale of the inputs, and running statistics such as those of batch normalisation",
+    "numbers": "the learning rate, the scale of the inputs and the weight in round.average",
+}
+
+
+class SittingOut(Message, tag="group/sitting-out", reveals=Reveals.CALL):
+    """The sender has withdrawn from the mean of this round. It tells each member, since a leader might not."""
+
+    round: int
+
+
+class OutlierInMean(Request[StateVersion], tag="group/outlier", reveals=Reveals.CALL):
+    """The leader of a group without masks has found an outlier. Only that one is told its ratio."""
+
+    round: int
+    excess: Excess
+    is_receiver: bool
+
+    @property
+    def warning(self) -> Trouble:
+        if self.is_receiver:
+            return OwnIsOutlier(self.round, self.excess)
+        return OtherIsOutlier(self.round, self.excess.part)
+
+
+def own_excess_words(excess: Excess) -> str:
+    """What is wrong at this member, and what to check."""
+    found = f"the change of this member's {excess.part} is about {excess.ratio:.3g} times as long as the others'"
+    if excess.part == "weight":
+        found = f"this member's weight is about {excess.ratio:.3g} times that of all others together"
+    elif excess.part == "numbers":
+        found = "this member's model has numbers that are not finite, or too large to add"
+    return f"{found}; check {_CAUSES[excess.part]}"
+
+
+def _cure(round: int, is_skipping: bool) -> str:
+    way_back = f"`p2pfl export FOLDER --round {round}` gives the model from before that round, if it is still kept"
+    return way_back if is_skipping else f'With outliers="skip" in rounds, such a site sits the round out. {way_back}'
+
+
+@dataclass(frozen=True, slots=True)
+class OwnIsOutlier(Trouble):
+    """This member's change has dominated a mean."""
+
+    round: int
+    excess: Excess
+    is_skipping: bool = False
+    """Whether that has happened in spite of outliers="skip"."""
+
+    def __str__(self) -> str:
+        cure = _cure(self.round, self.is_skipping)
+        return f"WARNING: in round {self.round}, {own_excess_words(self.excess)}. {cure}"
+
+
+@dataclass(frozen=True, slots=True)
+class OtherIsOutlier(Trouble):
+    """Another member's change has dominated a mean."""
+
+    round: int
+    part: str
+    """See Excess."""
+    is_skipping: bool = False
+
+    def __str__(self) -> str:
+        found = f"the mean has changed the {self.part} far more than this member has, or than usual"
+        if self.part == "weight":
+            found = "other members have thousands of times this member's weight"
+        cure = _cure(self.round, self.is_skipping)
+        return f"WARNING: in round {self.round}, {found}; check {_CAUSES[self.part]} at each site. {cure}"
+
+
+@dataclass(frozen=True, slots=True)
+class RoundSatOut(Trouble):
+    """This member has withdrawn from a mean as an outlier."""
+
+    round: int
+    excess: Excess
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this member sits round {self.round} out and loads the others' mean, and does so in each round "
+            f"while that is needed: {own_excess_words(self.excess)}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class HostSitsOut(Trouble):
+    """Another member has withdrawn from a mean as an outlier."""
+
+    round: int
+    host: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: {self.host} sits round {self.round} out, because its change or its weight is far larger than "
+            "the others'; its own warning names the cause, and it counts again once that is mended"
+        )
+
+
+class Episodes:
+    """Drops a warning if the last one about the same member has come within a few rounds, told or not."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._last: dict[Hashable, Position] = {}
+
+    def warn(self, event: Trouble, position: Position, about: Hashable = None) -> None:
+        """`position`: this member's own, so that no peer can fill the log. `about`: the id of another member."""
+        last = self._last.get(about)
+        self._last[about] = position
+        if last is None or last.stage != position.stage or position.round - last.round > _QUIET_ROUNDS:
+            self._node.emit(event)

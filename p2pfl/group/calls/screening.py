@@ -1,0 +1,66 @@
+"""The leader's part in finding outliers. With masks, each member judges itself; see `CallVector.excess`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+import numpy as np
+
+from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.results import StepResult
+from p2pfl.sums.outliers import Change, Excess, Peaks, excess_of
+from p2pfl.sums.trees.changes import ChangeMeter
+from p2pfl.sums.trees.fragments import TreeFragment
+from p2pfl.sums.trees.values import TreeAddend
+
+__all__ = ["PlainScreen", "changes_of"]
+
+
+def changes_of(
+    addends: Mapping[str, TreeAddend], fragment: TreeFragment, common: StepResult, *, is_exact: bool
+) -> dict[str, Change]:
+    """The changes of the members that have sent this fragment of their models without masks, by id."""
+    assert common.loop is not None, "a common state has a loop"
+    statistics = set(common.loop.terms.statistics)
+    meter = ChangeMeter(fragment.layout, [at for at, number in enumerate(fragment.spans) if number in statistics])
+    old = common.content[fragment.places]
+    changes = {}
+    for member, (new, weight) in addends.items():
+        norms = meter.norms(new, old) if is_exact else meter.estimated_norms(meter.sample(new, old), new, old)
+        changes[member] = Change(weight, norms)
+    return changes
+
+
+class PlainScreen:
+    """Applies the rule to all members of a mean without masks. There is no I/O here."""
+
+    def __init__(self) -> None:
+        self._stage = 0
+        self._peaks: dict[str, Peaks] = defaultdict(Peaks)  # by id
+
+    def outliers(self, call: CallId, changes: Mapping[str, Change], fragment: int | None) -> dict[str, Excess]:
+        """The outliers by id, also those that only a larger one has hidden."""
+        if call.position.stage != self._stage:
+            self._stage = call.position.stage
+            self._peaks.clear()
+        others = _others(changes)
+        judged = {
+            member: excess_of(change, others[member], len(changes) - 1, self._peaks[member].of(fragment))
+            for member, change in changes.items()
+        }
+        if found := {member: excess for member, excess in judged.items() if excess is not None}:
+            rest = {member: change for member, change in changes.items() if member not in found}
+            return found | self.outliers(call, rest, fragment)
+        for member in changes:
+            self._peaks[member].note(others[member].norms, fragment)
+        return {}
+
+
+def _others(changes: Mapping[str, Change]) -> dict[str, Change]:
+    """For each member, the change of all others. Subtracting an outlier from a total would leave only rounding."""
+    parts = np.array([(weight, weight * norms[0], weight * norms[1]) for weight, norms in changes.values()])
+    totals = np.zeros_like(parts)
+    totals[1:] += np.cumsum(parts[:-1], axis=0)  # of the members before each, and then of those after it
+    totals[:-1] += np.cumsum(parts[:0:-1], axis=0)[::-1]
+    return dict(zip(changes, map(Change.of, totals.tolist()), strict=True))

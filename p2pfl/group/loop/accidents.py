@@ -1,0 +1,92 @@
+"""Notices one site's accident in a masked mean, from the mean and the member's own change. Nothing is sent.
+
+The member knows its share of the weight, and so the mean change of the others. It works on samples, and takes care that
+a sparse change never looks longer than it is; see sums/trees/changes.py.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Collection
+from typing import NamedTuple
+
+from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier
+from p2pfl.group.calls.results import StepResult
+from p2pfl.sums.outliers import Change, Norms, Peaks, excess_of, excess_of_mean, jump_of
+from p2pfl.sums.trees.changes import ChangeMeter, ChangeSample
+from p2pfl.sums.trees.fragments import FRAGMENTS
+from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.values import TreeAddend
+
+__all__ = ["AccidentCheck", "OwnSample"]
+
+_RECENT = 3  # means; with fewer, the first steps of a warm-up would look like a jump
+
+
+class OwnSample(NamedTuple):
+    """What a member keeps of its change until the mean has come."""
+
+    change: Change
+    sample: ChangeSample
+
+
+class AccidentCheck:
+    """The check of one loop. There is no I/O here. A fragment of None is the whole model."""
+
+    def __init__(self, layout: TreeLayout, buffers: Collection[int]) -> None:
+        self._meters = {fragment: ChangeMeter(layout, buffers, fragment) for fragment in (None, *range(FRAGMENTS))}
+        self._peaks_of_others = Peaks()
+        self._peaks_of_means = Peaks()
+        self._recent: dict[int | None, deque[Norms]] = defaultdict(lambda: deque(maxlen=_RECENT))  # by fragment
+
+    def own_sample(self, own: TreeAddend, common: StepResult, fragment: int | None) -> OwnSample:
+        meter = self._meters[fragment]
+        sample = meter.sample(own.content, common.content)
+        return OwnSample(Change(own.weight, meter.estimated_norms(sample, own.content, common.content)), sample)
+
+    def warning(
+        self, before: StepResult, after: StepResult, fragment: int | None, own: OwnSample | None, total_weight: float
+    ) -> OwnIsOutlier | OtherIsOutlier | None:
+        """Judge the mean that has led from one global model to the next. `own`: None unless it is in that mean."""
+        mean = self._change_of_mean(before, after, fragment)
+        peak = self._peaks_of_means.of(fragment)
+        if own is None:
+            excess = jump_of(mean.least_norms(), self._recent_norms(fragment), peak)
+        else:
+            count = len(after.seats) - 1
+            others = _change_of_others(mean, own, total_weight, count)
+            least = Change(own.change.weight, own.sample.least_norms())
+            if (excess := excess_of(least, others, count, self._peaks_of_others.of(fragment))) is not None:
+                return OwnIsOutlier(before.rounds, excess)
+            excess = excess_of_mean(Change(total_weight, mean.least_norms()), own.change, count, peak)
+        if excess is not None:
+            return OtherIsOutlier(before.rounds, excess.part)
+        norms = mean.norms()
+        self._recent[fragment].append(norms)
+        self._peaks_of_means.note(norms, fragment)
+        self._peaks_of_others.note(norms if own is None else others.norms, fragment)
+        return None
+
+    def _change_of_mean(self, before: StepResult, after: StepResult, fragment: int | None) -> ChangeSample:
+        """Without the step that a momentum has added; see OuterMomentum."""
+        meter = self._meters[fragment]
+        change = meter.sample(after.content, before.content)
+        if after.velocity is None or after.loop is None or (momentum := after.momentum) is None:
+            return change
+        velocity = meter.sample_of_velocity(momentum.velocity_layout, after.velocity)
+        return change.minus(after.loop.terms.momentum, velocity)
+
+    def _recent_norms(self, fragment: int | None) -> Norms:
+        recent = self._recent[fragment]
+        if len(recent) < _RECENT:
+            return 0.0, 0.0
+        return max(each[0] for each in recent), max(each[1] for each in recent)
+
+
+def _change_of_others(mean: ChangeSample, own: OwnSample, total_weight: float, count: int) -> Change:
+    """The mean of `count` unrelated changes is shorter than a typical one, by the root of their number."""
+    weight = max(total_weight - own.change.weight, total_weight * 2**-52)  # a double may have lost all of it
+    parameters, buffers = mean.minus(own.change.weight / total_weight, own.sample).norms()
+    scale = total_weight * math.sqrt(count)
+    return Change.of((weight, scale * parameters, scale * buffers))

@@ -300,4 +300,6 @@ class Dispatch:
 
 def _says_all(error: Exception) -> bool:
     """Whether a traceback would add nothing. It does if the user's own code has caused the error."""
+    if isinstance(error, JournalError):
+        return error.disk == "full"
     return isinstance(error, CourseError) or (isinstance(error, ComputeError) and error.__cause__ is None)

@@ -33,6 +33,8 @@ def histories(rounds):
 
 
 def test_the_ages_are_as_the_page_says():
+    oldest = [present - kept[-1] for present, kept in histories(range(1000)) if present >= 200]
+    assert sum(age > 50 for age in oldest) / len(oldest) == 0.8
     for present, kept in histories(range(1000)):
         assert len(kept) == (present > 0) + (present > 5) + (present > 30)
         for rounds, (least, most) in zip(kept, ((1, 5), (6, 30), (31, 130)), strict=False):
@@ -86,7 +88,7 @@ async def test_keeping_them_writes_nothing(tmp_path, monkeypatch):
 
     with_older = await bytes_in(tmp_path / "with")
     monkeypatch.setattr(OlderModels, "note", ignore)
-    assert with_older <= await bytes_in(tmp_path / "without") + 2 * LARGE  # half of one model
+    assert with_older <= await bytes_in(tmp_path / "without") + 2_000  # names and times differ in length
 
 
 async def test_a_model_that_has_not_changed_is_found_in_an_earlier_file(tmp_path):
@@ -154,3 +156,25 @@ async def test_a_start_on_a_full_disk_gets_their_room(tmp_path, monkeypatch):
 
     monkeypatch.setattr(runs, "check_writable", check)
     assert await hosts.run(counting(3)) == [3] * 3
+
+
+async def test_a_disk_that_stays_full_loses_no_saved_state(tmp_path, monkeypatch, caplog):
+    """Each write of host 1 tears its file and fails, from the end of round 2 on."""
+
+    def fail(folder, name, content, durable, write=Folder._store_over):
+        if folder.path != tmp_path / "1":
+            return write(folder, name, content, durable)
+        write(folder, name, [b"\0" * 100], durable)
+        raise JournalError(f"{name} cannot be written") from OSError(errno.ENOSPC, "full")
+
+    def fill(number, rounds):
+        if (number, rounds) == (1, 2):
+            monkeypatch.setattr(Folder, "_store_over", fail)
+
+    hosts = Hosts(4, tmp_path, latency=0.01)
+    outcomes = await hosts.run(counting(3, seconds=1, after_round=fill))
+    assert isinstance(outcomes.pop(1), JournalError) and outcomes == [3] * 3
+    assert round_of(stored_model(tmp_path / "1").tensors["w"]) == 2
+    assert "Traceback" not in caplog.text
+    monkeypatch.undo()
+    assert await hosts.run(counting(4, seconds=1)) == [4] * 4

@@ -55,7 +55,8 @@ async def test_a_lost_promise_stops_the_member_until_it_joins_as_a_new_one(name,
             stored_model(folder)
         assert "delete" not in str(error.value)
     with pytest.raises(JournalError, match=rf"kept-{name}\.safetensors.*delete kept-\* in {folder}"):
-        await hosts.start(1, counting(3))
+        async with asyncio.timeout(100):
+            await hosts.start(1, counting(3))
     damage(hosts, "kept-*", "delete")
     assert await hosts.run(counting(3)) == [3] * 3
 
@@ -68,6 +69,7 @@ async def test_a_lone_member_says_that_its_state_is_lost_and_gets_it_from_one_ot
     hosts.start(1, counting(2))
     await asyncio.sleep(20)
     assert "kept-held-" in caplog.text and "once another host is started" in caplog.text
+    assert harm == "delete" or "kept-held-0.safetensors" in caplog.text
     assert "lost the last state" in str(hosts.nodes[1].waits())
     hosts.start(2, counting(2))
     assert await hosts.outcomes() == [2, 2]

@@ -354,9 +354,8 @@ def stored_state(journal: Journal) -> GroupState | None:
 
 def loss_of_state(journal: Journal) -> str:
     """Say why a journal does not have its last committed state."""
-    damage = "; ".join(sentence for sentence in journal.damage if sentence.startswith("kept-held-"))
-    cause = damage or "a file kept-held-N.safetensors is missing or incomplete"
-    return f"{journal.place} has lost the last state of its run ({cause})"
+    loss = f"{journal.place} has lost the last state of its run, since a file kept-held-* is missing or damaged"
+    return "; ".join([loss, *journal.damage])
 
 
 def _decoded(snapshot: Snapshot, journal: Journal) -> GroupState:
